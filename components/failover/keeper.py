@@ -18,6 +18,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import covey
+
 from .model.worker_messages import FORK_OPTION, KEEPER_NAME, SHARED_WORKER
 
 PR_SET_CHILD_SUBREAPER = 36
@@ -48,7 +50,7 @@ def _serve_forks(control: socket.socket) -> None:
     from .worker import server
 
     _set_name("covey-forks")
-    server.preload()
+    covey.StandaloneResources.preload()
     gc.freeze()  # A collection in a worker would write to, and so copy, the pages of all these objects.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     while request := server.receive_socket(control):

@@ -16,7 +16,7 @@ from covey.components.failover.component import explain, machine
 from covey.components.failover.component.machine import Decision, ServiceMachine
 from covey.components.failover.guard import stopping
 from covey.components.failover.guard.runner import Runner
-from covey.components.failover.model.fencing import FenceMachine, Target, settle
+from covey.components.failover.model.fencing import FenceMachine, Target, released_services
 from covey.components.failover.model.messages import Definition, Member, Mode, Order, ResourceRef, State, Status
 from covey.components.failover.model.placement import Situation
 from covey.components.failover.model.steps import Kill, Outcome, Step
@@ -74,12 +74,12 @@ class Host:
 
     def follow_definition(self) -> None:
         runner, order = self.runner, self.runner.order
-        runner.upcoming, runner.on_hold = None, runner.definition.resources != self.wanted.resources
-        if runner.on_hold:
+        runner.upcoming, runner.start_deferred = None, runner.definition.resources != self.wanted.resources
+        if runner.start_deferred:
             is_claimed = order.mode == "run" and order.fingerprint == self.wanted.fingerprint
             is_cleared = runner.phase == "blocked" and order.epoch != runner.failures.epoch
             if (runner.phase == "stopped" or is_cleared) and (is_claimed or order.mode != "run"):
-                self.runner = runner.succeed(self.wanted)
+                self.runner = runner.replacement(self.wanted)
             elif is_claimed:
                 runner.upcoming = self.wanted
 
@@ -165,7 +165,7 @@ class Host:
         if (attempt := FenceMachine(self.name).for_service(target, "web")) and attempt.methods:
             world.hosts[node].power_off()
             world.fenced_after_failed_stop += node in world.state.blocked
-            world.state = dict(settle(target, target, attempt.methods[0]))["web"]
+            world.state = dict(released_services(target, target, attempt.methods[0]))["web"]
 
     def power_off(self) -> None:
         self.active.clear()
@@ -414,7 +414,7 @@ def drop_the_margin(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def skip_the_stop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine.ServiceMachine, "_stopped", lambda *_: True)
+    monkeypatch.setattr(machine.ServiceMachine, "_is_stopped_by_order", lambda *_: True)
     monkeypatch.setattr(Situation, "obstacle", lambda situation, *_, **__: "paused" * situation.state.paused)
 
 

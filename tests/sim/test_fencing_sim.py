@@ -15,7 +15,7 @@ from random import Random
 import pytest
 from covey.components.failover.component.machine import ServiceMachine
 from covey.components.failover.model import fencing
-from covey.components.failover.model.fencing import Attempt, FenceMachine, Level, Target, settle
+from covey.components.failover.model.fencing import Attempt, FenceMachine, Level, Target, released_services
 from covey.components.failover.model.messages import Definition, Device, Member, ResourceRef, State, Status
 from covey.components.failover.model.placement import Situation
 from msgspec.structs import replace
@@ -134,7 +134,7 @@ class Host:
                 f"{victim.name} is fenced with a paused service"
             )
         world.outcomes.add(current.attempt.action if isinstance(method, Level) else "command")
-        world.states |= settle(current.before, world.target(victim.name), method)
+        world.states |= released_services(current.before, world.target(victim.name), method)
         if isinstance(method, Level):
             victim.power_off()
             world.members.pop(victim.name, None)

@@ -26,7 +26,10 @@ log = logging.getLogger(__name__)
 FRESH_PLAN_SECONDS = 5.0
 """How long the plan that was made for a hand-over is used without another look at the controllers."""
 
-KEEP = 5.0
+PROBE_TIMEOUT_SECONDS = 15.0
+"""How long the start of new resources waits for online nodes that do not report, such as those of an older release."""
+
+KEEP_SECONDS = 5.0
 """Seconds for which resources that were found active may stay so without a lock, after contact with the registry."""
 
 
@@ -48,10 +51,9 @@ class Shared:
 
 
 class Agent:
-    """Holds the lock of one service and gives the guard its orders. `fence_problem` is set while it stands back."""
+    """Holds the lock of one service and gives the guard its orders. After a failed fencing, it sets `fence_problem`."""
 
-    def __init__(self, name: str, shared: Shared, probe_timeout: float) -> None:
-        """After new resources are defined, it waits `probe_timeout` seconds for online nodes that do not report."""
+    def __init__(self, name: str, shared: Shared) -> None:
         self.name = name
         self.wake = asyncio.Event()
         self.fence_problem = ""
@@ -59,15 +61,13 @@ class Agent:
         self._machine = ServiceMachine(shared.me)
         self._lock: covey.Lock | None = None
         self._order: Order | None = None  # without its times
-        self._probe_timeout = probe_timeout
-        self._seen = ("", 0.0)  # the definition's fingerprint, and since when
-        self._stand_back_until = 0.0
+        self._fingerprint_seen = ("", 0.0)  # the definition's fingerprint, and since when
+        self._fence_retry_at = 0.0
         self._resumed_at = 0.0
         self._refreshed_at = 0.0
 
     @property
     def holds_lock(self) -> bool:
-        """Whether this node has the service's lock."""
         return self._lock is not None and self._lock.held
 
     async def run(self) -> None:
@@ -90,7 +90,7 @@ class Agent:
         if order.mode != "leave" and lock is not None and lock.token:
             order = replace(order, deadline=lock.deadline, expires=lock.expires)
         elif order.mode == "keep":
-            order = replace(order, deadline=max(shared.contact, self._resumed_at) + KEEP)
+            order = replace(order, deadline=max(shared.contact, self._resumed_at) + KEEP_SECONDS)
         shared.link.order(self.name, order, shared.plans.get(self.name))
 
     async def _step(self) -> bool:
@@ -100,13 +100,13 @@ class Agent:
             log.warning("%s: the lock was lost, so the guard stops the service", name)
             await self._lock.abandon()
             self._lock = None
-        if self.fence_problem and now >= self._stand_back_until:
+        if self.fence_problem and now >= self._fence_retry_at:
             self.fence_problem = ""
             shared.changed()
         defined = shared.mirror.definitions.get(name)
-        if defined is not None and defined.fingerprint != self._seen[0]:
-            self._seen = (defined.fingerprint, now)
-        awaited = shared.mirror.online if now < self._seen[1] + self._probe_timeout else ()
+        if defined is not None and defined.fingerprint != self._fingerprint_seen[0]:
+            self._fingerprint_seen = (defined.fingerprint, now)
+        awaited = shared.mirror.online if now < self._fingerprint_seen[1] + PROBE_TIMEOUT_SECONDS else ()
         situation = shared.mirror.situation(name, awaited)
         if situation.replication and not situation.generation:
             await shared.mirror.begin_generation()
@@ -120,7 +120,8 @@ class Agent:
         if mode := decision.mode or (self._order and self._order.mode):
             state = situation.state
             if self._order and self._order.paused and state.unguarded and state.owner == shared.me:
-                # After an outage, the resumption can arrive before the next renewal. The others wait for this node.
+                # After a registry outage, the end of a pause can arrive while `contact` is still old. No other node
+                # starts an unguarded service, so the deadline may count from now.
                 self._resumed_at = now
             order = situation.order(shared.me, mode)
             if order.expected and not (self._order and self._order.expected):
@@ -130,15 +131,14 @@ class Agent:
                 await shared.refresh_plan(name)
             self._order = order
             self.renew_order()
-        if decision.action != "finish":
-            await self._act(decision)
+        await self._act(decision)
         return decision.action != "finish"
 
     async def _act(self, decision: Decision) -> None:
         mirror = self._shared.mirror
         match decision.action:
             case "acquire" | "adopt" if mirror.fencer_of(self._shared.me):
-                pass  # That fencing may yet end the locks that this node held before.
+                pass  # This node is being fenced, and the fencer may yet delete its locks.
             case "acquire" if not self.fence_problem:
                 await self._refresh_plan()
                 await self._acquire(None)
@@ -152,7 +152,7 @@ class Agent:
                 await self._write(decision.state)
 
     async def _refresh_plan(self) -> None:
-        """A node that expects a hand-over has done this while the service was still running."""
+        """Refresh the plan, unless this node expects a hand-over and has just done so."""
         is_expected = self._order is not None and self._order.expected
         if not is_expected or covey.lease_clock() >= self._refreshed_at + FRESH_PLAN_SECONDS:
             await self._shared.refresh_plan(self.name)
@@ -204,7 +204,7 @@ class Agent:
             await shared.fencer.for_service(node, self.name)
         except covey.Failed as error:
             self.fence_problem = f"fencing {node} failed: {error.message}"
-            self._stand_back_until = covey.lease_clock() + RETRY_SECONDS
+            self._fence_retry_at = covey.lease_clock() + RETRY_SECONDS
             log.error("%s: %s", self.name, self.fence_problem)
             shared.history.record(self.name, "failed", self.fence_problem)
             shared.changed()

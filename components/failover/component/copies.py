@@ -8,7 +8,6 @@ import covey
 
 from ...interfaces.health import Severity
 from ..interface import ServiceInstance, ServiceReplication, describe_loss
-from ..model.messages import Instance
 from ..model.placement import Situation
 from ..model.replication import Replication
 
@@ -26,24 +25,24 @@ def instance_row(replication: Replication, node: str, can_take_over: bool | None
 
     `runs` says whether the service is known to be active, without a failing check.
     """
-    roster, instance = replication.roster, replication.instances.get(node, Instance())
+    roster, instance = replication.roster, replication.instance(node)
     data_id = instance.data_id or (roster.members.get(node, "") if roster else "")
     lag = replication.instances[replication.primary].lags.get(data_id) if replication.primary else None
-    is_cut_off = bool(replication.primary) and instance.role == "replica" and lag is None
+    is_disconnected = bool(replication.primary) and instance.role == "replica" and lag is None
     if lag is not None and instance.position and instance.replayed is not None:
         lag += max(0, instance.position[1] - instance.replayed)
-    notes = [instance.problem, instance.activity, "it is not streaming" if is_cut_off else ""]
+    notes = [instance.problem, instance.activity, "it is not streaming" if is_disconnected else ""]
     note = next(filter(None, [*notes, replication.handicap(node)]), "")
-    in_sync = node in _complete(replication) if roster else None
+    in_sync = node in _in_sync(replication) if roster else None
     return ServiceInstance(node, instance.role, in_sync, can_take_over, lag, note, _serves(replication, node, runs))
 
 
 def _serves(replication: Replication, node: str, runs: bool) -> bool | None:
-    instance = replication.instances.get(node, Instance())
+    instance = replication.instance(node)
     if instance.role == "unknown":
         return None
     if node != replication.primary:
-        is_current = instance.data_id in replication.instances.get(replication.primary, Instance()).lags
+        is_current = instance.data_id in replication.instance(replication.primary).lags
         return is_current and instance.streaming and not instance.replay_lags
     if not runs or instance.position is None:
         return False
@@ -61,17 +60,20 @@ def assess(replication: Replication) -> ServiceReplication:
         return ServiceReplication(is_synchronous, max_lag, degraded=None, commits_wait=None)
     own = replication.instances[replication.primary]
     confirmed = {
-        node for node in _complete(replication) if node == replication.primary or roster.synced[node] in own.current
+        node for node in _in_sync(replication) if node == replication.primary or roster.synced[node] in own.current
     }
     possible, expected = _keeping_up(replication), set(_expected(replication))
     needed = definition.min_copies if roster.synchronous else 1
-    degraded = _verdict(is_true=not expected <= possible or bool(_faults(replication)), is_false=expected <= confirmed)
-    commits_wait = _verdict(is_true=len(possible) < needed or bool(_refusal(own)), is_false=len(confirmed) >= needed)
+    is_degraded = not expected <= possible or bool(_faults(replication))
+    is_waiting = len(possible) < needed or bool(_commit_obstacle(replication))
+    degraded = _true_false_or_unknown(is_true=is_degraded, is_false=expected <= confirmed)
+    commits_wait = _true_false_or_unknown(is_true=is_waiting, is_false=len(confirmed) >= needed)
     return ServiceReplication(is_synchronous, max_lag, degraded, commits_wait)
 
 
-def _refusal(primary: Instance) -> str:
-    """Return why clients cannot commit on a primary, whatever its roster says, or ""."""
+def _commit_obstacle(replication: Replication) -> str:
+    """Return why clients cannot commit on the primary, whatever the roster says, or ""."""
+    primary = replication.instance(replication.primary)
     awaits_absent_replica = not set(primary.awaited) <= set(primary.current)
     if primary.problem and awaits_absent_replica:
         return f"it cannot be told which replicas to wait for ({primary.problem})"
@@ -82,7 +84,7 @@ def _faults(replication: Replication) -> list[tuple[str, str]]:
     """Return the nodes and texts of what the instances report as wrong, although they may keep up."""
     faults = []
     for node in replication.nodes:
-        instance = replication.instances.get(node, Instance())
+        instance = replication.instance(node)
         is_expected = node in _expected(replication)
         texts = [instance.problem if is_expected else "", instance.unfit, *instance.alerts]
         faults += [(node, text) for text in dict.fromkeys(texts) if text]
@@ -93,7 +95,7 @@ def reasons(replication: Replication) -> list[str]:
     """Return why a service with a primary is degraded, or why its clients cannot commit."""
     if assess(replication).degraded is None and not shortage(replication):
         return []
-    refusal = _refusal(replication.instances.get(replication.primary, Instance()))
+    refusal = _commit_obstacle(replication)
     texts = [refusal and f"clients cannot commit, because {refusal}", shortage(replication)]
     return [*filter(None, texts), *(f"{node}: {text}" for node, text in _faults(replication))]
 
@@ -115,7 +117,7 @@ def awaited(replication: Replication) -> str:
     """Return what a service that no node can run is waiting for."""
     if replication.roster is None:
         return "no node can run it"
-    if complete := _complete(replication):
+    if complete := _in_sync(replication):
         return f"it waits for {' or '.join(complete)}, since no other copy is in sync"
     return "no copy is in sync"
 
@@ -126,7 +128,7 @@ def explain_forced_promotion(situation: Situation, replication: Replication) -> 
     copies = {node: each for node, each in replication.instances.items() if each.data_id and each.origin}
     nodes = [node for node in sorted(copies) if not situation.unfit_host(node)]
     nodes = [node for node in nodes if roster is None or copies[node].origin == roster.origin]
-    if not nodes or set(nodes) & set(_complete(replication)):
+    if not nodes or set(nodes) & set(_in_sync(replication)):
         return
     if len({copies[node].origin for node in nodes}) > 1:
         return  # Different databases cannot be compared, and the unwanted ones should be moved away.
@@ -137,7 +139,7 @@ def explain_forced_promotion(situation: Situation, replication: Replication) -> 
 
 def explain_instances(name: str, replication: Replication) -> Iterator[str]:
     """Yield which copies are missing, what may be lost, and a sentence for each instance."""
-    if refusal := _refusal(replication.instances.get(replication.primary, Instance())):
+    if refusal := _commit_obstacle(replication):
         yield f"Clients of {name} cannot commit, because {refusal}."
     if reason := shortage(replication):
         yield f"{name} lacks copies: {reason}."
@@ -154,13 +156,10 @@ def explain_instances(name: str, replication: Replication) -> Iterator[str]:
             facts.append("with an unknown lag")
         yield ": ".join(filter(None, [", ".join(facts), row.note])) + "."
         yield from (f"On {node}, {text}." for other, text in _faults(replication) if other == node and text != row.note)
-        if replication.instances.get(node, Instance()).kept and _has_same_origin(replication, node):
+        instance, roster = replication.instance(node), replication.roster
+        if instance.kept and roster is not None and instance.origin == roster.origin:
             command = f"covey failover promote {name} --to {node} --accept-data-loss"
             yield f"To use the copy on {node} instead, and give up the writes that it lacks, run `{command}`."
-
-
-def _has_same_origin(replication: Replication, node: str) -> bool:
-    return replication.roster is not None and replication.instances[node].origin == replication.roster.origin
 
 
 def findings(name: str, replication: Replication) -> Iterator[covey.Finding]:
@@ -169,14 +168,13 @@ def findings(name: str, replication: Replication) -> Iterator[covey.Finding]:
     if reason := shortage(replication):
         severity: Severity = "error" if assess(replication).commits_wait else "warning"
         yield covey.Finding(code, severity, None, f"the service {name} lacks copies: {reason}", hint)
-    if refusal := _refusal(replication.instances.get(replication.primary, Instance())):
+    if refusal := _commit_obstacle(replication):
         yield covey.Finding(code, "error", None, f"clients of the service {name} cannot commit: {refusal}", hint)
     for node, text in _faults(replication):
         yield covey.Finding(code, "warning", None, f"the instance of the service {name} on {node}: {text}", hint)
 
 
-def _verdict(*, is_true: bool, is_false: bool) -> bool | None:
-    """Return None without evidence for either answer."""
+def _true_false_or_unknown(*, is_true: bool, is_false: bool) -> bool | None:
     return is_true if is_true or is_false else None
 
 
@@ -187,17 +185,17 @@ def _is_synchronous(replication: Replication) -> bool | None:
     return read[0].synchronous if read else None
 
 
-def _complete(replication: Replication) -> list[str]:
+def _in_sync(replication: Replication) -> list[str]:
     """Return the nodes that are recorded as in sync, unless somebody has changed their data since."""
     synced = replication.roster.synced if replication.roster else {}
     return [node for node in sorted(synced) if not replication.is_untrusted(node)]
 
 
 def _keeping_up(replication: Replication) -> set[str]:
-    """Return those of them that the primary does not report as lagging."""
+    """Return the nodes in sync that the primary does not report as lagging."""
     synced = replication.roster.synced if replication.roster else {}
-    lagging = replication.instances.get(replication.primary, Instance()).lagging
-    return {node for node in _complete(replication) if synced[node] not in lagging}
+    lagging = replication.instance(replication.primary).lagging
+    return {node for node in _in_sync(replication) if synced[node] not in lagging}
 
 
 def _expected(replication: Replication) -> list[str]:
@@ -205,4 +203,4 @@ def _expected(replication: Replication) -> list[str]:
     nodes = [node for node in replication.nodes if node not in replication.standby]
     if replication.definition.nodes:
         return nodes
-    return [node for node in nodes if replication.instances.get(node, Instance()).role != "absent"]
+    return [node for node in nodes if replication.instance(node).role != "absent"]

@@ -16,7 +16,7 @@ MAX_REQUIREMENTS = 32
 MAX_COPIES = 16
 MAX_LAG_BYTES = 2**40
 
-HOLD = 3.0
+MIN_RENEWAL_SECONDS = 3.0
 """Seconds of a lease that must remain for renewing it, which is about what an election of the registry takes."""
 
 PUBLIC = covey.Setting(public=True)
@@ -24,11 +24,11 @@ _DEFAULT = Definition(resources=())
 _Word = Annotated[str, Field(min_length=1, max_length=256)]
 
 
-class _Model(BaseModel):
+class StrictModel(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
 
-class _Reference(_Model):
+class _Reference(StrictModel):
     cls: Annotated[_Word, PUBLIC] = Field(alias="class", description="Resource class.", examples=["Service"])
     key: Annotated[covey.Verbatim, Field(min_length=1, max_length=1024), PUBLIC] = Field(
         description="The resource's key, the same on all nodes.", examples=["nginx"]
@@ -74,7 +74,7 @@ class ReplicatedEntry(_Reference):
     )
 
 
-class ServiceEntry(_Model):
+class ServiceEntry(StrictModel):
     """A service, which runs on one node at a time."""
 
     replicated: Annotated[ReplicatedEntry | None, covey.Setting(since="failover.3")] = Field(
@@ -141,12 +141,7 @@ class ServiceEntry(_Model):
 DURATIONS = tuple(field.name for field in msgspec.structs.fields(Definition) if field.type in (float, float | None))
 
 
-def stored(definition: Definition) -> Any:
-    """Return a registry value that compares equal to one that was read back."""
-    return msgspec.json.decode(msgspec.json.encode(definition))
-
-
-def written(value: dict[str, Any]) -> dict[str, Any]:
+def as_file_entry(value: dict[str, Any]) -> dict[str, Any]:
     """Return a registry value as it is written in a file."""
     entry: dict[str, Any] = {
         name: f"{each:.9f}".rstrip("0").rstrip(".") + "s" if name in DURATIONS else each for name, each in value.items()
@@ -166,11 +161,11 @@ def written(value: dict[str, Any]) -> dict[str, Any]:
     return head | entry
 
 
-def fits(definition: Definition) -> bool:
+def lease_fits(definition: Definition) -> bool:
     """Return whether the lease leaves time both to renew it and to stop the service."""
-    return definition.ttl - definition.margin >= HOLD and definition.margin < definition.ttl * 2 / 3
+    return definition.ttl - definition.margin >= MIN_RENEWAL_SECONDS and definition.margin < definition.ttl * 2 / 3
 
 
 def shortest_lease(definition: Definition) -> int:
     """Return the shortest lease in whole seconds that fits the stop time."""
-    return next(lease for lease in range(1, 86400) if fits(msgspec.structs.replace(definition, lease=lease)))
+    return next(lease for lease in range(1, 86400) if lease_fits(msgspec.structs.replace(definition, lease=lease)))

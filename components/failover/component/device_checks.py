@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
 from contextlib import suppress
 
 import covey
@@ -12,13 +11,13 @@ import covey
 from ..interface import DeviceStatus
 from ..model.messages import CHECKING, DEVICE_PROBLEMS, LOCKS, Device
 from .fencer import LOCK_TTL_SECONDS, Fencer
-from .manager import MEMBER_TTL
+from .manager import MEMBER_TTL_SECONDS
 from .mirror import Mirror
 
 log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 1.0
-"""The delay of a check that had to make way, or could not reach the registry."""
+"""The delay of a check that a fencing has interrupted, or that could not reach the registry."""
 
 
 def targets(mirror: Mirror, user: str, device: Device) -> list[str]:
@@ -92,7 +91,7 @@ class DeviceChecks:
     async def _find_problem(self, name: str, device: Device, node: str) -> str:
         status = await self.check(name, device, node)
         if status.status == "off" and node in self._mirror.members:
-            await asyncio.sleep(2 * MEMBER_TTL)  # The report of a host that has just lost its power expires meanwhile.
+            await asyncio.sleep(2 * MEMBER_TTL_SECONDS)  # If the host has just lost power, its report expires.
             if node in self._mirror.members and (await self.check(name, device, node)).status == "off":
                 return f"{name} reports it as off, although it is running"
         return status.error
@@ -116,8 +115,12 @@ async def device_findings(bus: covey.Connection, mirror: Mirror, only: str = "")
     users: dict[tuple[str, str], list[str]] = {}
     for entry in await bus.registry.ls(DEVICE_PROBLEMS) if mirror.devices else ():
         user = entry.key.removeprefix(DEVICE_PROBLEMS)
-        for node, problem in _current_problems(mirror, user, entry.value_as(dict[str, dict[str, str]])):
-            users.setdefault((node, problem), []).append(user)
+        problems = entry.value_as(dict[str, dict[str, str]])
+        if user not in mirror.online:
+            continue
+        for name in problems.keys() & mirror.devices.keys():
+            for node in problems[name].keys() & targets(mirror, user, mirror.devices[name]):
+                users.setdefault((node, problems[name][node]), []).append(user)
     findings = []
     for (node, problem), names in sorted(users.items()):
         if node in mirror.nodes and only in ("", node):
@@ -125,11 +128,3 @@ async def device_findings(bus: covey.Connection, mirror: Mirror, only: str = "")
             hint = f"repair the device, and try it with `covey failover fence {node} --test`"
             findings.append(covey.Finding("doctor.fence_device", "error", mirror.nodes[node].number, message, hint))
     return findings
-
-
-def _current_problems(mirror: Mirror, user: str, problems: dict[str, dict[str, str]]) -> Iterator[tuple[str, str]]:
-    if user not in mirror.online:
-        return
-    for name in problems.keys() & mirror.devices.keys():
-        nodes = targets(mirror, user, mirror.devices[name])
-        yield from ((node, problem) for node, problem in problems[name].items() if node in nodes)

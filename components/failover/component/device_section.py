@@ -9,13 +9,13 @@ from typing import Annotated, Any
 
 import covey
 import msgspec
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import Field
 
 from ...interfaces.dcm import call_dcm
 from ...interfaces.registry import call_registry
 from ..interface import DeviceProblem, call_failover
 from ..model.messages import DEVICES, Device
-from .definition import PUBLIC
+from .definition import PUBLIC, StrictModel
 from .fence import Metadata, node_parameters, read_metadata, read_secret
 from .inspection import INSPECT_TIMEOUT_SECONDS
 from .mirror import Mirror
@@ -29,18 +29,14 @@ _RESERVED = ("action", "nodename", "help", "version")
 """With `help` or `version`, an agent exits with 0 without doing anything."""
 
 
-class SecretReference(BaseModel):
+class SecretReference(StrictModel):
     """A secret that each node reads from a file of its own."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
     file: str = Field(pattern="^/", description="Absolute path of a file that only the daemon's user can read.")
 
 
-class DeviceEntry(BaseModel):
+class DeviceEntry(StrictModel):
     """A device that turns hosts off."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
     nodes: Annotated[tuple[covey.Verbatim, ...] | dict[str, covey.Verbatim], PUBLIC] = Field(
         description="The names of the nodes that it fences, or a mapping from those to their plugs."
@@ -119,7 +115,7 @@ class FencingSection(covey.Section):
             await self._check_on_nodes(draft, mirror, changed)
 
     async def _check_on_nodes(self, draft: covey.SectionDraft, mirror: Mirror, devices: dict[str, Device]) -> None:
-        """Refuse what all nodes that could use a device find, and warn about the rest."""
+        """A problem is an error if every node that could use the device has it, and otherwise a warning."""
 
         async def inspect(node: str) -> list[DeviceProblem] | None:
             number, timeout = mirror.nodes[node].number, INSPECT_TIMEOUT_SECONDS

@@ -37,7 +37,7 @@ class Summary(NamedTuple):
     reason: str = ""
 
 
-def _lost(situation: Situation) -> bool:
+def _is_owner_lost(situation: Situation) -> bool:
     """Whether the owner is gone, and the lease alone does not allow a takeover."""
     state = situation.state
     is_gone = state.active and state.owner not in situation.members
@@ -54,7 +54,6 @@ def old_terms(situation: Situation) -> str:
 
 
 def lease_left(situation: Situation, seconds: float) -> str:
-    """Return a sentence about the lease of a holder that does not report."""
     return (
         f"The lease of {situation.holder} expires in {math.ceil(seconds)} s, unless it is renewed. "
         "It begins again after a restore, and when the registry's primary changes."
@@ -82,7 +81,7 @@ def summary(situation: Situation) -> Summary:
     if state.blocked:
         node = min(state.blocked)
         return Summary("blocked", node, f"a stop failed on {node}: {state.blocked[node]}")
-    if state.paused_for and situation.restart_overdue and _lost(situation):
+    if state.paused_for and situation.restart_overdue and _is_owner_lost(situation):
         reason = f"it was paused for a restart of {state.paused_for}, and {state.owner} has not returned"
         return Summary("unknown", state.owner, reason)
     if state.paused:
@@ -138,7 +137,7 @@ def steps_after_hold(situation: Situation) -> Iterator[ServiceStep]:
 
 def _note_on_start(situation: Situation, node: str) -> str:
     owner = situation.state.owner
-    if _lost(situation):
+    if _is_owner_lost(situation):
         return f"after fencing {owner}" if situation.can_fence(owner) else situation.obstacle(node)
     status = situation.members[node].services.get(situation.name, Status())
     if node in situation.active_nodes and status.fingerprint != situation.definition.fingerprint:
@@ -148,13 +147,13 @@ def _note_on_start(situation: Situation, node: str) -> str:
 
 def _describe_next_step(situation: Situation, node: str) -> str:
     owner = situation.state.owner
-    if _lost(situation) and situation.can_fence(owner):
+    if _is_owner_lost(situation) and situation.can_fence(owner):
         return _with_fence_problem(situation, f"{node} must fence {owner} first")
     return f"{node} is about to start it"
 
 
 def _with_fence_problem(situation: Situation, reason: str) -> str:
-    """Add a recent failure of any node's attempt."""
+    """Append why a node's recent attempt to fence has failed, if one has."""
     for node in sorted(situation.members):
         if (status := situation.status(node)) and status.fence_problem:
             return f"{reason}; on {node}, {status.fence_problem}"
@@ -319,7 +318,7 @@ def sentences(
         return
     elif not situation.defined:
         yield f"{name} may still be active: {reason}. No other service can use its resources meanwhile."
-        yield f"If {node} will not return and you are sure that it is not running there, run `{_force(name)}`."
+        yield f"If {node} will not return and you are sure that it is not running there, run `{_force_clear(name)}`."
     elif state == "failing":
         yield f"{name} was started on {node}, but is not known to work: {reason}."
     elif state in ("running", "starting", "stopping"):
@@ -333,7 +332,9 @@ def sentences(
     if situation.defined:
         for finding in _warnings(situation, node):
             yield f"Warning: {'; '.join(filter(None, [finding.message, finding.hint]))}."
-        yield from _prospects(situation, node, nodes, essential, absent_servers)
+        yield from _explain_candidates(situation, node, nodes, essential)
+        if not situation.state.blocked:
+            yield from _explain_loss(situation, node, essential, absent_servers)
 
 
 def _explain_pause(situation: Situation, node: str) -> Iterator[str]:
@@ -344,7 +345,7 @@ def _explain_pause(situation: Situation, node: str) -> Iterator[str]:
 
 
 def _explain_activity(situation: Situation, state: str, node: str, reason: str) -> Iterator[str]:
-    placement = "" if state == "stopping" else _because(situation, node)
+    placement = "" if state == "stopping" else _placement_reason(situation, node)
     yield f"{situation.name} is {state} on {node}{placement}."
     if reason.startswith(("it ", "its ", "an ")):  # Any other reason begins with the name of a node.
         yield f"{reason[0].upper()}{reason[1:]}."
@@ -361,9 +362,9 @@ def _explain_outage(situation: Situation, state: str, reason: str) -> Iterator[s
         yield f"See `covey failover why {former}`."
     if situation.state.paused:
         resume = f"covey failover resume {name} --force"
-        yield f"If you are sure that {situation.state.owner} is down, run `{_force(name)}` and then `{resume}`."
-    elif not is_unknown and _lost(situation):
-        yield f"If you are sure that it is not running on {situation.state.owner}, run `{_force(name)}`."
+        yield f"If you are sure that {situation.state.owner} is down, run `{_force_clear(name)}` and then `{resume}`."
+    elif not is_unknown and _is_owner_lost(situation):
+        yield f"If you are sure that it is not running on {situation.state.owner}, run `{_force_clear(name)}`."
 
 
 def _explain_block(situation: Situation, node: str) -> Iterator[str]:
@@ -388,10 +389,10 @@ def _takeover_hazards(situation: Situation, node: str, owner: str) -> list[Hazar
         return hazards
     if situation.members[owner].uid == 0 and situation.members[node].uid and not hazards:
         hazards.append(Hazard("takeover", f"covey runs as root on {owner}, but not there", "use the same user"))
-    return hazards + _other_settings(situation, node, owner, optional=False)
+    return hazards + _differing_settings(situation, node, owner, optional=False)
 
 
-def _other_settings(situation: Situation, node: str, owner: str, *, optional: bool) -> list[Hazard]:
+def _differing_settings(situation: Situation, node: str, owner: str, *, optional: bool) -> list[Hazard]:
     """Compare a node's settings with the owner's, except for those that wait for a restart."""
     status, owner_status = situation.status(node), situation.status(owner)
     if status is None or owner_status is None:
@@ -402,14 +403,10 @@ def _other_settings(situation: Situation, node: str, owner: str, *, optional: bo
     return list(compare_settings(status.digests, current, owner, optional=optional))
 
 
-def _prospects(
-    situation: Situation,
-    node: str,
-    nodes: Sequence[str],
-    essential: Collection[str] | None,
-    absent_servers: Sequence[str],
+def _explain_candidates(
+    situation: Situation, node: str, nodes: Sequence[str], essential: Collection[str] | None
 ) -> Iterator[str]:
-    """Explain which nodes could take a service over from `node`, and when."""
+    """Explain which nodes could take a service over from `node`."""
     name, definition = situation.name, situation.definition
     survivable = essential is not None and node not in essential
     for other in dict.fromkeys([*definition.nodes, *nodes]):
@@ -418,19 +415,17 @@ def _prospects(
             retry = "" if situation.unfit(other, retrying=True) else " It tries again if no other node can."
             yield f"{other} cannot run it: {reason}.{retry}"
         elif other != node and status is not None:
-            yield f"{other} {_describe_standby(situation, other, status, node, survivable)}."
-            differences = _other_settings(situation, other, node, optional=True)
+            yield f"{other} {_describe_candidate(situation, other, status, node, survivable)}."
+            differences = _differing_settings(situation, other, node, optional=True)
             yield from (f"On {other}, {difference.message}; {difference.hint}." for difference in differences)
         if status is not None and 0 < status.failures <= definition.restarts and not status.failed:
             allowed = f"{status.failures} of {definition.restarts} restarts"
             yield f"It has used {allowed} on {other}; the last failure was: {status.problem}."
     if note := old_terms(situation):
         yield f"{note}; {new_terms_hint(name)}."
-    if not situation.state.blocked:
-        yield from _explain_loss(situation, node, essential, absent_servers)
 
 
-def _describe_standby(situation: Situation, node: str, status: Status, owner: str, survivable: bool) -> str:
+def _describe_candidate(situation: Situation, node: str, status: Status, owner: str, survivable: bool) -> str:
     """Say what a fit node could do. `survivable` means that the registry would outlast the loss of `owner`."""
     if status.waiting:
         return _describe_wait(status.waiting)
@@ -459,7 +454,7 @@ def _explain_loss(
     elif node in essential:
         hint = majority_hint(absent_servers)
         yield f"If {node} is lost, no node takes over, because the registry loses its majority; {hint}."
-    elif node and not _standbys(situation, node):
+    elif node and not _takeover_candidates(situation, node):
         yield f"If {node} is lost, no other node is known to be able to take over."
     elif node in situation.fenceable:
         yield "If its node is lost, another takes over when a fence device has turned it off."
@@ -468,11 +463,11 @@ def _explain_loss(
         yield f"If its node is lost, another takes over when the lease of {definition.ttl:g} s has expired{fenced}."
 
 
-def _standbys(situation: Situation, owner: str) -> list[str]:
+def _takeover_candidates(situation: Situation, owner: str) -> list[str]:
     return [node for node in situation.ranking if node != owner and not _takeover_hazards(situation, node, owner)]
 
 
-def _because(situation: Situation, node: str) -> str:
+def _placement_reason(situation: Situation, node: str) -> str:
     ranking, preferred = situation.ranking, situation.definition.nodes
     if successor := situation.successor(node):
         return f", and is about to move to {successor}"
@@ -483,7 +478,7 @@ def _because(situation: Situation, node: str) -> str:
     return f", where it stays although {ranking[0]} comes first, because `failback` is off"
 
 
-def _force(name: str) -> str:
+def _force_clear(name: str) -> str:
     return f"covey failover clear {name} --force"
 
 
@@ -555,7 +550,7 @@ def findings(
 
 
 def _down_finding(situation: Situation, state: str, reason: str) -> covey.Finding:
-    is_down = state in ("stopped", "starting", "stopping") or _lost(situation)
+    is_down = state in ("stopped", "starting", "stopping") or _is_owner_lost(situation)
     severity: Severity = "error" if is_down else "warning"
     hint = f"see `covey failover why {situation.name}`"
     if any(status.missing for status in map(situation.status, situation.members) if status):

@@ -15,7 +15,7 @@ import covey
 from ...interfaces.dcm import call_dcm
 from ...interfaces.liveness import call_liveness
 from ...interfaces.registry import call_registry
-from ..model.fencing import Attempt, FenceCommand, FenceMachine, Level, Method, Target, settle
+from ..model.fencing import Attempt, FenceCommand, FenceMachine, Level, Method, Target, released_services
 from ..model.messages import CHECKING, FENCING, LOCKS, MEMBERS, Device
 from .fence import Metadata, read_metadata, run_agent, run_fence_command
 from .history import new_event, record_event
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 VIEW_TOPIC = "liveness.view"
 DEPARTURES = "/departures/"
-"""A node that leaves in order first writes its number under this prefix."""
+"""A node that shuts down gracefully first writes its number under this prefix."""
 
 LOCK_TTL_SECONDS = 15.0
 """The lease of a fence lock. It outlasts an election, which follows the fencing of the registry's primary."""
@@ -36,7 +36,7 @@ POLL_SECONDS = 0.5
 """The time between decisions about absent nodes."""
 
 CHECK_WAIT_SECONDS = 1.0
-"""How long a fencing waits for checks to make way, since a device may take only one session."""
+"""How long a fencing waits for checks of its devices to end, since a device may take only one session."""
 
 PING_TIMEOUT_SECONDS = 1.0
 SILENCE_WITHIN_SECONDS = 5.0
@@ -91,7 +91,7 @@ class Fencer:
             watching.cancel()
             await asyncio.gather(working, watching, return_exceptions=True)
 
-    # --- the three causes -------------------------------------------------------------------------------------
+    # --- reasons to fence -------------------------------------------------------------------------------------
 
     async def for_service(self, node: str, service: str) -> None:
         """Fence a node that holds up a service, unless that is in progress or no longer needed. Raises Failed."""
@@ -151,11 +151,11 @@ class Fencer:
     # --- an attempt -------------------------------------------------------------------------------------------
 
     async def _fence_if_due(self, node: str, decide: Decide) -> None:
-        """Taking the lock wakes all nodes, so this first makes sure that there is something to do."""
+        """Decide once without the fence lock, because taking it wakes all nodes."""
         mirror = self._mirror
         if node in self._busy or mirror.fencer_of(node):
             return
-        if decide(replace(mirror.target(node), essential=False)) is None:  # The state of the servers is read next.
+        if decide(replace(mirror.target(node), essential=False)) is None:  # `essential` is not up to date yet.
             return
         self._busy.add(node)
         try:
@@ -207,7 +207,7 @@ class Fencer:
             return method
 
     async def _load_cluster(self, current: Mirror, node: str, lock: covey.Lock) -> None:
-        """A node that is alive may be needed in the place of one that has just failed, or is being fenced."""
+        """Count voters that are silent or being fenced as lost, since the majority may then depend on `node`."""
         status = await current.load_cluster()
         if node not in current.online:
             return
@@ -237,7 +237,7 @@ class Fencer:
         return True
 
     async def _verify_silence(self, mirror: Mirror, node: str) -> None:
-        """A device with the wrong address or plug confirms the power-off of some other host."""
+        """Raise Failed if the node still responds: a device with the wrong address or plug turns off another host."""
         deadline = covey.lease_clock() + SILENCE_WITHIN_SECONDS
         while await self._responds(mirror, node):
             if covey.lease_clock() > deadline:
@@ -306,7 +306,7 @@ class Fencer:
         while True:
             try:
                 current = await Mirror(self._bus).load()
-                pending = dict(settle(before, current.target(before.node), method))
+                pending = dict(released_services(before, current.target(before.node), method))
                 for name in pending.keys() - released:
                     if await current.write(name, pending[name], [*current.unchanged(name), lock.guard]):
                         released.add(name)
@@ -318,7 +318,7 @@ class Fencer:
             await retry.wait()
 
     async def _break_lock(self, holder: covey.LockHolder, lock: covey.Lock) -> None:
-        """Unlike the revocation of a lease, a transaction can depend on the fence lock, and so cannot come too late."""
+        """Delete a lock's key. Unlike revoking its lease, this can be conditional on still holding the fence lock."""
         for entry in await self._bus.registry.ls(covey.lock_prefix(holder.name)):
             if entry.lease == holder.lease:
                 await self._bus.registry.txn([lock.guard], [{"op": "delete", "key": entry.key}])

@@ -25,10 +25,10 @@ log = logging.getLogger(__name__)
 FOLDER = "failover"
 """In the state directory. Only the daemon's user can enter the folder."""
 
-LATE = 5
+LATE_HEARTBEATS = 5
 """Missed heartbeats after which the guard's last report is no longer evidence that a service is healthy."""
 
-RESPAWN = 2.0
+RESPAWN_SECONDS = 2.0
 """Seconds between attempts to start a guard."""
 
 injected_launchers: list[Callable[[Path], None]] = []
@@ -40,7 +40,7 @@ def has_guard(state_dir: str) -> bool:
     return Path(state_dir, FOLDER, SOCKET).exists()
 
 
-def _peer(writer: asyncio.StreamWriter) -> int:
+def _peer_pid(writer: asyncio.StreamWriter) -> int:
     """Return the guard's process id, even if it hung before its first report.
 
     It is 0 if the guard cannot be killed, because it is in another PID namespace or in this process.
@@ -108,7 +108,7 @@ class GuardLink:
             try:
                 for command in self._commands.values():
                     self._send(command)
-                await self._listen(reader, _peer(self._writer))
+                await self._listen(reader, _peer_pid(self._writer))
             except (OSError, ValueError, msgspec.DecodeError) as error:
                 log.error("the connection to the guard failed: %s", error)
             finally:
@@ -124,7 +124,7 @@ class GuardLink:
 
     async def _listen(self, reader: asyncio.StreamReader, pid: int) -> None:
         try:
-            async for line in read_timely_lines(reader, lambda missed: self._set_late(missed >= LATE)):
+            async for line in read_timely_lines(reader, lambda missed: self._set_late(missed >= LATE_HEARTBEATS)):
                 report = msgspec.json.decode(line, type=Report)
                 self._set_late(False)
                 if pid and self._can_replace(report):
@@ -151,13 +151,13 @@ class GuardLink:
         return report.version < VERSION and phases <= harmless
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        spawned = -RESPAWN
+        spawned = -RESPAWN_SECONDS
         while True:
             with suppress(OSError):
                 return await asyncio.open_unix_connection(str(self._folder / SOCKET), limit=MAX_LINE_BYTES)
             if injected_launchers:
                 injected_launchers[-1](self._folder)
-            elif time.monotonic() >= spawned + RESPAWN:
+            elif time.monotonic() >= spawned + RESPAWN_SECONDS:
                 problem = await asyncio.to_thread(self._spawn)
                 spawned = time.monotonic()
                 if problem != self.problem:

@@ -31,7 +31,7 @@ class HostFacts:
 
     kill_obstacle: str = ""
     has_watchdog: bool = False
-    has_fence: bool = False
+    has_fence_command: bool = False
     hazards: tuple[Hazard, ...] = ()
     mount: ResourceRef | None = None
 
@@ -72,13 +72,15 @@ async def inspect_settings(context: covey.ComponentContext, definition: Definiti
     return digests
 
 
-def collect_hazards(host: HostFacts, status: Status, watchdog_problem: str = "") -> tuple[Hazard, ...]:
+def collect_hazards(
+    host: HostFacts, status: Status, watchdog_problem: str = "", *, has_fence_device: bool = False
+) -> tuple[Hazard, ...]:
     """Combine the host's facts with what the guard reports. Any of kill, watchdog and fence protects a process."""
     hazards = [*host.hazards, *(hazard for hazard in status.hazards if hazard.kind != "unprotected")]
     if watchdog_problem:
         hazards.append(_watchdog_hazard(watchdog_problem))
     has_watchdog = host.has_watchdog and not watchdog_problem
-    if not host.has_fence and not has_watchdog:
+    if not (host.has_fence_command or has_fence_device or has_watchdog):
         hazards += _unprotected_hazards(host, status)
     return tuple(dict.fromkeys(hazards))
 

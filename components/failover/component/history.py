@@ -7,6 +7,7 @@ import logging
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 
 import covey
 import msgspec
@@ -20,7 +21,7 @@ MAX_EVENTS = 100
 """The number of events that are kept for each service."""
 
 MAX_UNWRITTEN_EVENTS = 1000
-"""The number that a node holds while it cannot reach the registry."""
+"""The number of events that a node queues while it cannot reach the registry."""
 
 MAX_DETAIL_LENGTH = 500
 
@@ -86,7 +87,6 @@ async def record_event(bus: covey.Connection, service: str, event: Event) -> Non
 
 
 def new_event(node: str, event: str, detail: str) -> Event:
-    """Return an event that happens now."""
     return Event(round(covey.now().timestamp(), 3), node, event, detail[:MAX_DETAIL_LENGTH])
 
 
@@ -119,13 +119,8 @@ class History:
         """Write until cancelled."""
         retry = covey.RetryDelay(*RETRY)
         while await self._queued.wait():
-            try:
-                await append_event(self._bus, *self._unwritten[0])
-            except covey.CoveyError as error:
-                log.debug("cannot write the history: %s", error)
-                await retry.wait()
-                continue
-            retry.reset()
+            append = partial(append_event, self._bus, *self._unwritten[0])
+            await retry.until_success(append, partial(log.debug, "cannot write the history: %s"))
             self._unwritten.popleft()
             if not self._unwritten:
                 self._queued.clear()

@@ -33,7 +33,7 @@ async def inspect_nodes(
 
 
 async def _inspect_node(bus: covey.Connection, number: int, definitions: dict[str, Definition]) -> Inspection:
-    """The version is 0 for a node that takes no part in failover."""
+    """Start a node's component and ask it. The result has the version 0 if the node takes no part in failover."""
     timeout = INSPECT_TIMEOUT_SECONDS
     try:
         await call_dcm(bus, node=number, timeout=timeout + 1).component_wake(name="failover", wait=timeout)

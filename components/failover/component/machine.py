@@ -68,7 +68,7 @@ class ServiceMachine:
             own = Member({situation.name: status}, retiring, self.guard_version, generation=situation.generation)
             situation = dataclasses.replace(situation, members=situation.members | {self._me: own})
             self._track_health(now, situation.state, status)
-            if not self._stopped(status):
+            if not self._is_stopped_by_order(status):
                 self._stopped_since = None
             elif self._stopped_since is None:
                 self._stopped_since = now
@@ -93,8 +93,8 @@ class ServiceMachine:
         if self._was_blocked and not situation.defined and not state.active:
             return self._leave_alone(status, token, retiring)  # The block was all that was left of the service.
         self._was_blocked = False
-        if state.paused and (state.unguarded or not self._is_owner(state)):
-            if self._is_owner(state) and (updated := _update_roster(situation)) != state:
+        if state.paused and (state.unguarded or not state.is_owned_by(self._me)):
+            if state.is_owned_by(self._me) and (updated := _update_roster(situation)) != state:
                 return Decision("leave", "write", updated)
             return self._leave_alone(status, token, retiring)
         if status is not None and status.phase == "blocked" and status.epoch == state.epoch:
@@ -110,11 +110,11 @@ class ServiceMachine:
     # --- held, paused or blocked ------------------------------------------------------------------------------
 
     def _while_held(self, situation: Situation, status: Status | None, token: int | None) -> Decision:
-        """What is active stays so while this node reaches the registry, whose state may not name this node."""
+        """Leave active resources running, because the restored state may be wrong about their owner."""
         state = situation.state
         if status is None or status.phase != "stopped" or status.epoch != state.epoch:
             return Decision("keep")
-        if token is not None and not self._is_owner(state):
+        if token is not None and not state.is_owned_by(self._me):
             return Decision("keep", "release")
         return self._stand_by(situation, status, is_chosen=False, retiring=not situation.defined)
 
@@ -134,7 +134,7 @@ class ServiceMachine:
 
     def _record_failed_stop(self, situation: Situation, status: Status) -> Decision:
         state = situation.state
-        is_requested = state.stopped or (self._is_owner(state) and (state.restart or _is_being_edited(situation)))
+        is_requested = state.stopped or (state.is_owned_by(self._me) and (state.restart or _is_being_edited(situation)))
         escalate = situation.defined and not is_requested and not status.misconfigured
         blocked = state.blocking(self._me, status.problem, situation.definition.resources, escalate)
         return Decision(None, "write", blocked)
@@ -155,7 +155,7 @@ class ServiceMachine:
             return self._stand_by(situation, status, is_chosen, retiring)
         if status.phase == "found" and is_chosen:
             return self._seek_lock(situation)
-        if status.phase == "found" and not retiring and _awaits_comparison(situation):
+        if status.phase == "found" and not retiring and _is_best_copy_unknown(situation):
             return Decision("keep")
         return Decision("stop")
 
@@ -167,7 +167,7 @@ class ServiceMachine:
     def _stand_by(self, situation: Situation, status: Status, is_chosen: bool, retiring: bool) -> Decision:
         """The service is stopped here."""
         state = situation.state
-        if self._is_owner(state):
+        if state.is_owned_by(self._me):
             # A resource that was left running during a pause may still run, even if it can no longer be found.
             is_verified = not (state.unguarded and status.missing)
             if is_verified:
@@ -175,7 +175,7 @@ class ServiceMachine:
             if not situation.defined:  # Nothing would probe an undefined service again.
                 return Decision("keep", "write", state.blocking(self._me, status.missing, ()))
         if retiring:
-            is_done = self._stopped(status) and (situation.defined or not _has_replica(status))
+            is_done = self._is_stopped_by_order(status) and (situation.defined or not _has_replica(status))
             return Decision("stop", "finish" if is_done else "wait")
         if is_chosen:
             return self._seek_lock(situation)
@@ -191,7 +191,7 @@ class ServiceMachine:
         self, now: float, situation: Situation, status: Status | None, token: int, retiring: bool
     ) -> Decision:
         state = situation.state
-        has_claimed = self._is_owner(state) and state.token == token
+        has_claimed = state.is_owned_by(self._me) and state.token == token
         is_handing_over = self._handover_token == token
         if state.paused and has_claimed and not is_handing_over:
             return Decision(None, "write", replace(state, unguarded=True))
@@ -276,7 +276,7 @@ class ServiceMachine:
 
     def _restart(self, situation: Situation, status: Status | None) -> Decision:
         """The request ends only after the stop has been published, so that a report of the old run cannot follow it."""
-        is_published = self._stopped(status) and self._has_reported_stop
+        is_published = self._is_stopped_by_order(status) and self._has_reported_stop
         if not is_published or _has_primary(status):
             return Decision("stop")
         roster = situation.replication.before_restart() if situation.replication else None
@@ -327,10 +327,10 @@ class ServiceMachine:
 
     def _hand_over(self, now: float, situation: Situation, status: Status | None) -> Decision:
         """Stop the service, record that, and release the lock."""
-        if not self._stopped(status):
+        if not self._is_stopped_by_order(status):
             return Decision("stop")
         state, replication = situation.state, situation.replication
-        if not self._is_owner(state):
+        if not state.is_owned_by(self._me):
             return Decision("stop", "release")
         if replication is None:
             return Decision("stop", "write", replace(state.ended(), fenced=""))
@@ -340,10 +340,7 @@ class ServiceMachine:
             return Decision("stop")
         return Decision("stop", "write", replace(state.ended(), fenced="", roster=replication.after_stop()))
 
-    def _is_owner(self, state: State) -> bool:
-        return state.active and state.owner == self._me
-
-    def _stopped(self, status: Status | None) -> bool:
+    def _is_stopped_by_order(self, status: Status | None) -> bool:
         """Whether the service is stopped and the guard knows that it must stay so."""
         return self._mode == "stop" and status is not None and status.phase == "stopped"
 
@@ -353,8 +350,8 @@ def _update_roster(situation: Situation) -> State:
     return replace(situation.state, roster=replication.next_roster()) if replication else situation.state
 
 
-def _awaits_comparison(situation: Situation) -> bool:
-    """Whether it is open which copy is the right one. A database that is in use is not stopped for that."""
+def _is_best_copy_unknown(situation: Situation) -> bool:
+    """Whether the copies have yet to be compared. A database that was found running is not stopped meanwhile."""
     replication = situation.replication
     if replication is None or situation.state.stopped:
         return False

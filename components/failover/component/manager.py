@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import logging
 import os
 from collections.abc import Mapping
@@ -28,27 +27,24 @@ log = logging.getLogger(__name__)
 TOPIC = "failover.service"
 """Event `{name, phase, problem}`, published when a service changes on this node."""
 
-MEMBER_TTL = 4.0
+MEMBER_TTL_SECONDS = 4.0
 """Seconds after which the report of a silent node disappears."""
 
-PROBE_TIMEOUT_SECONDS = 15.0
-"""How long a first start waits for online nodes that do not report, such as those of an older release."""
-
-SILENCE = 35.0
+STATUS_TIMEOUT_SECONDS = 35.0
 """Seconds without a status of a service, after which this node tells the others not to wait for its probe."""
 
-REFRESH = 5.0
+REFRESH_SECONDS = 5.0
 """Seconds between checks for changed controller settings and online nodes."""
 
 STOP_EXTENSION_SECONDS = 10.0
 """The time that a leaving node asks for, again and again, while a service is still stopping."""
 
-CONFIRM_TIME = 3.0
+CONFIRM_STOP_SECONDS = 3.0
 """Seconds for recording a stop in the registry."""
 
 
 class Manager:
-    """One period of activity. Call `changed` whenever the mirror changes."""
+    """Runs for as long as this node has services. Call `changed` whenever the mirror changes."""
 
     def __init__(self, context: covey.ComponentContext, mirror: Mirror, fencer: Fencer) -> None:
         self._context = context
@@ -65,7 +61,6 @@ class Manager:
         self._silent_since: dict[str, float] = {}
 
     def changed(self) -> None:
-        """Wake all tasks."""
         for event in (*self._wakes.values(), *(agent.wake for agent, _ in self._agents.values())):
             event.set()
 
@@ -105,7 +100,7 @@ class Manager:
         self._shared.leaving = True
         self.changed()
         active_at = extended_at = now = covey.lease_clock()
-        while self._agents and not supervising.done() and now < active_at + CONFIRM_TIME:
+        while self._agents and not supervising.done() and now < active_at + CONFIRM_STOP_SECONDS:
             await asyncio.wait([supervising], timeout=0.1)
             now = covey.lease_clock()
             if any(self._is_unfinished(name) for name in self._agents):
@@ -143,12 +138,12 @@ class Manager:
             report = self._link.report
             if report is not None and shared.contact and not shared.leaving:
                 dropped &= report.services.keys()
-                wanted = (shared.plans.keys() & self._planner.duties().keys()) | (report.services.keys() - dropped)
+                wanted = (shared.plans.keys() & self._planner.definitions().keys()) | (report.services.keys() - dropped)
                 for name in wanted - self._agents.keys():
-                    agent = Agent(name, shared, PROBE_TIMEOUT_SECONDS)
+                    agent = Agent(name, shared)
                     self._agents[name] = agent, asyncio.create_task(agent.run())
                     self._agents[name][1].add_done_callback(lambda _: self.changed())
-            unused = report is not None and report.services.keys() <= dropped and not self._planner.duties()
+            unused = report is not None and report.services.keys() <= dropped and not self._planner.definitions()
             if not self._agents and (shared.leaving or unused):
                 return
             await self._wait("agents")
@@ -161,35 +156,34 @@ class Manager:
             update = partial(self._planner.update, everything=now >= refresh_at)
             if await retry.until_success(update, partial(log.debug, "cannot plan: %s")):
                 self.changed()
-            refresh_at = now + REFRESH if now >= refresh_at else refresh_at
-            await self._wait("plans", RETRY[0] if self._planner.waits else REFRESH)
+            refresh_at = now + REFRESH_SECONDS if now >= refresh_at else refresh_at
+            await self._wait("plans", RETRY[0] if self._planner.waits else REFRESH_SECONDS)
 
     # --- reports ----------------------------------------------------------------------------------------------
 
     def _statuses(self) -> dict[str, Status]:
         """Return the guard's statuses, with what only the component knows."""
-        statuses, link = {}, self._link
+        statuses, link, has_device = {}, self._link, self._shared.me in self._mirror.fenceable
         for name, (agent, _) in self._agents.items():
             if (status := link.latest(name)) is None or link.report is None:
                 continue
             host = self._planner.hosts.get(name, HostFacts())
-            if self._shared.me in self._mirror.fenceable:
-                host = dataclasses.replace(host, has_fence=True)
-            status = replace(status, hazards=collect_hazards(host, status, link.report.watchdog_problem))
+            hazards = collect_hazards(host, status, link.report.watchdog_problem, has_fence_device=has_device)
+            status = replace(status, hazards=hazards)
             if agent.fence_problem and not status.failed:
                 status = replace(status, failed=agent.fence_problem, fence_problem=agent.fence_problem, retry=False)
             statuses[name] = replace(status, failing="its guard does not respond") if link.late else status
         return statuses
 
     def _member(self) -> Member:
-        """Return the report. A node that cannot probe stands aside, or it would hold up every start elsewhere."""
+        """Return the report. Starts wait for all probes, so a node that cannot probe reports *missing*."""
         statuses, mirror, now = self._statuses(), self._mirror, covey.lease_clock()
         silent = mirror.definitions.keys() - statuses.keys()
         self._silent_since = {name: self._silent_since.get(name, now) for name in silent}
         for name, since in self._silent_since.items():
             situation = mirror.situation(name)
             known = (situation.definition.fingerprint, situation.state.epoch)
-            if self._link.problem or now >= since + SILENCE:
+            if self._link.problem or now >= since + STATUS_TIMEOUT_SECONDS:
                 problem = self._link.problem or "its guard or its controllers do not respond; see its log"
                 statuses[name] = Status("stopped", *known, missing=problem)
             elif name in self._planner.waits:
@@ -216,7 +210,10 @@ class Manager:
         while True:
             try:
                 if self._lease is None or not self._lease.held:
-                    self._lease, published = self._context.bus.lease(ttl=MEMBER_TTL, on_renew=self._renewed), None
+                    self._lease, published = (
+                        self._context.bus.lease(ttl=MEMBER_TTL_SECONDS, on_renew=self._renewed),
+                        None,
+                    )
                     self._lease.when_lost(self.changed)
                     await self._lease.acquire()
                 if (member := self._member()) != published:
@@ -231,7 +228,7 @@ class Manager:
                 await retry.wait()
                 continue
             retry.reset()
-            await self._wait("report", REFRESH)
+            await self._wait("report", REFRESH_SECONDS)
 
     async def _announce(self) -> None:
         """Log, publish and record the changes on this node."""

@@ -35,11 +35,11 @@ from ..model.placement import Situation
 log = logging.getLogger(__name__)
 
 
-WATCH = 20.0
+IDLE_POLL_SECONDS = 20.0
 """Seconds per long poll while no service is defined."""
 
-BUSY_WATCH = 1.0
-"""The same with services. A poll that went to a lost registry server delays a takeover until it times out."""
+BUSY_POLL_SECONDS = 1.0
+"""Seconds per long poll otherwise. It is short, since a poll to a lost server delays a takeover until it times out."""
 
 RETRY = (0.2, 1.0)
 """Back-off in seconds after a failed call. It is short, because it adds to a takeover that follows an election."""
@@ -52,7 +52,7 @@ UNDEFINED = Definition(resources=())
 
 
 class Mirror:
-    """Definitions, states and members by name. It never goes back in time.
+    """Definitions, states and members by name. An older change never replaces a newer one.
 
     `nodes`, `essential` and `absent_servers` date from `load_cluster`. The registry needs an *essential* node for a
     majority.
@@ -76,7 +76,6 @@ class Mirror:
         self.essential: frozenset[str] | None = None
         self.absent_servers: tuple[str, ...] = ()
         self._addresses: dict[str, str] = {}
-        self._hold_revision = 0
         self.generation = 0
         self._users: dict[tuple[str, str], list[str]] | None = None  # an index of `states`, built on demand
         self._bus = bus
@@ -106,12 +105,12 @@ class Mirror:
     @property
     def held(self) -> bool:
         """Whether the cluster waits for `covey cluster resume`."""
-        return bool(self._hold_revision)
+        return HOLD_KEY in self._markers.revisions
 
     @property
     def hold_guard(self) -> dict[str, Any]:
         """A comparison that fails if this copy predates a hold. A restore leaves the other revisions as they were."""
-        return {"key": HOLD_KEY, "mod_revision": self._hold_revision}
+        return {"key": HOLD_KEY, "mod_revision": self._markers.revisions.get(HOLD_KEY, 0)}
 
     @property
     def online(self) -> tuple[str, ...]:
@@ -121,7 +120,7 @@ class Mirror:
     async def follow(self, changed: Callable[[], None]) -> None:
         """Apply changes until cancelled."""
         prefixes = [PREFIX, HOLD_KEY, ROSTERS_KEY, covey.lock_prefix(LOCKS).rstrip("/")]
-        watch = self._bus.registry.watch(prefixes, poll=WATCH, timeout=2.0, retry=covey.RetryDelay(*RETRY))
+        watch = self._bus.registry.watch(prefixes, poll=IDLE_POLL_SECONDS, timeout=2.0, retry=covey.RetryDelay(*RETRY))
         async for batch in watch.batches():
             if any(not change.key.startswith(PREFIX) for change in batch.changes):
                 report = partial(log.debug, "cannot read the locks: %s")
@@ -130,11 +129,10 @@ class Mirror:
                 self.holders = {}
             self._apply(batch)
             is_used = any((self.definitions, self.states, self.members, self.standby, self.devices))
-            watch.poll = BUSY_WATCH if is_used else WATCH
+            watch.poll = BUSY_POLL_SECONDS if is_used else IDLE_POLL_SECONDS
             changed()
 
     def situation(self, name: str, awaited: tuple[str, ...] = ()) -> Situation:
-        """Return what is known about a service."""
         holder = self.holders[name].value if name in self.holders else ""
         holder = holder if isinstance(holder, str) and (holder or name not in self.holders) else "another program"
         definition, state = self.definitions.get(name, UNDEFINED), self.states.get(name, State())
@@ -166,7 +164,6 @@ class Mirror:
         return Target(node, services, self.devices_of(node), node in essential)
 
     def devices_of(self, node: str) -> dict[str, Device]:
-        """Return the devices that fence a node."""
         return {name: device for name, device in self.devices.items() if node in device.nodes}
 
     def fencer_of(self, node: str) -> str:
@@ -184,7 +181,7 @@ class Mirror:
                 troubled = {state.fenced, *(state.blocked if state.escalate else ())} - {"", node}
                 if other != name and troubled:
                     reasons[node] = f"a stop of {other} has failed on {min(troubled)} too"
-                if state.paused and state.active and state.owner == node:
+                if state.paused and state.is_owned_by(node):
                     reasons[node] = f"{node} runs the paused service {other}"
             if node in self.essential:
                 reasons[node] = f"the registry would lose its majority without {node}"
@@ -201,11 +198,8 @@ class Mirror:
 
     def leftovers(self, node: str) -> dict[str, State]:
         """Return the undefined services whose stop a node has yet to confirm."""
-        return {
-            name: state
-            for name, state in self.states.items()
-            if name not in self.definitions and (node in state.blocked or state.awaits_stop_on(node))
-        }
+        undefined = {name: state for name, state in self.states.items() if name not in self.definitions}
+        return {name: state for name, state in undefined.items() if state.awaits_stop_on(node)}
 
     def unchanged(self, name: str) -> list[dict[str, Any]]:
         """Return the comparisons that hold while a service's definition and state are as they are here."""
@@ -242,12 +236,9 @@ class Mirror:
             if mirror.apply(batch) and mirror is self._states:
                 self._users = None
             mirror.require_decoded()
-        self.definitions, self.states, self.devices = (
-            self._definitions.values,
-            self._states.values,
-            self._devices.values,
-        )
+        self.definitions = self._definitions.values
+        self.states = self._states.values
+        self.devices = self._devices.values
         self.members, self.standby = self._members.values, self._standby.values
         self.fenceable = frozenset(node for device in self.devices.values() for node in device.nodes)
-        self._hold_revision = self._markers.revisions.get(HOLD_KEY, 0)
         self.generation = self._markers.revisions.get(ROSTERS_KEY, 0)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import covey
 
-from ..model.messages import Instance
 from ..model.placement import Situation
 
 
@@ -18,14 +17,14 @@ def check_move(situation: Situation, target: str) -> None:
     if replication is None or owner in ("", target):
         return
     _check_successor(situation, target)
-    roster, unfit = replication.roster, _unfit(situation, owner)
+    roster, unfit = replication.roster, _unfit_reason(situation, owner)
     if unfit and roster and roster.synchronous and len(roster.synced) <= situation.definition.min_copies:
         raise _refusal(situation, f"commits would wait for {owner}, which would not start as a replica: {unfit}")
 
 
 def check_restart(situation: Situation) -> None:
     """Raise Refused if the primary would not start again."""
-    if unfit := _unfit(situation, situation.holder):
+    if unfit := _unfit_reason(situation, situation.holder):
         raise _refusal(situation, f"{situation.name} would not start again on {situation.holder}: {unfit}")
 
 
@@ -37,7 +36,7 @@ def check_standby(situation: Situation, node: str) -> None:
     is_awaited = replication.roster.synchronous and node in replication.roster.members
     if node == owner and (spares := situation.spares(node)):
         _check_successor(situation, spares[0])
-    elif node != owner and is_awaited and (unfit := _unfit(situation, owner)):
+    elif node != owner and is_awaited and (unfit := _unfit_reason(situation, owner)):
         raise _refusal(situation, f"the primary of {situation.name} would go on waiting for {node}: {unfit}")
 
 
@@ -60,8 +59,8 @@ def _check_successor(situation: Situation, node: str) -> None:
         raise _refusal(situation, f"{node} cannot take over {situation.name} now: {handicap}")
 
 
-def _unfit(situation: Situation, node: str) -> str:
-    return situation.replication.instances.get(node, Instance()).unfit if situation.replication else ""
+def _unfit_reason(situation: Situation, node: str) -> str:
+    return situation.replication.instance(node).unfit if situation.replication else ""
 
 
 def _refusal(situation: Situation, message: str) -> covey.Refused:

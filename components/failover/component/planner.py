@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from contextlib import suppress
 
@@ -16,6 +17,8 @@ from ..model.resources import narrow_source, only_adds_files
 from .hazards import HostFacts, inspect_host
 from .mirror import Mirror
 
+log = logging.getLogger(__name__)
+
 CONTROLLERS_TIMEOUT_SECONDS = 30.0
 """How long to wait for controllers that are starting, before their classes count as missing."""
 
@@ -23,7 +26,7 @@ REFRESH_TIMEOUT_SECONDS = 2.0
 """How long a takeover waits for the current settings, before it uses those of a few seconds ago."""
 
 
-def _awaited(definition: Definition, controllers: list[ControllerSummary]) -> str:
+def _awaited_controllers(definition: Definition, controllers: list[ControllerSummary]) -> str:
     """Return what a service waits for, or "". A controller that is starting may yet provide a class that it lacks."""
     starting = [each.name for each in controllers if each.state == "starting"]
     provided = {cls for each in controllers if each.state != "starting" for cls in each.classes}
@@ -52,7 +55,7 @@ class Planner:
         self._known_resources: set[ResourceRef] = set()
         self._begin_wait_for_controllers()
 
-    def duties(self) -> dict[str, Definition]:
+    def definitions(self) -> dict[str, Definition]:
         """Return the defined services, and those that were undefined while they may have been active here."""
         duties = dict(self._mirror.definitions)
         for name, state in self._mirror.leftovers(self._node).items():
@@ -61,13 +64,14 @@ class Planner:
         return duties
 
     def forget(self, name: str) -> None:
-        """Drop a service."""
         self.plans.pop(name, None)
         self.hosts.pop(name, None)
 
     async def update(self, *, everything: bool) -> bool:
         """Plan all services, or those whose definitions have changed. Return whether anything may have changed."""
-        due = {name: each for name, each in self.duties().items() if everything or not self._is_planned(name, each)}
+        due = {
+            name: each for name, each in self.definitions().items() if everything or not self._is_planned(name, each)
+        }
         if not due and not everything:
             self.waits = {}
             return False
@@ -88,10 +92,12 @@ class Planner:
 
     async def refresh(self, name: str) -> None:
         """Bring one plan up to date before a start, which may directly follow a reload."""
-        with suppress(covey.CoveyError, TimeoutError):
+        try:
             async with asyncio.timeout(REFRESH_TIMEOUT_SECONDS):
                 await self._context.refresh()
                 await self._plan(name)
+        except (covey.CoveyError, TimeoutError) as error:
+            log.warning("%s: using earlier settings, because the current ones cannot be read: %r", name, error)
 
     def _is_planned(self, name: str, definition: Definition) -> bool:
         return name in self.plans and self.plans[name].definition == definition
@@ -108,11 +114,11 @@ class Planner:
             return {}
         if status.node_state != "online":
             return dict.fromkeys(definitions, Wait("the node to come online", self._wait_ends_at))
-        subjects = {name: _awaited(definition, controllers) for name, definition in definitions.items()}
+        subjects = {name: _awaited_controllers(definition, controllers) for name, definition in definitions.items()}
         return {name: Wait(subject, self._wait_ends_at) for name, subject in subjects.items() if subject}
 
     async def _await_new_settings(self) -> None:
-        """A cluster file can bring a resource together with its controller's settings, which take longer to apply."""
+        """Wait for the controllers if there are new resources, whose settings may have come in the same file."""
         resources = {ref for each in self._mirror.definitions.values() for ref in (*each.resources, *each.watched)}
         new_resources = resources - self._known_resources
         self._known_resources = resources
@@ -123,7 +129,7 @@ class Planner:
 
     async def _plan(self, name: str) -> None:
         async with self._lock:
-            definition, last = self.duties().get(name), self.plans.get(name)
+            definition, last = self.definitions().get(name), self.plans.get(name)
             if definition is not None:
                 sources = [await self._source(ref, last, supervised=True) for ref in definition.resources]
                 watched = [await self._source(ref, last, supervised=False) for ref in definition.watched]

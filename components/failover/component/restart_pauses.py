@@ -80,7 +80,7 @@ class RestartPauses:
                     await self._wake.wait()
 
     async def _resume_if_due(self) -> float:
-        """Return the seconds that remain until then."""
+        """Return the seconds until the services are due to resume."""
         self._wake.clear()
         async with self._changing:
             if (remaining := self._resume_at - covey.lease_clock()) <= 0:

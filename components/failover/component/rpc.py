@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -30,7 +29,7 @@ from ..interface import (
     UndefinedService,
     call_failover,
 )
-from ..model.messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, Device, Instance, State, Status
+from ..model.messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, Device, State, Status
 from ..model.placement import Situation
 from ..model.settings import depends_on
 from . import explain, planned_stops
@@ -46,7 +45,7 @@ from .section import FailoverSection
 
 log = logging.getLogger(__name__)
 
-POLL = 0.05
+POLL_SECONDS = 0.05
 """Seconds between reads while a call waits for its effect."""
 
 RESUME_WAIT_SECONDS = 60.0
@@ -56,7 +55,7 @@ PROBE_WAIT_SECONDS = 15.0
 """How long the end of a hold waits for new probes. A service does not start until they have finished."""
 
 OWNER_TIMEOUT_SECONDS = 2.0
-"""How long that node may take to respond."""
+"""How long the owner of a paused service may take to respond before `resume` counts it as silent."""
 
 
 class FailoverService:
@@ -75,9 +74,8 @@ class FailoverService:
     async def ls(self) -> list[Service]:
         """List the services with their states and nodes."""
         mirror = await self._load()
-        return [
-            explain.row(situation, mirror.essential) for situation in await self._situations(mirror, _names(mirror))
-        ]
+        situations = await self._situations(mirror, _service_names(mirror))
+        return [explain.row(situation, mirror.essential) for situation in situations]
 
     @covey.verb()
     async def why(self, *, name: str) -> ExplainedService:
@@ -116,9 +114,7 @@ class FailoverService:
         for name, definition in services.items():
             status = Status(hazards=tuple(await inspect_units(self._context, definition)))
             host = inspect_host(definition, self._context.options.watchdog)
-            if has_device:
-                host = dataclasses.replace(host, has_fence=True)
-            hazards[name] = collect_hazards(host, status)
+            hazards[name] = collect_hazards(host, status, has_fence_device=has_device)
         return Inspection(VERSION, hazards, dict(zip(services, digests, strict=True)))
 
     @covey.verb(covey.Role.COMPONENT)
@@ -160,7 +156,7 @@ class FailoverService:
         inline = (exec_settings.get("options") or {}).get("classes") or ()
         rows = []
         for name, state in sorted(mirror.states.items()):
-            refs = state.resources if state.active and state.owner == node else ()
+            refs = state.resources if state.is_owned_by(node) else ()
             used = [(ref, controller_of[ref.cls]) for ref in refs if ref.cls in controller_of]
             used_settings = [each for each in settings if any(depends_on(*pair, each, inline) for pair in used)]
             used_controllers = sorted({controller for _, controller in used}.intersection(controllers))
@@ -172,7 +168,7 @@ class FailoverService:
     async def findings(self) -> list[covey.Finding]:
         """Return the problems of all services, for `covey doctor`."""
         mirror = await self._load()
-        situations = await self._situations(mirror, _names(mirror))
+        situations = await self._situations(mirror, _service_names(mirror))
         findings = [
             finding
             for situation in situations
@@ -210,7 +206,7 @@ class FailoverService:
             return False
 
         await self._change(request, "move", name, change, to=node)
-        return await self._until(name, arrived if wait else lambda _: True)
+        return await self._wait_until(name, arrived if wait else lambda _: True)
 
     @covey.verb(covey.Role.ADMIN)
     async def promote(self, request: covey.Request, *, name: str, to: str | int, wait: bool = True) -> Service:
@@ -227,7 +223,7 @@ class FailoverService:
                 _check_enabled(situation)
             if replication is None:
                 raise covey.Refused(f"{name} is not replicated", "use `covey failover move`")
-            instance = replication.instances.get(node, Instance())
+            instance = replication.instance(node)
             complete = situation.holder or situation.choice
             if complete and not (is_foreign or instance.kept):
                 raise covey.Refused(f"{complete} can run {name} without a loss", see_why)
@@ -241,7 +237,7 @@ class FailoverService:
             return situation.state.paused or (_has_started(situation) and situation.holder == node)
 
         await self._change(request, "promote", name, change, to=node)
-        return await self._until(name, promoted if wait else lambda _: True)
+        return await self._wait_until(name, promoted if wait else lambda _: True)
 
     @covey.verb(covey.Role.OPERATOR)
     async def stop(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
@@ -261,7 +257,7 @@ class FailoverService:
             return state not in ("running", "failing", "stopping")
 
         await self._change(request, "stop", name, change)
-        return await self._until(name, stopped if wait else lambda _: True)
+        return await self._wait_until(name, stopped if wait else lambda _: True)
 
     @covey.verb(covey.Role.OPERATOR)
     async def start(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
@@ -272,7 +268,7 @@ class FailoverService:
             return replace(situation.state, stopped=False)
 
         await self._change(request, "start", name, change)
-        return await self._until(name, _check_started if wait else lambda _: True)
+        return await self._wait_until(name, _check_started if wait else lambda _: True)
 
     @covey.verb(covey.Role.OPERATOR)
     async def restart(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
@@ -285,7 +281,7 @@ class FailoverService:
             _check_enabled(situation)
             if situation.held:
                 raise covey.Refused(f"{name} is not restarted: {HELD}", see_why)
-            if not (situation.state.active and situation.state.owner == situation.holder):
+            if not situation.state.is_owned_by(situation.holder):
                 raise covey.Refused(f"{name} is not running", see_why)
             planned_stops.check_restart(situation)
             node = situation.holder
@@ -303,7 +299,7 @@ class FailoverService:
             return True
 
         await self._change(request, "restart", name, change)
-        return await self._until(name, restarted if wait else lambda _: True)
+        return await self._wait_until(name, restarted if wait else lambda _: True)
 
     @covey.verb(covey.Role.OPERATOR)
     async def standby(self, request: covey.Request, *, name: str | int, wait: bool = True) -> list[Service]:
@@ -311,12 +307,12 @@ class FailoverService:
         node = await self._node_name(name)
         await (await self._load()).require_version(2, "`failover standby`")
         mirror = await self._load()
-        moving = [each for each in _names(mirror) if _is_active_on(mirror.situation(each), node)]
+        moving = [each for each in _service_names(mirror) if _is_active_on(mirror.situation(each), node)]
         if paused := [each for each in moving if mirror.states[each].paused]:
             raise covey.Refused(
                 f"the paused service {paused[0]} runs on {node}", f"run `covey failover resume {paused[0]}`"
             )
-        for each in _names(mirror):
+        for each in _service_names(mirror):
             planned_stops.check_standby(mirror.situation(each), node)
         for each in moving:
             await self._move_asynchronous_primary(mirror.situation(each), node)
@@ -335,7 +331,7 @@ class FailoverService:
         for each in moving:
             await self._record(request, each, "standby", node)
         for each in moving if wait else ():
-            await self._until(each, settled)
+            await self._wait_until(each, settled)
         return await self.ls()
 
     @covey.verb(covey.Role.OPERATOR)
@@ -357,7 +353,7 @@ class FailoverService:
         names = [name] if name is not None else sorted((await self._load()).definitions)
         for each in names:
             await self._change(request, "pause", each, change)
-        return [await self._until(each, _has_pause_settled) for each in names]
+        return [await self._wait_until(each, _has_pause_settled) for each in names]
 
     @covey.verb(covey.Role.OPERATOR)
     async def pause_for_restart(self, request: covey.Request, *, everywhere: bool = False) -> list[str]:
@@ -378,10 +374,10 @@ class FailoverService:
 
         async with self._restart_pauses.pausing():
             mirror = await self._load()
-            situations = [mirror.situation(name) for name in _names(mirror)]
+            situations = [mirror.situation(name) for name in _service_names(mirror)]
             for situation in [each for each in situations if change(each) != each.state]:
                 await self._change(request, "pause", situation.name, change, restart=True)
-            rows = [await self._until(each.name, _has_pause_settled) for each in situations if is_affected(each)]
+            rows = [await self._wait_until(each.name, _has_pause_settled) for each in situations if is_affected(each)]
         return [row.name for row in rows if row.paused_for == node]
 
     @covey.verb(covey.Role.OPERATOR)
@@ -418,7 +414,7 @@ class FailoverService:
                     ),
                     "try again when that node is back, or use --force to fence it and move the service",
                 )
-            await asyncio.sleep(10 * POLL)
+            await asyncio.sleep(10 * POLL_SECONDS)
 
     @covey.verb(covey.Role.COMPONENT)
     async def plan_resume(self, *, probe: bool = False) -> list[ServiceStep]:
@@ -426,12 +422,12 @@ class FailoverService:
         mirror = await self._load()
         for name in mirror.definitions if probe else ():
             while not await _request_probe(await self._load(), name):  # noqa: ASYNC110
-                await asyncio.sleep(POLL)
+                await asyncio.sleep(POLL_SECONDS)
         deadline = covey.lease_clock() + PROBE_WAIT_SECONDS
         while _is_probing(await mirror.load()) and covey.lease_clock() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(POLL)
+            await asyncio.sleep(POLL_SECONDS)
         reported = {name for member in mirror.members.values() for name in member.services}
-        situations = await self._situations(mirror, sorted(reported.union(_names(mirror))))
+        situations = await self._situations(mirror, sorted(reported.union(_service_names(mirror))))
         return [step for situation in situations for step in explain.steps_after_hold(situation)]
 
     @covey.verb(covey.Role.OPERATOR)
@@ -453,7 +449,7 @@ class FailoverService:
                 state = state.ended()  # a lock that the owner still holds must expire all the same
             return replace(state.unblocked(), target="", fenced="", epoch=state.epoch + 1)
 
-        names = [name] if name is not None else _names(await self._load())
+        names = [name] if name is not None else _service_names(await self._load())
         return [await self._change(request, "clear", each, change, force=force) for each in names]
 
     @covey.verb(covey.Role.ADMIN)
@@ -464,20 +460,17 @@ class FailoverService:
             _check_defined(mirror.situation(name))
             if mirror.held and mirror.situation(name).active_nodes:
                 raise covey.Refused(f"{name} is active, and {HELD}", f"`covey failover stop {name}` stops it then")
-            state = mirror.situation(name).state.retired()
-            then = [
-                {"op": "delete", "key": SERVICES + name},
-                {"op": "delete", "key": HISTORY + name},
-                {"op": "put", "key": STATES + name, "value": msgspec.to_builtins(state)}
-                if state
-                else {"op": "delete", "key": STATES + name},
-            ]
+            then = [{"op": "delete", "key": SERVICES + name}, {"op": "delete", "key": HISTORY + name}]
+            if retained := mirror.situation(name).state.retired():
+                then.append({"op": "put", "key": STATES + name, "value": msgspec.to_builtins(retained)})
+            else:
+                then.append({"op": "delete", "key": STATES + name})
             section = FailoverSection(self._bus)
             if await section.commit(self._bus, request, "failover undefine", compare=mirror.unchanged(name), then=then):
                 break
         await self._audit(request, "undefine", service=name)
         while _is_being_removed((await mirror.load()).situation(name)):  # noqa: ASYNC110
-            await asyncio.sleep(POLL)
+            await asyncio.sleep(POLL_SECONDS)
         state = mirror.situation(name).state
         if state.blocked:
             raise covey.Failed(f"{name} is undefined, but {explain.summary(mirror.situation(name))[2]}")
@@ -485,7 +478,7 @@ class FailoverService:
 
     async def _load(self, name: str | None = None) -> Mirror:
         mirror = await Mirror(self._bus).load()
-        if name is not None and name not in _names(mirror):
+        if name is not None and name not in _service_names(mirror):
             known = ", ".join(sorted(mirror.definitions)[:20])
             hint = f"defined: {known}" if known else "define one with `covey failover define FILE`"
             raise covey.NotFound(f"there is no failover service '{name}'", hint)
@@ -495,7 +488,7 @@ class FailoverService:
         return mirror
 
     async def _move_asynchronous_primary(self, situation: Situation, node: str) -> None:
-        """In a move, a primary takes its service back if no replica has got all writes. In standby, it could not."""
+        """Move the service first. If no replica gets all writes, its node takes it back, which standby would forbid."""
         name, state, spares = situation.name, situation.state, situation.spares(node)
         is_asynchronous = state.roster is not None and not state.roster.synchronous
         if not (is_asynchronous and spares and _has_started(situation)) or situation.held:
@@ -508,7 +501,7 @@ class FailoverService:
 
         await self._store(name, lambda later: replace(later.state, target=spares[0]))
         try:
-            service = await self._until(name, has_ended)
+            service = await self._wait_until(name, has_ended)
         finally:
             await self._store(name, lambda later: replace(later.state, target=""))
         if service.node == node:
@@ -562,14 +555,14 @@ class FailoverService:
             if await mirror.write(name, state, mirror.unchanged(name)):
                 return True
 
-    async def _until(self, name: str, holds: Callable[[Situation], bool]) -> Service:
-        """During a hold, the command has no effect to wait for, and the result says so."""
+    async def _wait_until(self, name: str, holds: Callable[[Situation], bool]) -> Service:
+        """Poll until a condition holds. While the cluster is held, commands have no effect, so return at once."""
         while True:
             mirror = await self._load(name)
             situation = mirror.situation(name)
             if situation.held or holds(situation):
                 return explain.row(situation, mirror.essential)
-            await asyncio.sleep(POLL)
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _record(self, request: covey.Request, name: str, command: str, argument: str) -> None:
         detail = f"{command} {argument}".strip() + f", by uid {request.uid}"
@@ -596,13 +589,13 @@ def _format_time(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _names(mirror: Mirror) -> list[str]:
+def _service_names(mirror: Mirror) -> list[str]:
     """Return the defined services, and the undefined ones that may still be active."""
     return sorted({*mirror.definitions, *(name for name, state in mirror.states.items() if state.retired())})
 
 
 async def _request_probe(mirror: Mirror, name: str) -> bool:
-    """Start a new epoch, and return False if a race was lost. A failed stop must not be forgotten."""
+    """Start a new epoch, unless that would erase a failed stop. Return False if the state has changed meanwhile."""
     state = mirror.situation(name).state
     if state.blocked or state.paused:
         return True
@@ -630,7 +623,7 @@ def _check_managed(situation: Situation) -> None:
 
 
 def _is_active_on(situation: Situation, node: str) -> bool:
-    return situation.holder == node or (situation.state.active and situation.state.owner == node)
+    return situation.holder == node or situation.state.is_owned_by(node)
 
 
 def _has_pause_settled(situation: Situation) -> bool:

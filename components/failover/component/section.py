@@ -15,7 +15,7 @@ from ..interface import Inspection, describe_loss
 from ..model.messages import HISTORY, OTHER_UNIT_SUFFIXES, SERVICES, STATES, Definition, Hazard, ResourceRef
 from ..model.resources import is_agent, is_unit, state_attribute
 from ..model.settings import compare_settings
-from .definition import MAX_SERVICES, ServiceEntry, fits, shortest_lease, stored, written
+from .definition import MAX_SERVICES, ServiceEntry, as_file_entry, lease_fits, shortest_lease
 from .device_section import FencingSection
 from .effects import predict
 from .explain import OLD_RELEASE, majority_hint, new_terms_hint, old_terms
@@ -40,10 +40,11 @@ class FailoverSection(covey.Section):
         self._resources = call_resources(bus)
 
     def encode(self, entry: ServiceEntry) -> Any:
-        return stored(entry.definition())
+        # The round trip through JSON makes the value compare equal to one that was read from the registry.
+        return msgspec.json.decode(msgspec.json.encode(entry.definition()))
 
     def decode(self, value: Any) -> Any:
-        return written(value)
+        return as_file_entry(value)
 
     def needed_features(self, entry: ServiceEntry) -> Iterator[tuple[str, str]]:
         yield from super().needed_features(entry)
@@ -92,7 +93,7 @@ class FailoverSection(covey.Section):
             if suggestion := await suggest_requirement(self._bus, name, definition):
                 draft.warn(suggestion)
             for path, ref, managed in _list_uses(draft, name, owners):
-                if managed and (former := _unsettled(mirror, name, ref)):
+                if managed and (former := _service_on_silent_node(mirror, name, ref)):
                     message = f"{ref} may still be active as part of the service {former}"
                     draft.error(path, message, f"see `covey failover why {former}`")
                 else:
@@ -217,7 +218,7 @@ def _announce_effects(draft: covey.SectionDraft, mirror: Mirror) -> None:
             draft.effects_require(**comparison)
 
 
-def _unsettled(mirror: Mirror, name: str, ref: ResourceRef) -> str:
+def _service_on_silent_node(mirror: Mirror, name: str, ref: ResourceRef) -> str:
     """Return another service that may have a resource active on a node that does not report, or "".
 
     Safety does not depend on this check: the new service would wait, but possibly for ever.
@@ -244,7 +245,7 @@ def _check_settings(draft: covey.SectionDraft, name: str, definition: Definition
         draft.error((name,), "there is nothing to run", "add `resources` or `replicated`")
     elif not definition.resources:
         draft.error((name, "resources"), "all resources are only checked, so there is nothing to run")
-    if not fits(definition):
+    if not lease_fits(definition):
         draft.error(
             (name, "lease"),
             f"a stop time of {definition.stop_timeout:g}s does not fit in a lease of {definition.ttl:g}s",
@@ -258,7 +259,9 @@ def _check_actions(draft: covey.SectionDraft, path: Path, ref: ResourceRef, desc
         if action not in actions:
             hint = f"name the action with `{field}:`; {_suggestion(action, list(actions))}"
             draft.error(path, f"the class {ref.cls} has no action {action}", hint)
-        elif required := [argument["name"] for argument in actions[action].get("arguments", ()) if _required(argument)]:
+            continue
+        arguments = actions[action].get("arguments", ())
+        if required := [each["name"] for each in arguments if not (each.get("has_default") or each.get("optional"))]:
             draft.error(path, f"{ref.cls}.{action} needs the argument {required[0]}, and failover passes none")
     if is_agent(ref) and ref.start == "Promote":
         message = "a promotion as a start action could choose a replica that lacks writes"
@@ -319,7 +322,3 @@ def _check_nodes(
     if essential and len(candidates) > 1:
         message = f"no node can take over {name} if {' or '.join(essential)} is lost"
         draft.warn(f"{message}, because the registry would lose its majority; {majority_hint(mirror.absent_servers)}")
-
-
-def _required(argument: Mapping[str, Any]) -> bool:
-    return not (argument.get("has_default") or argument.get("optional"))

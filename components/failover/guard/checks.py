@@ -19,7 +19,7 @@ RESTART_DELAY_SECONDS = (2.0, 30.0)
 """The first and the longest delay. The first restart is immediate."""
 
 RETRY_DELAY_SECONDS = (30.0, 300.0)
-"""The same for a node that has used up its restarts."""
+"""The first and the longest delay for an addition, and on a node that has used up its restarts."""
 
 
 class Check:
@@ -43,7 +43,6 @@ class Check:
         return [self.pending]
 
     def record(self, now: float, outcome: Outcome, problem: str, definition: Definition) -> None:
-        """Take the result of the pending read."""
         self.pending, self.has_result = None, True
         interval = definition.monitor if self._operation == "monitor" else min(definition.monitor, RECHECK_SECONDS)
         if outcome in ("running", "unknown"):
@@ -60,7 +59,7 @@ class Check:
                 interval = min(interval, RECHECK_SECONDS)
         self.due_at = now + interval
 
-    def suspicion(self, now: float) -> str:
+    def health_problem(self, now: float) -> str:
         """Return why the resource is not known to be healthy, or ""."""
         if not self.problem and self.pending is not None and now >= self._began_at + TOLERANCE_SECONDS:
             return f"the check of {self._ref} has been running for more than {TOLERANCE_SECONDS:g} s"
@@ -116,7 +115,7 @@ class Failures:
         return self.times[-1] + covey.backoff(*RESTART_DELAY_SECONDS, count - 2) if count > 1 else 0.0
 
 
-class Setback:
+class AdditionFailure:
     """The last failure of an addition, which does not count against the service. `problem` is empty without one."""
 
     def __init__(self) -> None:

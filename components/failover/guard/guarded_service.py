@@ -11,7 +11,7 @@ import asyncio
 import dataclasses
 import logging
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -61,7 +61,7 @@ class GuardedService:
         record = files.load_record(name)
         self.number = 0
         self._name, self._files, self._wake, self._arm = name, files, wake, arm
-        self._planned = plan  # As the component has sent it. `_wanted` may hold its first source back.
+        self._planned = plan  # As sent by the component. `_wanted` differs while `InstanceSource` refuses it.
         self._wanted, self._used = plan, record.plan if record else plan
         self._first_watched_sources = plan.watched_sources  # The worker may have loaded code that is outdated now.
         self._started = set(record.started if record else ())
@@ -76,7 +76,6 @@ class GuardedService:
         self._observations: dict[ResourceRef, Observation] = {}
         self._unit_cgroups: set[Path] = set()
         self._unit_restarts: dict[ResourceRef, int] = {}  # systemd's count at the last read.
-        self._tasks: set[asyncio.Task[None]] = set()
         self._corrections: dict[ResourceRef, Source | None] = {}  # The settings of the last retry of a stop.
         self._unrunnable_stops: set[ResourceRef] = set()
         self._recovered = False
@@ -109,7 +108,7 @@ class GuardedService:
         if self._can_replace_plan():
             self._wake()
         self._update_record(previous_phase)
-        self._prepare_or_rest()
+        self._prepare_or_release_worker()
         self._log_changes(self._add_instance(now, self.runner.status(now)))
 
     def wake_at(self, now: float) -> float | None:
@@ -117,12 +116,12 @@ class GuardedService:
         times = [self.runner.wake_at(now), self._replica.wake_at(now) if self._replica else None]
         return min((at for at in times if at is not None), default=None)
 
-    def _prepare_or_rest(self) -> None:
+    def _prepare_or_release_worker(self) -> None:
         is_stopped, order = self.runner.phase == "stopped", self.runner.order
         if not (is_stopped and order.expected):
             self._preparation = None
             if is_stopped and order.mode != "run" and self._replica is None:
-                self._workers.rest()
+                self._workers.release_own()
         elif self._preparation is None:
             self._preparation = self._workers.prepare(self._used)
             self._preparation.add_done_callback(lambda _: self._wake())
@@ -167,12 +166,11 @@ class GuardedService:
     def _is_misconfigured(self) -> bool:
         """Whether all that is left of a failed stop is unreadable, has never worked, or has an unrunnable stop."""
         active = set(self.runner.active)
-        return bool(active) and active <= self.runner.doubted.union(self._unrunnable_stops, self.runner.additions)
+        return bool(active) and active <= self.runner.unreadable.union(self._unrunnable_stops, self.runner.additions)
 
     async def close(self) -> None:
         """End the worker, and remove the cgroup unless the service is left running."""
         await self._workers.close()
-        await asyncio.gather(*self._tasks)
         for _ in range(20 if self.runner.phase == "stopped" else 1):  # The keeper exits just after the worker.
             with suppress(OSError):
                 if self._cgroup is not None and self._cgroup.exists():
@@ -221,9 +219,8 @@ class GuardedService:
         runner, order = self.runner, self.runner.order
         cleared = runner.phase == "blocked" and order.epoch != runner.failures.epoch
         claimed = order.mode != "run" or order.fingerprint == self._wanted.definition.fingerprint
-        return (
-            (runner.phase == "stopped" or cleared) and claimed and (self._needs_new_plan() or bool(self._workers.stuck))
-        )
+        needs_new_worker = self._needs_new_plan() or bool(self._workers.stuck)
+        return (runner.phase == "stopped" or cleared) and claimed and needs_new_worker
 
     def _follow_plan(self) -> None:
         runner, used, wanted = self.runner, self._used, self._wanted
@@ -235,7 +232,7 @@ class GuardedService:
             self._used, self._observations = wanted, {}
             self._first_watched_sources = wanted.watched_sources
             self._unit_cgroups.clear()  # A unit may have been passed to another service.
-            self.runner = runner.succeed(wanted.definition)
+            self.runner = runner.replacement(wanted.definition)
             self._corrections = {}
         elif wanted.definition.resources == used.definition.resources:
             runner.definition = wanted.definition
@@ -245,7 +242,7 @@ class GuardedService:
         self.runner.upcoming = wanted.definition if is_claimed and has_changed else None
         if self.runner.phase == "running":
             self._take_corrected_additions()
-        self.runner.on_hold = self._needs_new_plan() or (self._replica is not None and self._replica.busy)
+        self.runner.start_deferred = self._needs_new_plan() or (self._replica is not None and self._replica.busy)
         self.runner.correctable = self._newer_sources().keys() - self._corrections.keys()
 
     def _take_changed_resources(self) -> None:
@@ -255,13 +252,13 @@ class GuardedService:
         self._forget_removed_resources()
 
     def _take_corrected_additions(self) -> None:
-        """Only additions that have failed are inactive in a running service."""
+        """Use new settings for the inactive resources of a running service, which are additions that have failed."""
         if corrected := {ref: self._wanted.source(ref) for ref in self._outdated() if ref not in self.runner.active}:
             self._used = replace(self._used, sources=tuple((self._used.resource_sources | corrected).values()))
             self.runner.reconfigure(corrected)
 
     def _forget_removed_resources(self) -> None:
-        """A unit may be passed to another service, whose processes a kill must not hit."""
+        """Forget their cgroups too, since a removed unit may join another service, which a kill must not hit."""
         resources = self._used.definition.resources
         self._started.intersection_update(resources)
         self._observations = {ref: each for ref, each in self._observations.items() if ref in resources}
@@ -284,7 +281,7 @@ class GuardedService:
         """Corrected settings may name another address or path, so those of the start still verify the stop."""
         if step.corrected:
             return self._newer_sources().get(step.ref) or self._used.source(step.ref)
-        if step.ref in self._corrections and (step.operation == "stop" or step.ref in self.runner.doubted):
+        if step.ref in self._corrections and (step.operation == "stop" or step.ref in self.runner.unreadable):
             return self._corrections[step.ref]
         return self._used.source(step.ref)
 
@@ -345,7 +342,7 @@ class GuardedService:
         if isinstance(effect, Cancel):
             self._workers.interrupt(lambda step: step is effect.step)
         elif isinstance(effect, Kill):
-            self._run_task(self._kill(self.runner, effect))
+            self._workers.track(self._kill(self.runner, effect))
         else:
             try:
                 if effect.operation in ("start", "monitor"):
@@ -359,18 +356,19 @@ class GuardedService:
                 timeout = self._observations.get(effect.ref, Observation()).start_timeout
                 start = SlowStart(str(effect.ref), time.time(), timeout)
                 self._last_start = covey.lease_clock() + SLOW_START_SECONDS, start
-            runner = self.runner
-            self._send(effect).add_done_callback(lambda result: self._finish(runner, effect, result.result()))
+            self._send_for_runner(self.runner, effect)
             if effect.operation == "start" and is_unit(effect.ref):
                 asyncio.get_running_loop().call_later(UNIT_READ_DELAY_SECONDS, self._read_unit, effect.ref)
 
     def _send(self, step: Step) -> asyncio.Future[Result]:
         return self._workers.perform(step, self._source_for(step), self._used, self.runner.phase)
 
+    def _send_for_runner(self, runner: Runner, step: Step) -> None:
+        self._send(step).add_done_callback(lambda result: self._finish(runner, step, result.result()))
+
     def _read_unit(self, ref: ResourceRef) -> None:
         if self.runner.phase in ("starting", "running", "stopping"):
-            step, runner = Step("monitor", ref), self.runner
-            self._send(step).add_done_callback(lambda result: self._finish(runner, step, result.result()))
+            self._send_for_runner(self.runner, Step("monitor", ref))
 
     def _finish(self, runner: Runner, step: Step, result: Result) -> None:
         if runner is self.runner:
@@ -386,7 +384,7 @@ class GuardedService:
             self._wake()
 
     def _count_crashes(self, step: Step, result: Result) -> None:
-        """A unit that systemd restarts between two monitors looks healthy to both."""
+        """Compare systemd's restart counts, since a unit that crashes between two checks looks healthy to both."""
         if result.observation is None or result.observation.restarts is None:
             return
         restarts = result.observation.restarts
@@ -456,18 +454,13 @@ class GuardedService:
         """Return the processes that the service's start actions have left behind."""
         return find_processes((), *self._workers.pids)
 
-    def _run_task(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
 
 def _new_replica(plan: Plan) -> Replica | None:
     return Replica(plan.definition.replicated) if plan.definition.replicated else None
 
 
 def _outcome(step: Step, result: Result) -> Outcome:
-    """Only systemd tells a resource that has failed from a probe that has. An agent exits with 1 in both cases."""
+    """A failed probe is *unreadable* unless systemd has answered: an agent exits with 1 whether it is active or not."""
     shows_activity = is_unit(step.ref) and result.observation is not None
     if step.operation == "probe" and result.outcome == "failed" and not shows_activity:
         return "unreadable"

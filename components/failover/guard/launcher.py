@@ -39,7 +39,6 @@ class Launcher:
         return service_cgroup(guard_directory, service)
 
     async def kill(self, targets: Targets) -> tuple[int, list[int]]:
-        """Kill a service's processes; see `processes.kill_targets`."""
         return await kill_targets(targets)
 
     async def start(self, connection: socket.socket, group: str | None) -> None:
@@ -90,7 +89,7 @@ class Launcher:
             control.close()
 
     async def _fork(self, kind: bytes, connection: socket.socket) -> None:
-        """An upgrade replaces the server, whose built-in controllers are outdated then."""
+        """Have the server fork a worker. After an upgrade its imports are outdated, so a new server is started."""
         status = await asyncio.to_thread(_KEEPER_FILE.stat)
         installation = status.st_ino, status.st_mtime_ns
         if installation == self._installation and _pass_socket(self._control, kind, connection):

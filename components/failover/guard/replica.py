@@ -50,7 +50,7 @@ KEPT = "so it is kept; move its data away to get a replica there"
 ACTIVITIES: dict[Operation, str] = {"launch": "starting", "halt": "stopping", "rejoin": "copying the primary's data"}
 
 
-class _Progress(NamedTuple):
+class _PublishedProgress(NamedTuple):
     """The status and the lags whose offsets are published, and when they were read."""
 
     at: float
@@ -84,15 +84,15 @@ class Replica:
         self._failures = 0
         self._problem = ""
         self._followed: Assignment | None = None
-        self._diverged: tuple[str, int] | None = None  # A data id, and the term that it cannot follow.
+        self._diverged_from: tuple[str, int] | None = None  # A data id, and the term that it cannot follow.
         self._fork: int | None = None  # The offset from which that copy has writes of its own.
         self._configured: Assignment | None = None
         self._repaired: tuple[float, tuple[str, ...]] = 0.0, ()  # When the primary was configured, and its alerts then.
-        self._mark: int | None = None  # The primary's offset once it obeyed the current assignment.
+        self._catch_up_offset: int | None = None  # The primary's offset when it first obeyed the assignment.
         self._lapsed = False
         self._streams = Streams()
         self._replay = Replay()
-        self._progress = _Progress(0.0, covey.InstanceStatus(role="stopped"), {})
+        self._progress = _PublishedProgress(0.0, covey.InstanceStatus(role="stopped"), {})
 
     # --- inputs -----------------------------------------------------------------------------------------------
 
@@ -106,12 +106,11 @@ class Replica:
             self._streams = Streams()
             self._configured = self._followed = None
         self._assignment, self._duty, self._changed_at = assignment, duty, now
-        self._mark = None
+        self._catch_up_offset = None
         self._not_before.clear()
         self._read_again()
 
     def done(self, now: float, step: Step, result: Result) -> None:
-        """Take the result of a step."""
         if step is self._read:
             self._record_read(now, result)
         elif step is self._call:
@@ -135,7 +134,7 @@ class Replica:
         if self._leads and status.role == "primary" and status.position is not None:
             self._observe_primary(now, status, status.position[1], assignment)
         self._replay.observe(now, status)
-        progress = _Progress(now, status, self._streams.lags)
+        progress = _PublishedProgress(now, status, self._streams.lags)
         is_due = now >= self._progress.at + PROGRESS_SECONDS
         if assignment.vacant or is_due or progress.outline != self._progress.outline:
             self._progress = progress
@@ -146,16 +145,16 @@ class Replica:
         ignores_member = not set(assignment.synced) <= set(status.wait_for)
         self._lapsed = bool(assignment.synced) and (self._lapsed or ignores_member)
         if not (self._is_fresh and self._is_configured(status, assignment)):
-            self._mark = None
-        elif self._mark is None:
-            self._mark = offset
+            self._catch_up_offset = None
+        elif self._catch_up_offset is None:
+            self._catch_up_offset = offset
 
     def _record_call(self, now: float, step: Step, result: Result) -> None:
         self._call = None
         self._failing_since = None
         self._read_again()
         if result.diverged and self.status is not None and step.assignment is not None:
-            self._diverged = self.status.data_id, step.assignment.term
+            self._diverged_from = self.status.data_id, step.assignment.term
             self._fork = result.fork
             self._problem = result.reason
         elif result.outcome in ("failed", "missing"):
@@ -168,7 +167,7 @@ class Replica:
             self._failures, self._problem = 0, ""
             self._followed = step.assignment if step.operation == "follow" else None
             self._configured = step.assignment if step.operation == "configure" else None
-            self._diverged = self._diverged if step.operation != "rejoin" else None
+            self._diverged_from = self._diverged_from if step.operation != "rejoin" else None
 
     # --- queries ----------------------------------------------------------------------------------------------
 
@@ -220,8 +219,8 @@ class Replica:
             return instance
         return replace(
             instance,
-            applied=None if self._mark is None else (assignment.term, assignment.serial),
-            caught_up=() if self._mark is None else self._streams.reached(self._mark),
+            applied=None if self._catch_up_offset is None else (assignment.term, assignment.serial),
+            caught_up=() if self._catch_up_offset is None else self._streams.reached(self._catch_up_offset),
             current=self._streams.current,
             lagging=self._streams.lagging(assignment.replicas),
             lapsed=self._lapsed,
@@ -237,7 +236,7 @@ class Replica:
         return self._configured == assignment and set(status.wait_for) == set(assignment.wait_for)
 
     def _has_diverged(self, status: covey.InstanceStatus, assignment: Assignment) -> bool:
-        return bool(assignment.primary) and self._diverged == (status.data_id, assignment.term)
+        return bool(assignment.primary) and self._diverged_from == (status.data_id, assignment.term)
 
     def _refusal(self, status: covey.InstanceStatus, assignment: Assignment) -> str:
         """Return why this copy is left to an operator, or ""."""
@@ -268,7 +267,7 @@ class Replica:
             effects.append(Cancel(self._call))
         if self._call is None and self._is_fresh:
             operation = self._next_call(now)
-            if operation is None and self._diverged is None:
+            if operation is None and self._diverged_from is None:
                 self._failures, self._problem = 0, ""
             elif operation is not None and now >= self._not_before.get(operation, 0.0):
                 self._call = Step(operation, self._ref, assignment=self._assignment)
@@ -282,7 +281,7 @@ class Replica:
         return effects
 
     def _is_obsolete(self, call: Step) -> bool:
-        """A long copy goes on while the primary merely fails to report."""
+        """Whether a call should be cancelled. A *rejoin* takes long, so it goes on while the primary is only silent."""
         assignment = self._assignment
         if call.assignment is None or call.operation in ("halt", "configure"):
             return False

@@ -17,7 +17,7 @@ import msgspec
 
 from ..model.messages import Definition, Order, Phase, ResourceRef, Status, common_prefix
 from ..model.steps import Effect, Kill, Operation, Outcome, Step
-from .checks import Check, Failures, Setback
+from .checks import AdditionFailure, Check, Failures
 from .replica import Duty
 from .stopping import RECOVERY_STOP_SECONDS, StopSequence
 
@@ -25,7 +25,7 @@ STANDBY_PROBE_SECONDS = 30.0
 """The time between probes of a stopped service."""
 
 MISSING_PROBE_SECONDS = 5.0
-"""The same while a resource is missing."""
+"""The time between probes while a resource is missing."""
 
 STALLED_STOP_SECONDS = 20.0
 """How long a planned stop may take before the service counts as down, unless its `stop_timeout` is longer."""
@@ -34,7 +34,7 @@ STALLED_START_SECONDS = 10.0
 """How long a replicated service may fail to serve on its node before it counts as down."""
 
 PROMOTION_SECONDS = 30.0
-"""How long that node may take to get a primary, while another copy could serve."""
+"""How long the owner may take to promote its instance, while another copy could serve."""
 
 ABSENT = ("stopped", "missing")
 """What is known about a resource that needs no stop."""
@@ -46,9 +46,9 @@ class Runner:
     """One service on one node.
 
     `definition` may be replaced by one with the same resources. A running service changes over to `upcoming`, which
-    has others. While `on_hold` is set, a stopped service does not start. `has_daemon` says whether the node's daemon is
-    connected to the guard. `doubted` resources have never been seen active here, nor stopped, because their probes
-    cannot be read. `correctable` ones have newer settings than those that their stops use.
+    has others. While `start_deferred` is set, a stopped service does not start. `has_daemon` says whether the node's
+    daemon is connected to the guard. `unreadable` resources have never been seen active here, nor stopped, because
+    their probes fail. `correctable` ones have newer settings than those that their stops use.
     """
 
     def __init__(
@@ -65,10 +65,10 @@ class Runner:
         self.order = order
         self.phase: Phase = "probing"
         self.failures = failures or Failures(order.epoch)
-        self.on_hold = False
+        self.start_deferred = False
         self.has_daemon = True
         self.upcoming: Definition | None = None
-        self.doubted: set[ResourceRef] = set()
+        self.unreadable: set[ResourceRef] = set()
         self.correctable: Collection[ResourceRef] = ()
         self._inherited = inherited
         self._known: dict[ResourceRef, Outcome] = dict.fromkeys(stopped, "stopped")
@@ -86,10 +86,10 @@ class Runner:
         self._has_survivors = False  # Whether the last stop has left processes that cannot be killed.
         self._has_run = False  # Whether the service has been running since it was last stopped as a whole.
         self._checked: set[ResourceRef] = set()  # The resources that have passed a check.
-        self._setback = Setback()
+        self._addition_failure = AdditionFailure()
         self._outage_since: float | None = None  # Since when a replicated service should serve here, and does not.
 
-    def succeed(self, definition: Definition) -> Runner:
+    def replacement(self, definition: Definition) -> Runner:
         """Return a runner that probes a changed service again, and remembers its failures and what was stopped."""
         absent = {ref.identity for ref, outcome in self._known.items() if outcome in ABSENT}
         stopped = [ref for ref in definition.resources if ref.identity in absent]
@@ -107,15 +107,14 @@ class Runner:
         """Note that inactive resources have new settings. Their failures no longer count, and they need a probe."""
         self.failures.retain({*self.definition.resources, *self.definition.checks}.difference(resources))
         self._known |= {ref: "missing" for ref in resources if self._known.get(ref) in ABSENT}
-        if self._setback.ref in resources:
-            self._setback.retry_at = 0.0
+        if self._addition_failure.ref in resources:
+            self._addition_failure.retry_at = 0.0
 
     def retry_stop(self, now: float) -> None:
         """Stop a service again if `may_retry_stop`."""
         self._begin_stop(now, "its settings have changed since a stop failed")
 
     def done(self, now: float, step: Step, outcome: Outcome, reason: str = "") -> None:
-        """Take the result of a step."""
         problem = step.describe(outcome, reason)
         for check in self._checks:
             if check.pending is step:
@@ -151,20 +150,18 @@ class Runner:
         self._next_probe_at = 0.0
 
     def killed(self, kill: Kill, problem: str = "") -> None:
-        """Take the result of a kill."""
         if self._stop is not None:
             self._stop.killed(kill, problem)
 
     # --- queries ----------------------------------------------------------------------------------------------
 
     def status(self, now: float) -> Status:
-        """Return the state to publish."""
         failures, definition = self.failures, self.definition
         may_retry = failures.exhausted(definition) and now >= failures.next_start_at(definition)
         recovered = may_retry and self.phase in ("starting", "running")
         # Further attempts to start an addition are no change of the service's phase.
-        phase = "running" if self._setback.problem and self._serves else self.phase
-        suspicions = (check.suspicion(now) for check in self._checks) if phase == "running" else ()
+        phase = "running" if self._addition_failure.problem and self._serves else self.phase
+        problems = (check.health_problem(now) for check in self._checks) if phase == "running" else ()
         return Status(
             phase,
             definition.fingerprint,
@@ -177,11 +174,11 @@ class Runner:
             stop_cause=self._stop_cause,
             unmet=self._unmet,
             retry=may_retry,
-            failing=next(filter(None, suspicions), ""),
+            failing=next(filter(None, problems), ""),
             killed=self._stop.kill_reason if self._stop else self._kill_reason,
             proven=self._proven if phase == "running" else (),
-            unstarted=self._setback.problem,
-            stalled=self._stall(now) if phase == "stopping" else self._slow_start(now),
+            unstarted=self._addition_failure.problem,
+            stalled=self._slow_stop(now) if phase == "stopping" else self._slow_start(now),
         )
 
     @property
@@ -192,14 +189,14 @@ class Runner:
 
     @property
     def duty(self) -> Duty:
-        """What is left to the `Replica` of a replicated service."""
+        """The role in which the `Replica` of a replicated service must keep its instance."""
         if self._known.get(self.definition.resources[0]) == "running":
             return "primary"
         return "replica" if self.phase == "stopped" and self.order.mode in ("keep", "stop") else "observe"
 
     @property
     def may_retry_stop(self) -> bool:
-        """Whether a stop has failed that other settings might put right. A new guard knows that only by its order."""
+        """Whether other settings might fix a failed stop. A new guard sees one as *found* under a *leave* order."""
         if self.order.paused or self._has_survivors:
             return False
         return self.phase == "blocked" or (self.phase == "found" and self.order.mode == "leave")
@@ -221,7 +218,7 @@ class Runner:
         times = [self.order.deadline, self._next_probe_at, self.failures.next_start_at(self.definition)]
         times += [at + self.definition.failure_window for at in self.failures.times[:1]]
         times += [check.wake_at for check in self._checks]
-        times += [self._setback.retry_at, self._stalls_at]
+        times += [self._addition_failure.retry_at, self._stalls_at]
         if self._outage_since is not None:
             times += [self._outage_since + STALLED_START_SECONDS, self._outage_since + PROMOTION_SECONDS]
         times += self._stop.wake_times(self.definition, self.order) if self._stop else []
@@ -267,7 +264,7 @@ class Runner:
             return None
         return self._stop.began_at + max(STALLED_STOP_SECONDS, self.definition.stop_timeout)
 
-    def _stall(self, now: float) -> str:
+    def _slow_stop(self, now: float) -> str:
         if self._stopped_for:
             return f"it is being stopped after {self._stopped_for}"
         if self._stop is not None and self._stalls_at is not None and now >= self._stalls_at:
@@ -288,10 +285,6 @@ class Runner:
     @property
     def _requirements_known(self) -> bool:
         return self.order.mode == "leave" or all(check.has_result for check in self._requirements.values())
-
-    @property
-    def _pass_complete(self) -> bool:
-        return not self._queue and self._pending is None
 
     # --- decisions --------------------------------------------------------------------------------------------
 
@@ -314,7 +307,7 @@ class Runner:
     def _follow_epoch(self) -> None:
         if self.failures.epoch != self.order.epoch and self.phase != "stopping":
             self.failures = Failures(self.order.epoch)
-            self._setback.retry_at = 0.0
+            self._addition_failure.retry_at = 0.0
             if self.phase not in ("starting", "running"):
                 self._begin("probing", self.definition.resources)
 
@@ -331,8 +324,8 @@ class Runner:
                 self._missing = {ref: problem for ref, problem in self._missing.items() if ref in unchanged}
                 self._checked.intersection_update(unchanged + upcoming.checks)
         self.failures.retain(self.definition.resources + self.definition.checks)
-        if self._setback.ref is not None and self._setback.ref not in self.additions:
-            self._setback = Setback()
+        if self._addition_failure.ref is not None and self._addition_failure.ref not in self.additions:
+            self._addition_failure = AdditionFailure()
 
     def _update_checks(self, now: float) -> None:
         """Follow changes of the definition. The resources that are only checked must exist on a standby node too."""
@@ -365,11 +358,11 @@ class Runner:
         is_promoting = self.phase in ("stopped", "starting") and self.duty != "primary"
         return is_promoting and self.order.has_spare
 
-    def _in_time(self, now: float) -> bool:
+    def _is_before_deadline(self, now: float) -> bool:
         return self.order.deadline is not None and now < self.order.deadline
 
     def _may_run(self, now: float) -> bool:
-        return self.order.mode == "run" and self._in_time(now)
+        return self.order.mode == "run" and self._is_before_deadline(now)
 
     def _may_start(self, now: float) -> bool:
         is_fit = not self._unavailable and not self._unmet and self._requirements_known
@@ -379,7 +372,7 @@ class Runner:
         """Return why the order does not let a supervised service go on, or ""."""
         if self.order.mode == "leave":
             return ""
-        if not self._in_time(now):
+        if not self._is_before_deadline(now):
             return NO_RENEWAL
         return "it was ordered to" if self.order.mode == "stop" else ""
 
@@ -397,23 +390,21 @@ class Runner:
                 self._when_stopping(now, self._stop)
 
     def _when_probing(self, now: float) -> None:
-        if self._pass_complete and self._requirements_known:
-            self._rest(now, "found" if self.active else "stopped")
+        has_probed_all = not self._queue and self._pending is None
+        if has_probed_all and self._requirements_known:
+            self._advance_to(now, "found" if self.active else "stopped")
         elif self.order.expires is not None and self._reason_to_stop(now) == NO_RENEWAL:
             self._begin_stop(now, NO_RENEWAL)  # A previous guard may have left the service running.
 
     def _when_stopped(self, now: float) -> None:
+        # Replicas learn of a primary through its daemon. Without a daemon, a promotion would only fork the log.
+        leaves_promotion_to_spare = self.order.has_spare and not self.has_daemon
         if self.active:
-            if not self._in_time(now):  # The lease of the last order is long over.
+            if not self._is_before_deadline(now):  # The lease of the last order is long over.
                 self.order = msgspec.structs.replace(self.order, deadline=None, expires=None)
-            self._rest(now, "found")
-        elif self._may_start(now) and not self.on_hold and not self._must_leave_promotion_to_spare:
+            self._advance_to(now, "found")
+        elif self._may_start(now) and not self.start_deferred and not leaves_promotion_to_spare:
             self._begin_start()
-
-    @property
-    def _must_leave_promotion_to_spare(self) -> bool:
-        """Replicas learn of a primary through its daemon. Without that, a promotion would only fork the log."""
-        return self.order.has_spare and not self.has_daemon
 
     def _when_found(self, now: float) -> None:
         if self.order.mode == "leave":
@@ -422,13 +413,13 @@ class Runner:
             self._begin_stop(now, "a probe found it failed")
         elif self._may_start(now):
             self._begin_start()
-        elif not (self.order.mode == "keep" and self._in_time(now)):
+        elif not (self.order.mode == "keep" and self._is_before_deadline(now)):
             self._begin_stop(now, "it was found active, but may not run here")
 
     def _when_active(self, now: float) -> None:
         if self.order.mode == "leave":
             if self._pending is None:
-                self._rest(now, "found")
+                self._advance_to(now, "found")
         elif cause := self._reason_to_stop(now):
             self._begin_stop(now, cause)
         elif self._unavailable:
@@ -439,7 +430,7 @@ class Runner:
             self.phase = "starting"
         elif self.phase == "starting":
             self._has_run = True
-            self._rest(now, "running")
+            self._advance_to(now, "running")
 
     def _when_stopping(self, now: float, stop: StopSequence) -> None:
         has_escalated = bool(stop.kill_reason or stop.errors) and self.order.mode != "leave"
@@ -467,7 +458,7 @@ class Runner:
         elif outcome == "unknown" and not self._inherited:
             outcome = "stopped"
         if outcome != "failed":
-            self.doubted.discard(ref)
+            self.unreadable.discard(ref)
         self._known[ref] = outcome
         self._missing.pop(ref, None)
         if outcome == "missing":
@@ -478,7 +469,7 @@ class Runner:
         elif outcome == "failed" and self.order.mode != "leave":
             self._fail(now, ref, problem)
         elif outcome == "missing" and ref in self.additions:
-            self._setback.record(now, ref, problem)
+            self._addition_failure.record(now, ref, problem)
 
     def _interpret_unreadable(self, ref: ResourceRef) -> Outcome:
         """Without a reason to suspect that the resource is active, the node is merely unable to run it."""
@@ -488,7 +479,7 @@ class Runner:
             return "failed"
         if self.order.witness or self.phase == "starting" or ref in self.additions:
             return "missing"
-        self.doubted.add(ref)
+        self.unreadable.add(ref)
         return "failed"
 
     def _begin(self, phase: Phase, queue: Sequence[ResourceRef] = ()) -> None:
@@ -498,10 +489,10 @@ class Runner:
     def _begin_start(self) -> None:
         self._kill_reason = ""
         self._has_run = False
-        self._setback = Setback()
+        self._addition_failure = AdditionFailure()
         self._begin("starting")
 
-    def _rest(self, now: float, phase: Phase) -> None:
+    def _advance_to(self, now: float, phase: Phase) -> None:
         self._inherited = False
         self._begin(phase)
         self._schedule_probe(now)
@@ -514,7 +505,7 @@ class Runner:
         resources = self.definition.resources
         earlier = resources[: resources.index(ref)] if ref in resources else ()
         if ref in self.additions:
-            self._setback.record(now, ref, problem)
+            self._addition_failure.record(now, ref, problem)
         else:
             self.failures.record(now, ref, problem)
             if self.failures.exhausted(self.definition):
@@ -559,19 +550,19 @@ class Runner:
         for ref, outcome in self._known.items():
             if outcome == "failed" and ref not in stop.errors:
                 self._known[ref] = "stopped"
-                self.doubted.discard(ref)
+                self.unreadable.discard(ref)
         if not stop.partial:
             self._stop_seconds = round(now - stop.began_at, 1)
         if stop.errors:
             self.failures.problem = "; ".join(dict.fromkeys(filter(None, [stop.kill_reason, *stop.errors.values()])))
-            self._rest(now, "blocked")
+            self._advance_to(now, "blocked")
         else:
-            self._rest(now, "starting" if stop.partial else "stopped")
+            self._advance_to(now, "starting" if stop.partial else "stopped")
 
     def _next_to_start(self, now: float) -> ResourceRef | None:
         """Return the first resource that is not running, unless it is an addition that waits for its next attempt."""
         ref = next((ref for ref in self.definition.resources if self._known.get(ref) != "running"), None)
-        if ref in self.additions and now < self._setback.retry_at:
+        if ref in self.additions and now < self._addition_failure.retry_at:
             return None
         return ref
 

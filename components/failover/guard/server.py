@@ -19,7 +19,7 @@ from pathlib import Path
 import covey
 import msgspec
 
-from ..host.watchdog import FEED, Watchdog
+from ..host.watchdog import FEED_INTERVAL_SECONDS, Watchdog
 from ..lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, SOCKET, encode_line, read_lines
 from ..model.messages import VERSION, Command, Order, Report
 from .files import GuardFiles
@@ -28,7 +28,7 @@ from .launcher import Launcher
 
 log = logging.getLogger("covey.failover.guard")
 
-FIRST_CONTACT = 30.0
+FIRST_CONTACT_SECONDS = 30.0
 """Seconds that a new guard waits for the component."""
 
 
@@ -42,7 +42,7 @@ class Guard:
         self._watchdog = Watchdog()
         self._device: str | None = None
         self._client: asyncio.StreamWriter | None = None
-        self._wait_until = covey.lease_clock() + FIRST_CONTACT
+        self._wait_until = covey.lease_clock() + FIRST_CONTACT_SECONDS
         self._terminating = False
         self._wake = asyncio.Event()
         self._closing: set[asyncio.Task[None]] = set()
@@ -63,7 +63,7 @@ class Guard:
                 break
             times = [at for service in self._services.values() if (at := service.wake_at(now)) is not None]
             with suppress(TimeoutError):  # the limit also covers a suspended host, whose timers stand still
-                async with asyncio.timeout(min([now + FEED, *times]) - now):
+                async with asyncio.timeout(min([now + FEED_INTERVAL_SECONDS, *times]) - now):
                     await self._wake.wait()
         server.close()
         socket.unlink(missing_ok=True)
@@ -75,7 +75,7 @@ class Guard:
         return not (wanted or self._watchdog.armed or any(service.runner.busy for service in self._services.values()))
 
     def terminate(self) -> None:
-        """The host is shutting down, or somebody wants the guard gone: stop what it answers for."""
+        """Handle SIGTERM, as at a shutdown of the host: stop all services that are being managed, and then exit."""
         self._terminating = True
         for service in self._services.values():
             if service.runner.order.mode != "leave":

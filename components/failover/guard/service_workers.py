@@ -57,12 +57,11 @@ class ServiceWorkers:
         return self.own.pids if self.own else (0, 0)
 
     def perform(self, step: Step, source: Source | None, plan: Plan, phase: Phase) -> asyncio.Future[Result]:
-        """Send a step, and return its result."""
         is_paused = self.own is not None and phase != "stopped"
         shares = self._may_share and phase in ("probing", "stopped", "found") and not is_paused
         shares = shares and not plan.definition.replicated  # A replica is active in any phase.
         link = self._shared_link(plan) if shares else self._own_link(plan)
-        return self._track(self._complete(step, source, plan, link, link.perform(step, source)))
+        return self.track(self._complete(step, source, plan, link, link.perform(step, source)))
 
     def prepare(self, plan: Plan) -> asyncio.Future[Any]:
         """Load the controllers in the service's own worker, ahead of a start."""
@@ -75,7 +74,7 @@ class ServiceWorkers:
             self._shared.interrupt(selects)
         return self.own.interrupt(selects) if self.own else []
 
-    def rest(self) -> None:
+    def release_own(self) -> None:
         """End the own worker of a service that has stopped, unless it is still needed."""
         if self._may_share and self.own is not None and self.own.idle:
             self._retire(self.own)
@@ -89,7 +88,7 @@ class ServiceWorkers:
         self._may_share = self._may_share or share_again
 
     async def close(self) -> None:
-        """End the workers, and wait for that."""
+        """End the workers, and wait for them and for the tasks that were passed to `track`."""
         self.renew(share_again=False)
         await asyncio.gather(*self._tasks)
 
@@ -128,9 +127,9 @@ class ServiceWorkers:
 
     def _retire(self, link: WorkerLink | None) -> None:
         if link is not None:
-            self._track(link.close())
+            self.track(link.close())
 
-    def _track(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def track(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

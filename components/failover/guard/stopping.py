@@ -29,7 +29,7 @@ RECOVERY_STOP_SECONDS = 120.0
 """How long a service that has failed may take to stop, unless its `stop_timeout` is longer. A unit may allow hours."""
 
 FAILED_RESOURCE_STOP_SECONDS = 30.0
-"""The same for the resource that has failed. A program that ignores its checks is likely to ignore its stop too."""
+"""How long the failed resource itself may take. A program that ignores its checks is likely to ignore its stop too."""
 
 
 def kill_time(order: Order) -> float | None:
@@ -94,7 +94,7 @@ class StopSequence:
         self._kill_wanted = False
         self._killed_for_lease = False
         self._repeat_kill_at: float | None = None
-        self._swept = False
+        self._did_final_kill = False
 
     # --- inputs -----------------------------------------------------------------------------------------------
 
@@ -103,7 +103,7 @@ class StopSequence:
         self._queue += resources
         self._count += len(resources)
         self.partial = False
-        self._swept = False
+        self._did_final_kill = False
         self.finished = False
 
     def done(
@@ -180,7 +180,7 @@ class StopSequence:
 
     def wake_times(self, definition: Definition, order: Order) -> list[float | None]:
         """Return the times at which `advance` may have something to do."""
-        times = [self._give_up_at, kill_time(order), self._repeat_kill_at, self._hurry_time(definition, order)]
+        times = [self._give_up_at, kill_time(order), self._repeat_kill_at, self._overlap_time(definition, order)]
         for progress in self._active:
             times += [progress.due_at, self._hang_time(progress, definition)]
         return times
@@ -191,7 +191,7 @@ class StopSequence:
             return self._finish(definition, order)
         effects = self._cancel_start()
         self._check_lease(now, definition, order)
-        self._check_patience(now, definition, order)
+        self._check_recovery_timeout(now, definition, order)
         effects += self._due_kill(now, definition, order)
         while self._queue and self._may_stop_next(now, definition, order):
             self._active.append(_Progress(self._queue.pop(0), now))
@@ -208,7 +208,7 @@ class StopSequence:
             self._killed_for_lease = True
             self._want_kill("the stop could not finish before the lease expires")
 
-    def _check_patience(self, now: float, definition: Definition, order: Order) -> None:
+    def _check_recovery_timeout(self, now: float, definition: Definition, order: Order) -> None:
         """Limit the stop of a service that has failed, since no other node can serve meanwhile."""
         hangs = any(_is_due(self._hang_time(progress, definition), now) for progress in self._active)
         if _may_kill_early(definition, order) and (hangs or _is_due(self._give_up_at, now)):
@@ -248,10 +248,10 @@ class StopSequence:
 
     def _may_stop_next(self, now: float, definition: Definition, order: Order) -> bool:
         is_its_turn = not (self._active or self._start or self._interrupting)
-        return is_its_turn or _is_due(self._hurry_time(definition, order), now)
+        return is_its_turn or _is_due(self._overlap_time(definition, order), now)
 
-    def _hurry_time(self, definition: Definition, order: Order) -> float | None:
-        """When the next stop no longer waits. Each remaining resource is sure of half of an equal share of the time."""
+    def _overlap_time(self, definition: Definition, order: Order) -> float | None:
+        """When the next stop begins even if earlier ones hang. Each resource gets at least half of an equal share."""
         begins = kill_time(order) if definition.kill else order.deadline
         if not self._queue or begins is None or order.expires is None:
             return None
@@ -271,11 +271,11 @@ class StopSequence:
         return steps
 
     def _finish(self, definition: Definition, order: Order) -> list[Effect]:
-        """Processes can outlive a stop that the probes confirm, such as the backends of a database."""
+        """End with a kill, since processes such as a database's backends can outlive a stop that probes confirm."""
         if self._kill is not None:
             return []
-        if _may_kill_early(definition, order) and not self._swept:
-            self._swept = True
+        if _may_kill_early(definition, order) and not self._did_final_kill:
+            self._did_final_kill = True
             self._kill = Kill(interrupt=False, first=self._first if self.partial else None)
             return [self._kill]
         self.finished = True

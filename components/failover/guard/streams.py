@@ -44,7 +44,7 @@ class Streams:
         return self.reached(self._samples[0][1]) if self._samples else ()
 
     def lagging(self, replicas: Collection[str]) -> tuple[str, ...]:
-        """Return those of some replicas that have not. After a promotion, they have that long to connect."""
+        """Return the replicas that are not `current`. After a promotion, they have the allowed stall to connect."""
         if not self._samples or self._samples[-1][0] - self._stall_seconds < self._samples[0][0]:
             return ()
         return tuple(sorted(set(replicas).difference(self.current)))
@@ -59,7 +59,6 @@ class Replay:
         self._offset = 0
 
     def observe(self, now: float, status: covey.InstanceStatus) -> None:
-        """Take the instance's status."""
         if status.replayed is None or status.position is None:
             self.lags, self._offset = False, 0
             return

@@ -55,7 +55,6 @@ class WorkerLink:
 
     @property
     def idle(self) -> bool:
-        """Whether no step is in progress."""
         return not self._pending
 
     @property
@@ -65,7 +64,6 @@ class WorkerLink:
         return keeper, worker
 
     def perform(self, step: Step, source: Source | None) -> asyncio.Future[Result]:
-        """Send a step, and return its result."""
         number, result = next(self._numbers), asyncio.Future[Result]()
         self._pending[number] = step, result
         cgroup = str(self._cgroup) if self._cgroup else None

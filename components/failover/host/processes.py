@@ -36,7 +36,7 @@ EXIT_TIMEOUT_SECONDS = 30.0
 """How long killed processes may take to exit. One that is blocked in the kernel never does."""
 
 BRIEF_EXIT_TIMEOUT_SECONDS = 0.5
-"""The same where it is enough that they never run again."""
+"""How long they are waited for where it is enough that they never run again; see `Targets.must_exit`."""
 
 MAX_SUSPEND_ROUNDS = 20
 
@@ -96,9 +96,10 @@ async def kill_targets(targets: Targets) -> tuple[int, list[int]]:
 
     Each part has a thread of its own, so that a file system or a systemd that hangs does not delay the others.
     """
-    kills = [partial(kill_processes, targets.cgroups, targets.keeper, targets.worker, targets.must_exit)]
-    kills += [partial(_kill_found, partial(_find_busy, point, targets.worker)) for point in targets.mount_points]
-    kills += [partial(_kill_found, partial(_find_tree, root), targets.must_exit) for root in targets.roots]
+    find_own = partial(find_processes, targets.cgroups, targets.keeper, targets.worker)
+    kills = [partial(kill_processes, find_own, targets.must_exit)]
+    kills += [partial(kill_processes, partial(_find_busy, point, targets.worker)) for point in targets.mount_points]
+    kills += [partial(kill_processes, partial(_find_tree, root), targets.must_exit) for root in targets.roots]
     loop, threads = asyncio.get_running_loop(), ThreadPoolExecutor(len(kills) + 1)
     stopping = loop.run_in_executor(threads, _queue_stop_jobs, targets.units)
     killing = [loop.run_in_executor(threads, kill) for kill in kills]
@@ -140,17 +141,8 @@ def _is_covey(pid: int) -> bool:
         return False
 
 
-def kill_processes(
-    cgroups: Collection[Path], keeper: int, worker: int, must_exit: bool = True
-) -> tuple[int, list[int]]:
-    """Kill a service's processes, except keepers and the current worker. Blocks until they have exited.
-
-    Return how many there were, and the ids of those that remain.
-    """
-    return _kill_found(partial(find_processes, cgroups, keeper, worker), must_exit)
-
-
-def _kill_found(find: Callable[[], set[int]], must_exit: bool = True) -> tuple[int, list[int]]:
+def kill_processes(find: Callable[[], set[int]], must_exit: bool = True) -> tuple[int, list[int]]:
+    """Kill what `find` returns, and block until it has exited. Return the number killed, and the ids that remain."""
     victims: set[psutil.Process] = set()
     began_at = time.monotonic()
     while True:

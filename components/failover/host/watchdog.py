@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import logging
 import os
 import stat
 import struct
@@ -11,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import covey
+
+log = logging.getLogger("covey.failover.guard")
 
 # From linux/watchdog.h.
 WDIOC_GETSUPPORT = 0x80285700
@@ -24,7 +27,7 @@ LEGACY_DEVICE = (10, 130)
 
 SYSFS = Path("/sys")
 
-FEED = 0.25
+FEED_INTERVAL_SECONDS = 0.25
 """Seconds between keep-alives."""
 
 _NO_MAGIC_CLOSE = "its driver stops the timer when the guard is killed"
@@ -116,6 +119,8 @@ class Watchdog:
                 seconds //= 2  # The driver does not say what its maximum is.
 
     def _write(self, data: bytes) -> None:
-        with suppress(OSError):  # The timer runs out, which is the safe outcome.
+        try:
             if self._descriptor is not None:
                 os.write(self._descriptor, data)
+        except OSError as error:  # The timer runs out, which is the safe outcome.
+            log.warning("cannot write to the watchdog, which may reset this host: %s", error)

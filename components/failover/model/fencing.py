@@ -58,7 +58,7 @@ class Attempt:
 class Target:
     """What is known about a node. `devices` are its own, and `services` are those of the cluster.
 
-    The registry would lose its majority without an `essential` node. A `departed` one has left in order.
+    The registry would lose its majority without an `essential` node. A `departed` one has shut down gracefully.
     """
 
     node: str
@@ -70,7 +70,7 @@ class Target:
     @property
     def owned(self) -> list[Situation]:
         """The services whose stop the node has not confirmed."""
-        return [each for each in self.services if each.state.active and each.state.owner == self.node]
+        return [each for each in self.services if each.state.is_owned_by(self.node)]
 
     @property
     def levels(self) -> tuple[Level, ...]:
@@ -103,7 +103,7 @@ class Target:
 
 
 class FenceMachine:
-    """The decisions of the node `me`. Each is repeated under the lock, and an attempt ends when its decision does."""
+    """The decisions of the node `me`. The caller repeats each under the lock, and cancels an attempt if it changes."""
 
     def __init__(self, me: str) -> None:
         self.me = me
@@ -135,11 +135,11 @@ class FenceMachine:
         wanted = [each for each in target.owned if each.defined and not (each.state.stopped or each.held)]
         stranded = [each for each in wanted if self.me in each.ranking]
         if any(each.state.paused_for for each in stranded):
-            return target.attempt()  # The pause makes this a request for the status.
+            return target.attempt()  # A paused service is a `refusal`, so the devices only report their status.
         is_leaving = any(each.members[target.node].leaving for each in stranded if target.node in each.members)
         if not stranded or is_leaving or target.departed or target.refusal:
             return None
-        if target.node not in self._removed_at:  # It may be slower to boot than this node.
+        if target.node not in self._removed_at:  # This node has never seen it online, so it may only be booting.
             return None
         absence = now - self._removed_at[target.node]
 
@@ -166,10 +166,10 @@ def _waits_for_fencing(service: Situation, node: str) -> bool:
     if state.blocked:
         return service.fence_target == node
     is_silent = node not in service.members and service.holder != node
-    return state.active and state.owner == node and is_silent and not state.paused
+    return state.is_owned_by(node) and is_silent and not state.paused
 
 
-def settle(before: Target, after: Target, method: Method) -> Iterator[tuple[str, State]]:
+def released_services(before: Target, after: Target, method: Method) -> Iterator[tuple[str, State]]:
     """Yield the services that a successful fencing releases, with their new states.
 
     `before` dates from before the fencing began, and `after` is current.
@@ -181,17 +181,16 @@ def settle(before: Target, after: Target, method: Method) -> Iterator[tuple[str,
             continue
         if isinstance(method, FenceCommand) and method != before.command(earlier[service.name]):
             continue
-        if state := _released(node, earlier[service.name].state, service.state):
+        if state := _state_after_fencing(node, earlier[service.name].state, service.state):
             yield service.name, state
 
 
-def _released(node: str, before: State, state: State) -> State | None:
+def _state_after_fencing(node: str, before: State, state: State) -> State | None:
     if state.paused and not state.paused_for:
         return None  # The operator who paused it may start it by hand when the host is back.
     if state.paused and not before.paused:
         return None  # Only a node that had come back could pause it for a restart.
-    was_owner = before.active and before.owner == node
-    has_same_claim = was_owner and state.active and state.token == before.token
+    has_same_claim = before.is_owned_by(node) and state.active and state.token == before.token
     if set(state.blocked) == {node} and (node in before.blocked or has_same_claim):
         return state.after_fencing(node).resumed()
     if has_same_claim:

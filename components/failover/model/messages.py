@@ -42,9 +42,9 @@ VERSION = 4
 A node advertises the feature `failover.N` for each version N that it understands.
 """
 
-DRIFT = 0.01
+DRIFT_SHARE = 0.01
 """The share of a lease that is set aside for clock drift."""
-REACTION = 0.2
+REACTION_SECONDS = 0.2
 """Seconds set aside for the guard to notice a deadline."""
 
 ASYNCHRONOUS_STALL_SECONDS = 3.0
@@ -114,7 +114,7 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def min_copies(self) -> int:
-        """How many instances must have a write before it is acknowledged. The survivor of two can still commit."""
+        """How many instances must have a write before it is acknowledged. With two nodes, one suffices."""
         return self.copies or (1 if len(self.nodes) in (1, 2) else 2)
 
     @property
@@ -127,7 +127,7 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
         return 0 < len(resources) < len(self.resources) and self.resources[: len(resources)] == resources
 
     def additions(self, proven: tuple[str, ...]) -> tuple[ResourceRef, ...]:
-        """Return what was added to a service and has never worked: its last resources, and any that are only checked.
+        """Return the *additions*: the last resources, and any that are only checked, that have never worked anywhere.
 
         A new resource that is followed by a proven one is no addition, since that one may now depend on it. A
         replicated resource is never one, since the database existed before its service.
@@ -139,13 +139,13 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def ttl(self) -> float:
-        """The lease, which by default leaves enough time to ride out an election before the stop must begin."""
+        """The lease. The default is long enough that an election in the registry does not make the service stop."""
         return self.lease or max(self.stop_timeout + 6.0, 2 * self.stop_timeout)
 
     @property
     def margin(self) -> float:
         """How long before the end of its lease the service begins to stop."""
-        return self.stop_timeout + REACTION + DRIFT * self.ttl
+        return self.stop_timeout + REACTION_SECONDS + DRIFT_SHARE * self.ttl
 
     @property
     def terms(self) -> tuple[float, float]:
@@ -197,23 +197,23 @@ class Roster(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def members(self) -> dict[str, str]:
-        """Both kinds together."""
         return self.synced | self.joining
 
 
 class State(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the cluster must remember about a service.
 
-    `owner` started it last, with the lock's `token` and the resources of `fingerprint`. `active` lasts until the owner
-    confirms the stop. `unguarded` means that the owner's guard may have been told not to stop it. `blocked` has the
-    failed stops by node. A new `epoch` makes all nodes probe again and forget failures. `target` is a requested move.
-    `terms` are those of the definition when the owner took the lock. `resources` are those that may be active, which
-    stay known when the definition is changed or removed. `stopped` is set by an operator. `escalate` means that the
-    failed stop may be resolved by fencing. `fenced` is the node that was fenced for one; no other is, until the service
-    has shown that it can run or stop. `paused_for` is the node that paused it for a restart, and is to resume it.
-    It did so at `paused_at`, in seconds since the Unix epoch.
-    `proven` names the resources that have worked on some node. `restart` is set by an operator, until the owner has
-    stopped the service. Only a replicated service has a `roster`.
+    A node *claims* the service by recording itself as the `owner`, with the `token` of its lock and the `fingerprint`
+    of the resources that it may start. `active` lasts from then until the owner confirms the stop.
+
+    `unguarded` means that the owner's guard may have been told not to stop it. `blocked` has the failed stops by node.
+    A new `epoch` makes all nodes probe again and forget failures. `target` is a requested move. `terms` are those of
+    the definition when the owner took the lock. `resources` are those that may be active, which stay known when the
+    definition is changed or removed. `stopped` is set by an operator. `escalate` means that the failed stop may be
+    resolved by fencing. `fenced` is the node that was fenced for one; no other is, until the service has shown that it
+    can run or stop. `paused_for` is the node that paused it for a restart, and is to resume it. It did so at
+    `paused_at`, in seconds since the Unix epoch. `proven` names the resources that have worked on some node. `restart`
+    is set by an operator, until the owner has stopped the service. Only a replicated service has a `roster`.
     """
 
     owner: str = ""
@@ -236,9 +236,13 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     restart: bool = False
     roster: Roster | None = None
 
+    def is_owned_by(self, node: str) -> bool:
+        """Return whether a node has claimed the service, and has not confirmed its stop."""
+        return self.active and self.owner == node
+
     def awaits_stop_on(self, node: str) -> bool:
-        """Return whether a node owns the service, and no stop has failed."""
-        return self.active and self.owner == node and not self.blocked
+        """Return whether a node has yet to confirm a stop. After a failed stop, only the blocked nodes have."""
+        return node in self.blocked if self.blocked else self.is_owned_by(node)
 
     def resumed(self) -> State:
         """Return the state without a pause, after which all nodes probe again."""

@@ -89,7 +89,7 @@ class Situation:
         return is_found and state.unguarded and state.owner == node and state.fingerprint != self.definition.fingerprint
 
     def has_probed(self, node: str) -> bool:
-        """Return whether a node is staying and has a result. New resources are probed only once the old ones stop."""
+        """Return whether a node that is not leaving has a probe result, of the old resources if those are active."""
         if node not in self.members or self.members[node].leaving:
             return False
         status = self._report(node)
@@ -100,7 +100,7 @@ class Situation:
         """Return an order for a node's guard, without its times."""
         state, nodes = self.state, self.definition.nodes
         is_candidate = not nodes or node in nodes
-        is_owner = state.active and state.owner == node
+        is_owner = state.is_owned_by(node)
         is_wanted = node == state.target or self.definition.failback
         return Order(
             mode,
@@ -123,7 +123,7 @@ class Situation:
         return self.unfit_host(node, retrying=retrying) or (self.replication.unfit(node) if self.replication else "")
 
     def unfit_host(self, node: str, *, retrying: bool = False) -> str:
-        """Return the same, without regard to the node's copy of the data."""
+        """Like `unfit`, but without regard to the node's copy of the data."""
         status = self.status(node)
         if self.definition.nodes and node not in self.definition.nodes:
             return "it is not listed in `nodes`"
@@ -173,7 +173,6 @@ class Situation:
         return "" if self.obstacle(best, ignoring=node) else best
 
     def can_fence(self, node: str) -> bool:
-        """Return whether a node has a fence device, or the service a fence command."""
         return node in self.fenceable or bool(self.definition.fence)
 
     @property

@@ -93,6 +93,10 @@ class Replication:
         copies = {node: each for node, each in self.instances.items() if each.data_id and not each.problem}
         return [node for node, each in copies.items() if each.position is None and each.origin == origins[node] != ""]
 
+    def instance(self, node: str) -> Instance:
+        """Return a node's report, which has the role *unknown* if there is none."""
+        return self.instances.get(node, Instance())
+
     def has_other_data(self, node: str) -> bool:
         """Return whether a node of the roster reports that it no longer has the data with which it joined."""
         roster, instance = self.roster, self.instances.get(node)
@@ -101,30 +105,30 @@ class Replication:
         return instance.data_id != roster.members.get(node)
 
     def required_offset(self, node: str) -> int:
-        """Return the offset that a node's copy is known to have had. The last primary had all that it has sent."""
+        """Return the offset that a node's copy is known to have had. The last primary had what any replica has."""
         roster = self.roster
         if roster is None or not roster.synchronous or not self.upgraded:
             return 0
         offsets = [roster.confirmed.get(node, 0)]
         # The position of a running primary is published less often than it grows, so a replica may seem to be ahead.
-        if node == self.state.owner and self.instances.get(node, Instance()).role != "primary":
-            offsets += [self._follower(other, roster).replayed or 0 for other in self.instances if other != node]
+        if node == self.state.owner and self.instance(node).role != "primary":
+            offsets += [self._follower_report(other, roster).replayed or 0 for other in self.instances if other != node]
         return max(offsets)
 
-    def _follower(self, node: str, roster: Roster) -> Instance:
+    def _follower_report(self, node: str, roster: Roster) -> Instance:
         """Return a node's report if its offsets are those of the roster's primary, and otherwise an empty one."""
-        instance = self.instances.get(node, Instance())
+        instance = self.instance(node)
         has_followed = (instance.origin, instance.term) == (roster.origin, roster.term)
         return instance if has_followed and not instance.promoted_by_hand else Instance()
 
     def is_reverted(self, node: str) -> bool:
         """Return whether a node's copy has fewer writes than it once had."""
-        position = self.instances.get(node, Instance()).position
+        position = self.instance(node).position
         return node != self.primary and position is not None and position[1] < self.required_offset(node)
 
     def has_foreign_writes(self, node: str) -> bool:
         """Return whether a node's copy was promoted by hand, and no admin has accepted it since."""
-        roster, instance = self.roster, self.instances.get(node, Instance())
+        roster, instance = self.roster, self.instance(node)
         is_accepted = roster is None or instance.term < roster.kept_before
         return self.upgraded and instance.promoted_by_hand and node != self.owner and not is_accepted
 
@@ -136,7 +140,7 @@ class Replication:
 
     def unfit(self, node: str) -> str:
         """Return why a node's instance must not be the primary, or ""."""
-        roster, instance = self.roster, self.instances.get(node, Instance())
+        roster, instance = self.roster, self.instance(node)
         if roster is None:
             if node not in self.comparison.nodes:
                 return self.comparison.reason or f"{self.comparison.nodes[0]} has the most recent copy"
@@ -158,7 +162,7 @@ class Replication:
 
     def handicap(self, node: str) -> str:
         """Return why a replica that is fit should become the primary only if no other can, or ""."""
-        instance = self.instances.get(node, Instance())
+        instance = self.instance(node)
         if not self.upgraded or instance.role == "primary":
             return ""
         return instance.unfit or ("its replay is held up" if instance.replay_lags else "")
@@ -169,7 +173,7 @@ class Replication:
         With synchronous writes, the position only spares the other replicas a rewind. So the target of a move comes
         first, what the last primary alone has does not count, and a replica that can serve at once is worth more.
         """
-        settled = {node: self.instances[node] for node in nodes if self.instances.get(node, Instance()).settled}
+        settled = {node: self.instances[node] for node in nodes if self.instance(node).settled}
         is_synchronous = all(instance.synchronous for instance in settled.values())
         positions = {node: each.position for node, each in settled.items() if each.position and self.is_vacant}
         if is_synchronous:
@@ -185,7 +189,7 @@ class Replication:
         """Return why a fit node must not be promoted yet, or "". `rivals` are the hosts that could run the service."""
         if not self.generation:
             return "its roster is being prepared"
-        roster, instance = self.roster, self.instances.get(node, Instance())
+        roster, instance = self.roster, self.instance(node)
         if roster is None or not self.is_vacant or instance.role == "primary":
             return ""
         if roster.synchronous and node == self.state.target != self.state.owner:
@@ -205,7 +209,7 @@ class Replication:
         """Find the most recent copy without a roster. That needs all instances, since any may have been the primary."""
         expected = self.definition.nodes or (self.state.roster.members if self.state.roster else ())
         for node in self.nodes:
-            role = self.instances.get(node, Instance()).role
+            role = self.instance(node).role
             if role == "unknown" or (role == "absent" and node in expected):
                 return Comparison(reason=f"all copies must be compared, and that of {node} is unknown")
         copies = {node: self.instances[node] for node in self.nodes if self.instances[node].origin}
@@ -228,11 +232,11 @@ class Replication:
             roster = self.reset(node, token)
             return replace(roster, kept_before=kept_before, led_since=self._led_since(roster, node, roster.term))
         others = [other for other in roster.synced if other != node and not self.is_untrusted(other)]
-        ready = [other for other in others if self.instances.get(other, Instance()).position is not None]
+        ready = [other for other in others if self.instance(other).position is not None]
         reserve = sorted(set(others) - set(ready), key=lambda other: (other not in self.instances, other))
-        lacking = max(0, self._minimum(roster) - 1 - len(ready))
+        lacking = max(0, self._min_members(roster) - 1 - len(ready))
         synced = {member: roster.synced[member] for member in (node, *ready, *reserve[:lacking])}
-        roster, term = self._confirm(roster), max(token, roster.term + 1)
+        roster, term = self._with_confirmed_offset(roster), max(token, roster.term + 1)
         roster = replace(roster, led_since=self._led_since(roster, node, term))
         return replace(roster, term=term, synced=synced, joining={}, serial=roster.serial + 1, shutdown=None)
 
@@ -243,29 +247,29 @@ class Replication:
 
     def after_stop(self) -> Roster | None:
         """Return the roster that the owner should store when it has stopped its primary."""
-        return self._confirm(self.roster) if self.roster else self.state.roster
+        return self._with_confirmed_offset(self.roster) if self.roster else self.state.roster
 
     def before_restart(self) -> Roster | None:
-        """Return the same for `failover restart`, after which the instance may start as a primary."""
+        """Like `after_stop`, but for `failover restart`, after which the instance may start as a primary."""
         roster = self.after_stop()
         if roster is None or not self.upgraded:
             return roster
-        return replace(roster, shutdown=self.instances.get(self.owner, Instance()).shutdown)
+        return replace(roster, shutdown=self.instance(self.owner).shutdown)
 
     @property
     def has_seen_stop(self) -> bool:
         """Whether the instances that report their replay or shutdown have done so since the primary stopped."""
-        own = self.instances.get(self.owner, Instance())
+        own = self.instance(self.owner)
         replicas = [each for each in self.instances.values() if each.replayed is not None]
         return own.role != "primary" and not any(each.streaming for each in replicas)
 
-    def _confirm(self, roster: Roster) -> Roster:
+    def _with_confirmed_offset(self, roster: Roster) -> Roster:
         """Record the offset that all members have. Only a replayed offset or a shutdown is sure to outlast a crash."""
-        own = self.instances.get(self.state.owner, Instance())
+        own = self.instance(self.state.owner)
         replicas = roster.members.keys() - {self.state.owner}
         if not (roster.synchronous and self.upgraded) or any(map(self.has_other_data, roster.members)):
             return roster
-        followers = [self._follower(node, roster) for node in replicas]
+        followers = [self._follower_report(node, roster) for node in replicas]
         offset = min((each.replayed or 0 for each in followers), default=0)
         shutdown = own.shutdown if own.term == roster.term else None
         if shutdown and all(each.position and each.position[1] >= shutdown[1] for each in followers):
@@ -288,30 +292,30 @@ class Replication:
         if roster is None:
             is_confirmed = self.generation and not self.unfit(me) and self.instances[me].role == "primary"
             return self.claim(me, self.state.token) if is_confirmed else self.state.roster
-        roster = self._confirm(roster)
+        roster = self._with_confirmed_offset(roster)
         if self.primary != me:
             return roster
         roster, own = replace(roster, shutdown=None), self.instances[me]
-        synced = {node: data for node, data in roster.synced.items() if node == me or not self._is_lost(node, own)}
-        joining = {node: data for node, data in roster.joining.items() if not self._is_lost(node, own)}
+        synced = {node: data for node, data in roster.synced.items() if node == me or not self._must_leave(node, own)}
+        joining = {node: data for node, data in roster.joining.items() if not self._must_leave(node, own)}
         joining = {node: data for node, data in joining.items() if not self._is_dispensable(node, data, own)}
         if own.applied == (roster.term, roster.serial):
             synced |= {node: data for node, data in joining.items() if data in own.caught_up}
             joining = {node: data for node, data in joining.items() if node not in synced} | self._newcomers(roster)
         for node, data in list(synced.items()):
-            if node != me and len(synced) > self._minimum(roster) and self._is_dispensable(node, data, own):
+            if node != me and len(synced) > self._min_members(roster) and self._is_dispensable(node, data, own):
                 del synced[node]
         if (synced, joining) == (roster.synced, roster.joining):
             return roster
         return replace(roster, synced=synced, joining=joining, serial=roster.serial + 1)
 
-    def _minimum(self, roster: Roster) -> int:
-        """A member that is down stays while commits must wait anyway, since it can take over when it returns."""
+    def _min_members(self, roster: Roster) -> int:
+        """Below this size commits wait anyway, so a member that is down stays, and can take over when it returns."""
         return self.definition.min_copies if roster.synchronous else 1
 
-    def _is_lost(self, node: str, own: Instance) -> bool:
+    def _must_leave(self, node: str, own: Instance) -> bool:
         """Whether a member lacks writes, or cannot get the next ones."""
-        return own.lapsed or self.is_untrusted(node) or self.instances.get(node, Instance()).diverged
+        return own.lapsed or self.is_untrusted(node) or self.instance(node).diverged
 
     def _is_dispensable(self, node: str, data_id: str, own: Instance) -> bool:
         return data_id in own.lagging or not self._is_wanted(node)
@@ -351,7 +355,7 @@ class Replication:
             address = self.addresses.get(primary, "")
             return replace(common, primary=primary, address=address, confirmed=confirmed, led_since=roster.led_since)
         replicas = tuple(sorted(data for other, data in members.items() if other != node))
-        padding = (NOBODY,) if len(roster.synced) < self._minimum(roster) else ()
+        padding = (NOBODY,) if len(roster.synced) < self._min_members(roster) else ()
         synced = tuple(sorted(data for other, data in roster.synced.items() if other != node))
         return replace(
             common,
@@ -368,8 +372,8 @@ class Replication:
 
     def _is_needed(self, node: str) -> bool:
         """A replica that has left the roster runs on until the primary has really stopped waiting for it."""
-        awaited = self.instances.get(self.primary, Instance()).awaited
-        return self._is_wanted(node) or self.instances.get(node, Instance()).data_id in awaited
+        awaited = self.instance(self.primary).awaited
+        return self._is_wanted(node) or self.instance(node).data_id in awaited
 
 
 def _choose_origin(copies: Collection[Instance]) -> str:

@@ -15,7 +15,7 @@ FLAGS = ("Running", "Active", "Started", "Online", "Up")
 """Boolean attributes that tell whether a resource runs."""
 
 STATES = ("State", "ActiveState", "Status")
-"""String attributes that do."""
+"""String attributes that tell whether a resource runs."""
 
 RUNNING = ("running", "promoted", "active", "reloading", "started", "online", "up")
 STOPPED = ("stopped", "inactive", "offline", "down")
@@ -59,7 +59,6 @@ def is_address(ref: ResourceRef) -> bool:
 
 
 def is_mount(ref: ResourceRef) -> bool:
-    """Return whether a resource is a mounted file system."""
     return ref.cls == "OcfHeartbeatFilesystem" or (is_unit(ref) and ref.key.endswith(".mount"))
 
 
@@ -141,10 +140,9 @@ def _evaluate(ref: ResourceRef, description: Values, values: Values) -> tuple[Ou
         return "running", ""
     name = state_attribute(description)
     detail = f" ({_describe_state(name, values)})" if name and name in ref.running else ""
-    return (
-        "failed" if holds is None else "stopped",
-        f"`{ref.running}` is {'unknown' if holds is None else 'false'}{detail}",
-    )
+    if holds is None:
+        return "failed", f"`{ref.running}` is unknown{detail}"
+    return "stopped", f"`{ref.running}` is false{detail}"
 
 
 def _read_state(description: Values, values: Values) -> tuple[Outcome, str]:

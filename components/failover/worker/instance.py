@@ -48,7 +48,7 @@ async def _read(resource: covey.StandaloneResource, request: Perform) -> Result:
 
 
 async def _promote(resource: covey.StandaloneResource, assignment: Assignment, cancel: asyncio.Event) -> None:
-    """The data is checked again after a start, which may itself have lost some."""
+    """Promote a complete copy. It is read again after a start, since crash recovery may have lost writes."""
     status = await _read_member(resource, assignment)
     if assignment.shutdown is not None and status.shutdown == assignment.shutdown:
         with suppress(covey.Unsupported):

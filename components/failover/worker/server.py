@@ -215,11 +215,6 @@ async def _serve_connections(control: socket.socket) -> None:
     await asyncio.gather(*tasks)
 
 
-def preload() -> None:
-    """Load what every worker needs, in the process from which they are forked."""
-    covey.StandaloneResources.preload()
-
-
 def serve_service(descriptor: int) -> None:
     """Serve the guard on a socket, as a keeper's child. Does not return."""
     os.set_inheritable(descriptor, False)

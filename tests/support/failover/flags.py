@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from covey.components.failover.host.processes import kill_processes, service_cgroup
+from covey.components.failover.host.processes import find_processes, kill_processes, service_cgroup
 from covey.testing import Cluster, HostedCluster, Node
 
 from support.waiting import block_until
@@ -186,7 +186,7 @@ def remove_cgroups(state: Path) -> None:
     """Kill what a test's guard has left running, and remove its cgroups."""
     prefix = service_cgroup(state / "failover", "")
     for cgroup in prefix.parent.glob(f"{prefix.name}*") if prefix else ():
-        kill_processes([cgroup], 0, 0)
+        kill_processes(partial(find_processes, [cgroup], 0, 0))
         block_until(partial(_remove_cgroup, cgroup), "the keeper to exit")
 
 

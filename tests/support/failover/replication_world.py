@@ -16,7 +16,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 import covey
-from covey.components.failover.component.agent import KEEP
+from covey.components.failover.component.agent import KEEP_SECONDS
 from covey.components.failover.component.machine import Decision, ServiceMachine
 from covey.components.failover.guard.replica import Replica
 from covey.components.failover.guard.runner import Runner
@@ -141,7 +141,7 @@ class Guard:
     def _advance(self, now: float) -> None:
         runner, replica = self._runner, self._replica
         self._wake_at = math.inf
-        runner.on_hold = replica.busy
+        runner.start_deferred = replica.busy
         for effect in runner.advance(now):
             self._perform(effect, self._finish_for_runner)
         replica.obey(now, runner.order.assignment, runner.duty)
@@ -268,7 +268,7 @@ class Daemon:
             expires = self._renewed_at + definition.ttl
             order = replace(order, deadline=expires - definition.margin, expires=expires)
         elif order.mode == "keep":
-            order = replace(order, deadline=max(self._contact_at, self._resumed_at) + KEEP)
+            order = replace(order, deadline=max(self._contact_at, self._resumed_at) + KEEP_SECONDS)
         if order != self._sent or host.guard is None:
             self._sent = order
             self.orders.send(now, order)

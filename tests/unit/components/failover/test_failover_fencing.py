@@ -8,7 +8,7 @@ import pytest
 from covey.components.failover.component import explain
 from covey.components.failover.component.machine import ServiceMachine
 from covey.components.failover.component.mirror import Mirror
-from covey.components.failover.model.fencing import FenceMachine, Target, settle
+from covey.components.failover.model.fencing import FenceMachine, Target, released_services
 from covey.components.failover.model.messages import Definition, Member, ResourceRef, State, Status
 from msgspec.structs import replace
 from support.status import cluster_status, node_status, registry_summary, server_status
@@ -35,7 +35,7 @@ async def test_the_next_node_takes_the_lock_and_fences_the_one_whose_stop_failed
     assert (decision.mode, decision.action, decision.node) == ("keep", "fence", "n1")
     target = Target("n1", (situation,), {})
     (command,) = FenceMachine("n2").for_service(target, "db").methods
-    state = dict(settle(target, target, command))["db"]
+    state = dict(released_services(target, target, command))["db"]
     assert (state.active, state.blocked, state.fenced) == (False, {}, "n1")
 
 

@@ -22,8 +22,8 @@ WEB = Definition((ResourceRef("A", "address"),))
 
 @pytest.mark.usefixtures("instant_threads")
 def test_a_node_that_cannot_probe_does_not_hold_up_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manager, "SILENCE", 0.05)
-    monkeypatch.setattr(manager, "REFRESH", 0.01)
+    monkeypatch.setattr(manager, "STATUS_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(manager, "REFRESH_SECONDS", 0.01)
     monkeypatch.setattr(GuardLink, "run", lambda _: asyncio.Event().wait())  # a guard that never reports
 
     async def scenario() -> None:

@@ -46,7 +46,8 @@ def test_only_public_names_of_covey_are_used() -> None:
 @pytest.mark.slow
 def test_a_worker_does_not_load_the_bus_client() -> None:
     """The imports of the fork server cost memory and delay the first probe."""
-    program = "import sys, covey.components.failover.worker.server as s; s.preload(); print('zmq' in sys.modules)"
+    imports = "import sys, covey.components.failover.worker.server"
+    program = f"{imports}; covey.StandaloneResources.preload(); print('zmq' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-P", "-c", program], text=True) == "False\n"
 
 
