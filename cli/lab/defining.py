@@ -21,7 +21,7 @@ T = TypeVar("T")
 NODES_PER_WAVE = 16
 """Nodes that begin to join together, and so share membership views. More would only compete for the CPUs."""
 
-SLOW_WAVE_SECONDS, MIN_NODES_PER_WAVE = 20.0, 2
+SLOW_WAVE_SECONDS, MIN_NODES_PER_WAVE = 20.0, 4
 """A wave that takes longer shows that the host is overloaded, so the next one has half as many nodes."""
 
 JOIN_WAIT_SECONDS = 45.0

@@ -26,6 +26,16 @@ MAX_SERVERS = 5
 NODES_PER_INTERVAL_SECOND = 40
 MAX_INTERVAL_SECONDS = 5
 """A new lab's liveness interval is a second for each `NODES_PER_INTERVAL_SECOND` nodes, up to this many seconds."""
+
+_SLOW_POLLS = """\
+controllers:                   # all nodes would read the same host
+  adapter: {poll: 2m}
+  filesystem: {poll: 2m}
+  host: {poll: 2m}
+  network: {poll: 10m}
+  service: {enabled: false}
+"""
+"""The settings of a new lab of more than twice `NODES_PER_INTERVAL_SECOND` nodes."""
 DEFAULT_SECURITY_MODE = "curve"
 """Default security mode."""
 
@@ -264,6 +274,7 @@ def create(
     interval = interval or min(math.ceil(nodes / NODES_PER_INTERVAL_SECOND), MAX_INTERVAL_SECONDS)
     lab = Lab(directory.absolute(), nodes, port, mode=mode, servers=servers, etcd=etcd, interval=interval)
     liveness = f"liveness: {{interval: {interval}s}}\n" if interval > 1 else ""
+    polls = _SLOW_POLLS if interval > 2 else ""
     for node in lab:
         if node.file.exists():
             continue
@@ -271,7 +282,7 @@ def create(
             from ...bus.transport.keys import make_keys
 
             make_keys(node.key)
-        write_node_file(node, node.addresses, isolation, mode, registry_section(lab.members) + liveness)
+        write_node_file(node, node.addresses, isolation, mode, registry_section(lab.members) + liveness + polls)
     text = _LAB_TEMPLATE.format(nodes=nodes, servers=servers, cluster=CLUSTER_NAME, port=port, mode=mode)
     text += f"liveness_interval: {interval}\n" if interval > 1 else ""
     text += f"etcd_members: {etcd}\n" if etcd else ""

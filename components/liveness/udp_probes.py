@@ -28,6 +28,7 @@ from contextlib import suppress
 
 import msgspec
 
+from ...bus.backoff import backoff
 from ...bus.codec import DECODE_ERRORS
 from ...bus.transport.traffic import Traffic
 from .messages import Heartbeat, HeartbeatAck
@@ -42,7 +43,10 @@ MAX_DATAGRAMS_PER_READ = 200
 """Maximum datagrams read per loop iteration. The kernel buffers or drops the rest."""
 
 KEY_RETRY_SECONDS = 1.0
-"""Seconds between key transmissions to a node that does not respond, or the interval if that is longer."""
+"""Seconds before the key is sent again to a node that does not respond, or the interval if that is longer.
+
+The delay then doubles. Each transmission may open a link, whose handshake adds to the load of a node that is only busy.
+"""
 
 KEY_REFRESH_SECONDS = 30.0
 """Seconds between key refreshes. They keep the broker link open, whose closing is the fastest sign of a crash."""
@@ -92,6 +96,7 @@ class ProbeTransport:
         self._peer_keys: dict[int, bytes] = {}  # These cover the peers' probes and this node's acknowledgements.
         self._key_sent_at: dict[int, float] = {}
         self._acked_at: dict[int, float] = {}
+        self._key_retries: Counter[int] = Counter()  # since the node last responded, or may have restarted
         # The highest accepted sequence number per node, message type and network.
         self._last_sequences: dict[int, dict[tuple[type[Probe], str], int]] = {}
         self._sockets: dict[Endpoint, socket.socket | None] = {}  # None marks an address that is not bound yet.
@@ -118,6 +123,7 @@ class ProbeTransport:
         for table in (self._own_keys, self._peer_keys, self._key_sent_at, self._acked_at, self._last_sequences):
             for number in [n for n in table if n not in known]:
                 del table[number]
+        self._key_retries.clear()
         local_endpoints = {
             endpoints[self._number] for endpoints in self._endpoints.values() if self._number in endpoints
         }
@@ -131,6 +137,7 @@ class ProbeTransport:
         """Store the probe key of a node that the bus has authenticated."""
         if len(key) == _KEY_BYTES and key != self._peer_keys.get(number):
             self._peer_keys[number] = key
+            self._key_retries[number] = 0
             # A new key means a new process, whose probes count from 1 again. Its acknowledgements echo this node's
             # sequence numbers, which continue.
             last_sequences = self._last_sequences.get(number, {})
@@ -144,8 +151,9 @@ class ProbeTransport:
         sent_at = self._key_sent_at.get(number, float("-inf"))
         # An acknowledgement proves that the node has the key. A silent one may have restarted and lost it.
         responding = self._acked_at.get(number, float("-inf")) > now - 2 * self._key_retry_interval
-        interval = KEY_REFRESH_SECONDS if responding else self._key_retry_interval
-        if now >= sent_at + interval:
+        retry_delay = backoff(self._key_retry_interval, KEY_REFRESH_SECONDS, max(self._key_retries[number] - 1, 0))
+        if now >= sent_at + (KEY_REFRESH_SECONDS if responding else retry_delay):
+            self._key_retries[number] += 1
             self._key_sent_at[number] = now
             self._on_key(number, self._key_for(number))
 
@@ -341,6 +349,7 @@ class ProbeTransport:
         last_sequences[kind, message.network] = message.sequence
         if kind is HeartbeatAck:
             self._acked_at[sender] = self._loop.time()
+            self._key_retries[sender] = 0
         remote_endpoint = self._endpoints[message.network].get(sender)
         # `covey lab cut` simulates a partition.
         if remote_endpoint is not None and not self.traffic.allows_inbound(remote_endpoint[0]):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Mapping
+from functools import cached_property
 from typing import Any, Literal, get_args
 
 import msgspec
@@ -116,7 +117,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return next((argument for argument in self.arguments if argument.name == name), None)
 
 
-class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, dict=True):
     """A resource class. Intervals are in seconds (0 means on demand). Classes in `depends` are discovered first."""
 
     name: str
@@ -148,7 +149,7 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     def action(self, name: str) -> Action | None:
         return next((action for action in self.actions if action.name == name), None)
 
-    @property
+    @cached_property
     def fingerprint(self) -> str:
         """A hash of the parts that nodes must agree on. It excludes summaries, intervals and counter marks."""
         shape = {
