@@ -1,4 +1,4 @@
-"""A node with its move procedure and its lifecycle state machine, and the two clusters that it is defined to, in virtual time.
+"""A node with its move procedure and its lifecycle, and the two clusters that it is defined to, in virtual time.
 
 Any message may be lost, delayed or duplicated, the daemon may crash at any unit of work, and the node may be
 partitioned from either cluster. At every step, the node's components run for at most one cluster, they start only for
