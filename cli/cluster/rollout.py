@@ -125,9 +125,13 @@ async def _with_rollout(session: Session, applied: Applied, wait: bool) -> Appli
             await wait_until_converged(session)
         return replace(applied, rollout=rollout)
     if any(change.section == "resources" for change in applied.changes):
-        with suppress(CoveyError):  # The settings are already stored, so the apply must not appear to fail.
+        try:
             rollout = await _fetch_status(session)
             return replace(applied, rollout=rollout) if rollout.is_open else applied
+        except NoVerb:
+            pass
+        except CoveyError as error:  # The settings are already stored, so the apply must not appear to fail.
+            session.warnings.append(f"the state of the rollout is unknown: {error.message}")
     return applied
 
 

@@ -161,6 +161,7 @@ def as_yaml(data: Any) -> str:
             return True
 
     def represent(dumper: yaml.SafeDumper, text: str) -> yaml.Node:
+        style: str | None
         is_multiline = "\n" in text and text.replace("\n", "").isprintable()
         if is_multiline and text.strip() and not text.endswith("\n\n"):
             style = "|"

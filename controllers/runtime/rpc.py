@@ -283,7 +283,8 @@ class ControllerService:
     @verb(role=Role.COMPONENT)
     async def can_undefine(self, *, cls: str) -> bool:
         """Return whether the controller implements `undefine` for a class."""
-        return self._lifecycle.can_undefine(self._find_class(cls).name)
+        name = self._find_class(cls).name  # This raises if the controller has not loaded.
+        return self._lifecycle.can_undefine(name)
 
     @verb(role=Role.COMPONENT)
     async def set(

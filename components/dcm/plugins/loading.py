@@ -96,7 +96,8 @@ def read_declaration(plugin: str, wrappers: Collection[str] = ()) -> Inspection:
     except (TypeError, ValueError, msgspec.ValidationError) as error:
         return Inspection(problem=f"declaration: {error}")
     # The DCM inspects covey's own components in its own process, which should not grow by their models.
-    return Inspection(_with_public_settings(declaration) if declaration and not status.shipped else declaration)
+    is_shipped = any(each.shipped and each.name == plugin for each in plugins.loadable(COMPONENTS_GROUP))
+    return Inspection(_with_public_settings(declaration) if declaration and not is_shipped else declaration)
 
 
 def _validate_declaration(component: Component) -> Declaration:

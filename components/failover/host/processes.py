@@ -116,8 +116,8 @@ def _queue_stop_jobs(units: Collection[str]) -> None:
     options = ["--no-ask-password", "--no-block", "--job-mode=ignore-dependencies"]
     try:
         command = ["systemctl", "stop", *options, "--", *units]
-        subprocess.run(command, capture_output=True, timeout=SYSTEMCTL_TIMEOUT_SECONDS, check=False)
-    except (OSError, subprocess.TimeoutExpired) as error:
+        subprocess.run(command, capture_output=True, timeout=SYSTEMCTL_TIMEOUT_SECONDS, check=True)
+    except (OSError, subprocess.SubprocessError) as error:
         log.warning("systemd may restart %s: %s", ", ".join(units), error)
 
 

@@ -8,7 +8,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from covey.components.client import features
-from covey.components.failover import FEATURES
 from covey.errors import NoVerb, Refused, Timeout
 
 RELEASE_0_3 = ["controllers", "resources", "quota", "webhooks", "backups"]
@@ -61,9 +60,9 @@ async def test_each_release_is_judged_by_what_it_supports(
     monkeypatch: pytest.MonkeyPatch, node: dict[str, Any], for_backups: str, for_failover: str
 ) -> None:
     assert await judge(monkeypatch, "backups", **node) == for_backups
-    assert await judge(monkeypatch, FEATURES[2], component="failover", **node) == for_failover
+    assert await judge(monkeypatch, "failover.2", component="failover", **node) == for_failover
 
 
 async def test_the_evidence_of_the_caller_takes_precedence(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert await judge(monkeypatch, FEATURES[2], RELEASE_0_3, known={"db": False}) == OLDER
-    assert await judge(monkeypatch, FEATURES[2], known={"db": True}) == ""
+    assert await judge(monkeypatch, "failover.2", RELEASE_0_3, known={"db": False}) == OLDER
+    assert await judge(monkeypatch, "failover.2", known={"db": True}) == ""

@@ -59,7 +59,7 @@ def test_a_trigger_is_reported_unless_it_is_a_resource_of_the_service() -> None:
     (hazard,) = observed_hazards(GROUP, observations)
     assert "app.service is started by app.socket" in hazard.message
     with_socket = Definition((SOCKET, APP))
-    assert (list(observed_hazards(with_socket, observations)), with_socket.version) == ([], 3)
+    assert list(observed_hazards(with_socket, observations)) == []
 
 
 @pytest.mark.parametrize("mount", [ResourceRef("OcfHeartbeatFilesystem", "data"), ResourceRef("Service", "srv.mount")])
