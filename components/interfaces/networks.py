@@ -111,7 +111,7 @@ class RemovedAddress(Result, frozen=True):
 
 
 class NetworkMethods(NetworkQueries, Protocol):
-    """The handlers are in `components/dcm/network/handlers.py`."""
+    """The handlers are in `components/dcm/network_handlers.py`."""
 
     async def network_define(self, *, name: str, priorities: dict[str, int | None] | None = ...) -> ChangedNetwork: ...
     async def network_modify(self, *, name: str, new_name: str) -> ChangedNetwork: ...

@@ -29,7 +29,7 @@ class AddressRow(Result, frozen=True):
 
 
 class NetworkQueries(Protocol):
-    """The handlers are in `components/dcm/network/handlers.py`."""
+    """The handlers are in `components/dcm/network_handlers.py`."""
 
     async def network_ls(self) -> list[NetworkRow]: ...
     async def network_traffic(self, *, number: int | None = ...) -> list[TrafficCounters]: ...

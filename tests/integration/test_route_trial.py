@@ -11,7 +11,7 @@ from covey.bus.peers.endpoints import with_source
 from covey.bus.peers.tcp_connection import TcpConnection
 from covey.bus.server.broker_service import BrokerService
 from covey.bus.transport.traffic import Traffic
-from covey.components.dcm.network.handlers import NetworkHandlers
+from covey.components.dcm.network_handlers import NetworkHandlers
 from covey.errors import NoVerb, Refused
 from covey.testing import clock, cluster
 

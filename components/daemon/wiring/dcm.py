@@ -43,7 +43,7 @@ from ...dcm.membership.token_handlers import TrustHandlers
 from ...dcm.membership.undefine import Undefiner
 from ...dcm.move.balance_handlers import BalanceHandlers
 from ...dcm.move.driver import Mover
-from ...dcm.network.handlers import NetworkHandlers
+from ...dcm.network_handlers import NetworkHandlers
 from ...dcm.node import lifecycle_events
 from ...dcm.node.spawner import Spawner
 from ...dcm.node.state import LocalNode

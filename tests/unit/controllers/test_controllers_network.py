@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
-from covey.components.dcm.network.handlers import NetworkHandlers
+from covey.components.dcm.network_handlers import NetworkHandlers
 from covey.controllers.api.base import Node, Resource
 from covey.controllers.builtin import network
 from covey.controllers.schema.description import read_description

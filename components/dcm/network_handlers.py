@@ -14,16 +14,16 @@ from typing import Any
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
-from ....bus.counters import TrafficCounters
-from ....bus.messages import Role
-from ....bus.rpc.results import Maybe
-from ....bus.rpc.service import Request, verb
-from ....bus.server.interface import call_broker
-from ....controllers.builtin.dcm_interface import AddressRow, NetworkRow
-from ....errors import AlreadyDefined, CoveyError, NotFound, Overloaded, Timeout, UsageError
-from ...interfaces.cluster_file import Change, Origin
-from ...interfaces.dcm import call_dcm
-from ...interfaces.networks import (
+from ...bus.counters import TrafficCounters
+from ...bus.messages import Role
+from ...bus.rpc.results import Maybe
+from ...bus.rpc.service import Request, verb
+from ...bus.server.interface import call_broker
+from ...controllers.builtin.dcm_interface import AddressRow, NetworkRow
+from ...errors import AlreadyDefined, CoveyError, NotFound, Overloaded, Timeout, UsageError
+from ..interfaces.cluster_file import Change, Origin
+from ..interfaces.dcm import call_dcm
+from ..interfaces.networks import (
     AddressOrder,
     ChangedAddress,
     ChangedNetwork,
@@ -34,22 +34,22 @@ from ...interfaces.networks import (
     RemovedSubnet,
     SubnetRow,
 )
-from ...sections.plan import SERVICE as SECTION_SERVICE
-from ..compare_and_swap import modify_definition
-from ..definitions import NetworkTable, NodeDefinition, require_node
-from ..lifecycle.rpc_context import RpcContext
-from ..lifecycle.watcher import Watcher
-from ..node.cluster_queries import read_global, read_value
-from ..node.state import new_id
-from ..node_transactions import Transaction, modify
-from ..plugins.dependencies import DependencyGraphs
-from ..settings import STATUS_TIMEOUT_SECONDS
-from . import validation as changes
-from .as_sections import table_changes
-from .topology import CORE_SERVICES, DEFAULT_NETWORK, Networks
-from .traceroute import measure_hops
-from .transactions import GUARD_KEY, update_table
-from .trial_driver import confirm_routes, responding_targets
+from ..sections.plan import SERVICE as SECTION_SERVICE
+from .compare_and_swap import modify_definition
+from .definitions import NetworkTable, NodeDefinition, require_node
+from .lifecycle.rpc_context import RpcContext
+from .lifecycle.watcher import Watcher
+from .network import validation as changes
+from .network.as_sections import table_changes
+from .network.topology import CORE_SERVICES, DEFAULT_NETWORK, Networks
+from .network.traceroute import measure_hops
+from .network.transactions import GUARD_KEY, update_table
+from .network.trial_driver import confirm_routes, responding_targets
+from .node.cluster_queries import read_global, read_value
+from .node.state import new_id
+from .node_transactions import Transaction, modify
+from .plugins.dependencies import DependencyGraphs
+from .settings import STATUS_TIMEOUT_SECONDS
 
 Warnings = Maybe[list[str]]
 """The field `warnings` of a result, which is omitted if there are none."""
