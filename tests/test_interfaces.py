@@ -3,34 +3,12 @@
 from __future__ import annotations
 
 import ast
-import inspect
-import pkgutil
 from collections.abc import Iterator
-from functools import cache
-from importlib import import_module
 from pathlib import Path
-from types import ModuleType
 
 import covey
 from covey.testing import check_interface
-
-HANDLER_PACKAGES = {
-    "bus": "covey.bus.server",
-    "controller": "covey.controllers.runtime",
-    "section": "covey.components.sections",
-}
-"""Where a service's handlers are, unless that is the component of the same name."""
-
-
-@cache
-def modules_in(package: str) -> list[ModuleType]:
-    found = pkgutil.walk_packages(import_module(package).__path__, f"{package}.")
-    return [import_module(each.name) for each in found if not each.name.endswith("__main__")]
-
-
-def handler_classes(service: str) -> Iterator[type]:
-    for module in modules_in(HANDLER_PACKAGES.get(service, f"covey.components.{service}")):
-        yield from (cls for cls in vars(module).values() if inspect.isclass(cls) and cls.__module__ == module.__name__)
+from support.handlers import handler_classes, modules_in
 
 
 def test_each_interface_matches_its_handlers() -> None:

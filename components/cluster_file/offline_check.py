@@ -33,7 +33,7 @@ from ..dcm.node.state import new_id
 from ..dcm.plugins.declaration import COMPONENTS_GROUP
 from ..dcm.plugins.loading import read_declaration
 from ..declared.section import check_declarations
-from ..failover.component.definition import ServiceEntry, stored
+from ..failover.component.definition import ServiceEntry
 from ..interfaces.cluster_file import ContentSource
 from ..sections.plan import APPLICATIONS_SECTION, BUILT_IN_SECTIONS, FUNCTION, ClusterFile, PlannedClass
 from ..sections.section import Section, check_without_cluster, unverified
@@ -141,7 +141,10 @@ class OfflineCheck:
     def _check_units(self) -> None:
         parsed = Sections(self._file.text, self._file.name, {"resources": DeclarationEntry, "failover": ServiceEntry})
         declarations = {name: entry.model_dump(by_alias=True) for name, entry in parsed.entries["resources"].items()}
-        services = {name: stored(entry.definition()) for name, entry in parsed.entries["failover"].items()}
+        services = {
+            name: msgspec.json.decode(msgspec.json.encode(entry.definition()))
+            for name, entry in parsed.entries["failover"].items()
+        }
         self.findings += parsed.findings(find_unit_problems(declarations, services, declarations, services))
 
 

@@ -10,11 +10,9 @@ from __future__ import annotations
 
 import enum
 import inspect
-import pkgutil
 import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from importlib import import_module
 from typing import Any
 
 import click
@@ -24,12 +22,13 @@ import yaml
 from covey.cli.core.schemas import schemas
 from covey.cli.root import root
 from covey.plugins import hookspecs
+from support.handlers import handler_classes
 
 Interface = Mapping[str, Iterable[str]]
 Entries = Iterator[tuple[str, Iterable[str]]]
 
 COMPONENTS = ("backups", "dcm", "failover", "groups", "liveness", "registry", "resources")
-SERVICES = {"bus": "covey.bus", **{name: f"covey.components.{name}" for name in COMPONENTS}}
+SERVICES = ("bus", *COMPONENTS)
 GLOBAL_OPTIONS = {"output", "state", "timeout", "cluster"}
 ENVELOPE = {"schema", "generated_at", "cluster", "node", "warnings"}
 
@@ -135,14 +134,13 @@ def _object(path: str, found: Any) -> Entries:
 
 def _methods() -> Entries:
     """Yield the RPC methods that programs can call. Their handlers are free to become synchronous or not."""
-    for service, package in SERVICES.items():
-        for module in pkgutil.walk_packages(import_module(package).__path__, f"{package}."):
-            for _, cls in inspect.getmembers(import_module(module.name), inspect.isclass):
-                for name, function in list(vars(cls).items()) if cls.__module__ == module.name else ():
-                    role = getattr(function, "__covey_role__", None)
-                    if isinstance(role, covey.Role) and role < covey.Role.COMPONENT:
-                        arguments = [each for each in _parameters(function) if each[0] != "$"]
-                        yield f"method {service} {name}", {*arguments, f"role {role.name}"} - {"async", "!request"}
+    for service in SERVICES:
+        for cls in handler_classes(service):
+            for name, function in list(vars(cls).items()):
+                role = getattr(function, "__covey_role__", None)
+                if isinstance(role, covey.Role) and role < covey.Role.COMPONENT:
+                    arguments = [each for each in _parameters(function) if each[0] != "$"]
+                    yield f"method {service} {name}", {*arguments, f"role {role.name}"} - {"async", "!request"}
 
 
 def _outputs() -> Entries:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from typing import Any
 
@@ -18,7 +19,7 @@ def methods_with_wait(service: Any) -> list[Verb]:
     """Return the verbs that take a `wait`."""
     verbs = [
         Verb(name, getattr(object.__new__(service), name), function.__covey_role__)
-        for name, function in vars(service).items()
+        for name, function in inspect.getmembers(service)
         if hasattr(function, "__covey_role__")
     ]
     return [verb for verb in verbs if "wait" in verb.signature.arguments.__struct_fields__]
@@ -26,7 +27,7 @@ def methods_with_wait(service: Any) -> list[Verb]:
 
 @pytest.mark.parametrize("service", [RegistryService, GroupsService, ResourcesService])
 def test_wait_must_be_a_non_negative_number(service: Any) -> None:
-    given = {"prefix": "/", "group": "g", "cls": "c", "select": ""}
+    given = {"prefix": "/", "group": "g", "cls": "c", "select": "", "run": "r", "after": 0}
     assert methods_with_wait(service)
     for verb in methods_with_wait(service):
         names = verb.signature.arguments.__struct_fields__

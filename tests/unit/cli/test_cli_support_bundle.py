@@ -8,6 +8,7 @@ import os
 import stat
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from covey.cli.support import archive
@@ -175,3 +176,13 @@ def test_a_cluster_setting_that_is_not_listed_shows_only_its_name(settings: dict
     expected = json.loads(json.dumps(settings).replace("SECRET", "<redacted>"))
     shown = cluster_file_paths(map(contributions_of, shipped_components()))
     assert redact_settings(settings, shown, Redactor()) == expected
+
+
+def test_the_marks_on_the_fields_decide_which_settings_are_shown() -> None:
+    shown = {
+        "failover": {"db": {"replicated": {"copies": 2}}},
+        "resources": {"site": {"rollout": {"at_once": 1}, "after": ["unit"]}},
+    }
+    assert redact_settings(shown, cluster_file_paths([]), Mock()) == shown
+    hidden = {"resources": {"site": {"values": {"Text": "hunter2"}, "rollout": {"check": ["curl", "hunter2"]}}}}
+    assert "hunter2" not in str(redact_settings(hidden, cluster_file_paths([]), Mock()))

@@ -47,7 +47,7 @@ async def port() -> AsyncIterator[int]:
 async def decide(port: int, names: dict[str, list[str]], monkeypatch: pytest.MonkeyPatch) -> tuple[Any, str]:
     """Return the action of a node without state whose file lists these names, and what it waits for."""
     monkeypatch.setattr(survey, "lookup_host", lambda name: asyncio.sleep(0, names[name]))
-    local_node: Any = SimpleNamespace(port=port, key=KEY, curve=True, settings={})
+    local_node: Any = SimpleNamespace(port=port, key=KEY, curve=True, settings=SimpleNamespace(sections={}))
     state: Any = SimpleNamespace(
         snapshot=lambda _: LOCAL,
         load_secrets=lambda: ["secret"],

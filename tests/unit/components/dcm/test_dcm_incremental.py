@@ -60,8 +60,9 @@ def test_a_mirror_equals_a_new_read_even_if_batches_overlap() -> None:
 
 def test_an_invalid_node_in_a_change_is_reported() -> None:
     mirror = mirror_of({key: (value, 1) for key, value in BASE.items()}, 1)
+    mirror.apply(RegistryBatch([RegistryChange("put", "/nodes/2", {}, 2)], 2))
     with pytest.raises(Malformed):
-        mirror.apply(RegistryBatch([RegistryChange("put", "/nodes/2", {}, 2)], 2))
+        mirror.config()
 
 
 def test_only_changed_nodes_are_listed_unless_one_was_removed_or_the_version_is_foreign() -> None:

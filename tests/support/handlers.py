@@ -1,0 +1,30 @@
+"""Finds the classes that have the RPC handlers of a service."""
+
+import inspect
+import pkgutil
+from importlib import import_module
+
+from covey.components.daemon.wiring.resources import ResourcesService
+
+PACKAGES = {
+    "bus": ["bus"],
+    "controller": ["controllers.runtime"],
+    "dcm": ["components.dcm", "components.daemon", "components.cluster_file", "components.diagnostics"],
+    "section": ["components.sections"],
+}
+"""Where a service's handlers are, unless that is the component of the same name."""
+
+
+def modules_in(package):
+    found = pkgutil.walk_packages(import_module(package).__path__, f"{package}.")
+    return [import_module(each.name) for each in found if not each.name.endswith("__main__")]
+
+
+def handler_classes(service):
+    if service == "resources":
+        return list(ResourcesService.__mro__)
+    modules = [
+        each for name in PACKAGES.get(service, [f"components.{service}"]) for each in modules_in(f"covey.{name}")
+    ]
+    classes = [(module, cls) for module in modules for cls in vars(module).values() if inspect.isclass(cls)]
+    return [cls for module, cls in classes if cls.__module__ == module.__name__ and cls is not ResourcesService]
