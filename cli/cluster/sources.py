@@ -12,8 +12,14 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from ...components.declared.content_values import PRIVATE_KEY_PATTERN, TOO_LARGE, Place, attribute_type, list_places
-from ...components.declared.declaration import SECTION
+from ...components.declared.model.declaration import SECTION
+from ...components.declared.store.content_values import (
+    PRIVATE_KEY_PATTERN,
+    TOO_LARGE,
+    Place,
+    attribute_type,
+    list_places,
+)
 from ...components.interfaces.cluster_file import ContentSource
 from ...config.atomic_files import write_atomic
 from ...controllers.schema.classes import STRUCTURED, ClassDescription

@@ -10,7 +10,7 @@ from ...bus.rpc.client import Client
 from ...config.loading.error_locator import Problem
 from ...config.loading.findings import Finding
 from ...controllers.schema.key_notation import UNIT_CLASS, to_key_text
-from ..declared.declaration import GUARD_KEY, PREFIX, SECTION
+from ..declared.model.declaration import GUARD_KEY, PREFIX, SECTION
 from ..resources.rpc.failover_rules import DEFINITIONS_PREFIX, controls_unit
 from ..sections.plan import GUARDS, ClusterFile, Plan
 from ..sections.service import read_stored, revision_of

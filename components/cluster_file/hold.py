@@ -17,7 +17,7 @@ from ..dcm.compare_and_swap import submit_transaction
 from ..dcm.lifecycle.rpc_context import RpcContext
 from ..dcm.node.cluster_queries import read_hold, read_value
 from ..dcm.node_transactions import Transaction
-from ..declared.removals import read_removals
+from ..declared.store.removals import read_removals
 from ..failover.interface import call_failover
 from ..failover.model.messages import SERVICES
 from ..interfaces.cluster_file import NodeChange

@@ -32,13 +32,13 @@ from ..resources.messages import (
 from ..resources.rpc.change_router import audit
 from ..resources.rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
 from ..sections.plan import ClusterFile
-from .content_store import ContentStore, read_content
-from .controller_view import list_members
-from .declaration import Declaration
-from .manager import DeclaredResources
-from .removals import give_up_removal
-from .review import Review
-from .section import DeclarationSection
+from .apply.review import Review
+from .apply.section import DeclarationSection
+from .model.declaration import Declaration
+from .node.controller_view import list_members
+from .node.manager import DeclaredResources
+from .store.content_store import ContentStore, read_content
+from .store.removals import give_up_removal
 
 
 class DeclaredHandlers:

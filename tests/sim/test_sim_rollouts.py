@@ -10,14 +10,21 @@ from collections.abc import Iterator
 
 import msgspec
 import pytest
-from covey.components.declared.declaration import Declaration, RolloutPolicy
-from covey.components.declared.rollout import MAX_SILENCE_SECONDS, STUCK_AFTER_SECONDS, Node, Progress, Report, Rollout
-from covey.components.declared.rollout_store import (
+from covey.components.declared.model.declaration import Declaration, RolloutPolicy
+from covey.components.declared.rollouts.stored import (
     CHANGES_KEY,
     PROGRESS_KEY,
     decode_changes,
     decode_progress,
     encode_rollout,
+)
+from covey.components.declared.rollouts.turns import (
+    MAX_SILENCE_SECONDS,
+    STUCK_AFTER_SECONDS,
+    Node,
+    Progress,
+    Report,
+    Rollout,
 )
 
 GUARDED = RolloutPolicy()

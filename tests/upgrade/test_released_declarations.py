@@ -14,11 +14,11 @@ import pytest
 from covey.components.alerts.conditions import sent_alerts
 from covey.components.alerts.conditions.local_alerts import read_state_file
 from covey.components.alerts.silences import SILENCES_PREFIX, active_silences
-from covey.components.declared.declaration import Declaration
-from covey.components.declared.journal import Journal
-from covey.components.declared.removals import Removals
-from covey.components.declared.rollout import Progress, Report
-from covey.components.declared.rollout_store import decode_changes
+from covey.components.declared.model.declaration import Declaration
+from covey.components.declared.node.journal import Journal
+from covey.components.declared.rollouts.stored import decode_changes
+from covey.components.declared.rollouts.turns import Progress, Report
+from covey.components.declared.store.removals import Removals
 from covey.components.failover.model.messages import Device
 from covey.components.interfaces.hold import Hold
 from covey.controllers.api.base import Node as ControllerNode

@@ -18,9 +18,9 @@ from ...dcm.compare_and_swap import submit_transaction
 from ...dcm.lifecycle.driver import Daemon
 from ...dcm.node.state import LocalNode
 from ...dcm.node_transactions import Transaction
-from ...declared.content_store import COLLECTED_KEY, DATA_PREFIX, SIZES_PREFIX
-from ...declared.declaration import GUARD_KEY, PREFIX
-from ...declared.rollout_store import CHANGES_KEY, decode_changes
+from ...declared.model.declaration import GUARD_KEY, PREFIX
+from ...declared.rollouts.stored import CHANGES_KEY, decode_changes
+from ...declared.store.content_store import COLLECTED_KEY, DATA_PREFIX, SIZES_PREFIX
 from ...interfaces.cluster_file import Change
 from ...interfaces.registry import call_registry
 from ...interfaces.resources import call_resources

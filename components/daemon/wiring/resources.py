@@ -26,11 +26,11 @@ from ...alerts.health.monitor import HealthMonitor
 from ...alerts.rpc.condition_rpc import ConditionHandlers
 from ...alerts.rpc.condition_status import ConditionStatus
 from ...alerts.rpc.health_queries import HealthQueries
-from ...declared.content_store import ContentStore
-from ...declared.declaration import SECTION
+from ...declared.apply.section import DeclarationSection
 from ...declared.handlers import DeclaredHandlers
-from ...declared.manager import DeclaredResources
-from ...declared.section import DeclarationSection
+from ...declared.model.declaration import SECTION
+from ...declared.node.manager import DeclaredResources
+from ...declared.store.content_store import ContentStore
 from ...interfaces.health import Finding
 from ...resources.effects import EffectRunner
 from ...resources.machine import ResourcesMachine

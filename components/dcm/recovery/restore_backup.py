@@ -22,7 +22,7 @@ from ....config.host.host_addresses import addresses_of
 from ....errors import AlreadyDefined, BackupDamaged, CoveyError
 from ....plugins.hookspecs import IdentitySource
 from ...client.features import FEATURES_PREFIX
-from ...declared.declaration import PREFIX as DECLARATIONS_PREFIX
+from ...declared.model.declaration import PREFIX as DECLARATIONS_PREFIX
 from ...failover.model.messages import SERVICES
 from ...interfaces.hold import HOLD_FEATURE, HOLD_KEY, RESET_KEYS, Hold
 from ...registry import administration

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from covey.components.declared.declaration import Declaration, Trigger
-from covey.components.declared.effects import declared_effects
+from covey.components.declared.apply.effects import declared_effects
+from covey.components.declared.model.declaration import Declaration, Trigger
 from covey.components.failover.component.effects import predict
 from covey.components.failover.model.messages import Definition, Member, ResourceRef, State, Status
 from covey.components.failover.model.placement import Situation

@@ -8,10 +8,10 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from covey.components.cluster_file import declared_units
-from covey.components.declared.controller_view import ControllerView
-from covey.components.declared.declaration import Declaration, Trigger
-from covey.components.declared.planner import ClassPlanner, Observation
-from covey.components.declared.unit_record import UnitRecord
+from covey.components.declared.model.declaration import Declaration, Trigger
+from covey.components.declared.node.controller_view import ControllerView
+from covey.components.declared.node.planner import ClassPlanner, Observation
+from covey.components.declared.store.unit_record import UnitRecord
 from covey.components.resources.messages import ChangeRequest
 from covey.components.resources.rpc.failover_rules import ManagedResource, needs_check
 from covey.components.sections.plan import ClusterFile, Plan

@@ -11,12 +11,12 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.components.declared.assignment import Assignment, Outcome, Turn
-from covey.components.declared.convergence import Convergence, Job
-from covey.components.declared.declaration import Declaration, RolloutPolicy, Trigger
-from covey.components.declared.planner import ClassPlanner, Observation
-from covey.components.declared.record import Records
-from covey.components.declared.reports import differences
+from covey.components.declared.model.assignment import Assignment, Outcome, Turn
+from covey.components.declared.model.declaration import Declaration, RolloutPolicy, Trigger
+from covey.components.declared.node.convergence import Convergence, Job
+from covey.components.declared.node.planner import ClassPlanner, Observation
+from covey.components.declared.node.record import Records
+from covey.components.declared.node.reports import differences
 from covey.components.resources.rpc.failover_rules import ManagedResource
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
 from covey.errors import Failed

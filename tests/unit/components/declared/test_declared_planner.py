@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from covey.components.declared.declaration import Declaration, interpret, resolve
-from covey.components.declared.planner import ClassPlanner, Observation
+from covey.components.declared.model.declaration import Declaration, interpret, resolve
+from covey.components.declared.node.planner import ClassPlanner, Observation
 from covey.components.resources.rpc.failover_rules import ManagedResource
 from covey.controllers.schema.classes import Attribute, ClassDescription, Field
 from covey.errors import BadAttribute

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from unittest.mock import AsyncMock, Mock
 
-from covey.components.declared.controller_view import ControllerView
-from covey.components.declared.declaration import Declaration, RolloutPolicy
-from covey.components.declared.planner import ClassPlanner, Observation
+from covey.components.declared.model.declaration import Declaration, RolloutPolicy
+from covey.components.declared.node.controller_view import ControllerView
+from covey.components.declared.node.planner import ClassPlanner, Observation
 from covey.controllers.schema.classes import Attribute, ClassDescription
 
 DECLARATIONS = {"ann": Declaration(cls="Role", values={"Name": "ann", "Timeout": 40}, rollout=RolloutPolicy())}

@@ -7,11 +7,11 @@ from typing import Any
 from unittest.mock import patch
 
 from covey.bus.machine import Address, Asked, Notify, Received, Reply, Send
-from covey.components.declared.assignment import Assignment
-from covey.components.declared.convergence import Convergence
-from covey.components.declared.declaration import Declaration
-from covey.components.declared.planner import ClassPlanner, Observation, Wait
-from covey.components.declared.rollout import Change, Node, Progress, Rollout, TurnRecord
+from covey.components.declared.model.assignment import Assignment
+from covey.components.declared.model.declaration import Declaration
+from covey.components.declared.node.convergence import Convergence
+from covey.components.declared.node.planner import ClassPlanner, Observation, Wait
+from covey.components.declared.rollouts.turns import Change, Node, Progress, Rollout, TurnRecord
 from covey.components.resources import messages
 from msgspec.structs import replace
 

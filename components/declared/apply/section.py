@@ -9,26 +9,23 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from ...bus.messages import Role
-from ...bus.rpc.client import Client
-from ...bus.rpc.interface import Interface, OneWay
-from ...config.suggestions import closest_match
-from ...controllers.schema.classes import ClassDescription, from_wire, resource_id
-from ...controllers.schema.values import octal_warnings
-from ...errors import BadAttribute, CoveyError, Refused
-from ..client.features import require_feature
-from ..interfaces.cluster_file import Change, NodeChange
-from ..interfaces.resources import DeclaredChange
-from ..registry.client import NODES_PREFIX, read_prefix
-from ..resources.change_roles import requires_admin
-from ..resources.messages import SERVICE
-from ..resources.rpc.class_variants import ClassVariants
-from ..sections.plan import ClusterFile, Plan
-from ..sections.service import read_stored, revision_of
-from .content_store import ContentStore
-from .content_values import list_places, resolve_contents, warn_about_secrets
-from .controller_checks import find_rejections
-from .declaration import (
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....bus.rpc.interface import Interface, OneWay
+from ....config.suggestions import closest_match
+from ....controllers.schema.classes import ClassDescription, from_wire, resource_id
+from ....controllers.schema.values import octal_warnings
+from ....errors import BadAttribute, CoveyError, Refused
+from ...client.features import require_feature
+from ...interfaces.cluster_file import Change, NodeChange
+from ...interfaces.resources import DeclaredChange
+from ...registry.client import NODES_PREFIX, read_prefix
+from ...resources.change_roles import requires_admin
+from ...resources.messages import SERVICE
+from ...resources.rpc.class_variants import ClassVariants
+from ...sections.plan import ClusterFile, Plan
+from ...sections.service import read_stored, revision_of
+from ..model.declaration import (
     FEATURE,
     GUARD_KEY,
     MAX_DECLARATIONS,
@@ -38,17 +35,20 @@ from .declaration import (
     Declaration,
     interpret,
 )
+from ..node.controller_checks import find_rejections
+from ..rollouts.driver import RolloutDriver
+from ..store.content_store import ContentStore
+from ..store.content_values import list_places, resolve_contents, warn_about_secrets
+from ..store.removals import plan_removals
 from .effects import declared_effects
-from .removals import plan_removals
 from .review import Review, without_approval
-from .rollout_driver import RolloutDriver
 from .rollout_plan import plan_rollout
 from .validation import classes_to_know, find_mistakes, needs_admin, split_by_node
 
 if TYPE_CHECKING:
-    from ...config.cluster_file import Sections
-    from ...config.loading.error_locator import Problem
-    from ...config.loading.findings import Finding
+    from ....config.cluster_file import Sections
+    from ....config.loading.error_locator import Problem
+    from ....config.loading.findings import Finding
 
 PREVIEW_TIMEOUT_SECONDS = 10.0
 """How long a node may take to tell what it would change."""
@@ -220,7 +220,7 @@ class DeclarationSection:
 
 def check_declarations(file: ClusterFile) -> list[Finding]:
     """Validate the section without a cluster. The nodes that it names are taken to exist."""
-    from ..sections.section import unverified
+    from ...sections.section import unverified
 
     parsed, wanted = _parse(file)
     descriptions = {cls: from_wire(planned.description) for cls, planned in file.classes.items()}
@@ -244,8 +244,8 @@ def check_declarations(file: ClusterFile) -> list[Finding]:
 
 def _parse(file: ClusterFile) -> tuple[Sections, dict[str, Any]]:
     """Return the parsed section, and its valid entries as plain data."""
-    from ...config.cluster_file import Sections
-    from ...config.declared_resources import DeclarationEntry
+    from ....config.cluster_file import Sections
+    from ....config.declared_resources import DeclarationEntry
 
     parsed = Sections(file.text, file.name, {SECTION: DeclarationEntry})
     entries = parsed.entries[SECTION]
@@ -294,7 +294,7 @@ def _find_problems(
 
     With `is_local` there is no cluster, which may have further classes and declarations.
     """
-    from ..sections.section import unverified
+    from ...sections.section import unverified
 
     descriptions = {cls: [description for description, _ in variants] for cls, variants in classes.items()}
     for path, message, hint, unknown in find_mistakes(declarations, changed, descriptions, nodes):
@@ -357,7 +357,7 @@ def _configured_place(description: ClassDescription) -> str:
 
 
 def _check_nodes(name: str, declaration: Declaration, nodes: Sequence[str]) -> Iterator[Problem]:
-    from ...config.declared_resources import ALL_NODES_HINT
+    from ....config.declared_resources import ALL_NODES_HINT
 
     for index, node in enumerate(declaration.nodes):
         if node not in nodes:
@@ -379,6 +379,6 @@ def _suggest(word: str, known: Sequence[str]) -> str:
 
 
 def _problem(path: Sequence[Any], message: str, hint: str = "") -> Problem:
-    from ...config.loading.error_locator import Problem
+    from ....config.loading.error_locator import Problem
 
     return Problem((SECTION, *path), "refused", message, hint)

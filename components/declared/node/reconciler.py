@@ -11,28 +11,28 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ...bus.rpc.client import Client
-from ...bus.rpc.retry_delay import RetryDelay
-from ...bus.rpc.wakeups import wait_for_event
-from ...bus.wall_clock import current_timestamp
-from ...controllers.schema.classes import resource_path
-from ...controllers.schema.key_notation import names_resource
-from ...errors import BadAttribute, Busy, CoveyError, Failed
-from ..interfaces.dcm import call_dcm
-from ..interfaces.resources import DeclaredCorrection
-from ..resources.effects import EffectRunner
-from ..resources.machine import ResourcesMachine
-from ..resources.messages import SERVICE, ChangeRequest, DiscoverClass
-from ..resources.rpc.change_router import audit
-from ..resources.rpc.failover_rules import managed_resources
+from ....bus.rpc.client import Client
+from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.wakeups import wait_for_event
+from ....bus.wall_clock import current_timestamp
+from ....controllers.schema.classes import resource_path
+from ....controllers.schema.key_notation import names_resource
+from ....errors import BadAttribute, Busy, CoveyError, Failed
+from ...interfaces.dcm import call_dcm
+from ...interfaces.resources import DeclaredCorrection
+from ...resources.effects import EffectRunner
+from ...resources.machine import ResourcesMachine
+from ...resources.messages import SERVICE, ChangeRequest, DiscoverClass
+from ...resources.rpc.change_router import audit
+from ...resources.rpc.failover_rules import managed_resources
+from ..model.declaration import Secrets
+from ..rollouts.mirror import Applied, DeclarationMirror
+from ..store.unit_record import UnitRecord
 from .convergence import Convergence
-from .declaration import Secrets
 from .journal import Journal
-from .mirror import Applied, DeclarationMirror
 from .planner import Assessment, ClassPlanner, Entry, Observation
 from .record import Record
 from .reports import status_item
-from .unit_record import UnitRecord
 
 log = logging.getLogger(__name__)
 
@@ -266,7 +266,7 @@ class ClassReconciler:
 
 def _read_secrets(paths: Collection[str]) -> tuple[Secrets, dict[str, str]]:
     """Return the contents of secret files, and what shows a change of each without revealing it."""
-    from ...config.fields.field_types import read_secret_file
+    from ....config.fields.field_types import read_secret_file
 
     secrets: dict[str, str | CoveyError] = {}
     stamps = {}

@@ -16,9 +16,9 @@ from typing import Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from ...config.fields.quantity_text import parse_seconds
-from .assignment import Assignment, Turn
-from .declaration import Declaration
+from ....config.fields.quantity_text import parse_seconds
+from ..model.assignment import Assignment, Turn
+from ..model.declaration import Declaration
 
 STUCK_AFTER_SECONDS = 10.0
 """How long a turn may have lasted before a failure that the node retries makes the rollout stuck."""

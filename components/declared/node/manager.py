@@ -14,15 +14,15 @@ from pathlib import Path
 
 import msgspec
 
-from ...bus.rpc.component_context import ComponentContext
-from ...bus.rpc.wakeups import wait_for_event
-from ...controllers.api.base import Node
-from ...controllers.schema.key_notation import UNIT_CLASS, to_key_text
-from ...controllers.schema.queries import Row
-from ...errors import CoveyError, Timeout
-from ..interfaces.cluster_file import NOT_REMOVABLE
-from ..interfaces.hold import HELD
-from ..interfaces.resources import (
+from ....bus.rpc.component_context import ComponentContext
+from ....bus.rpc.wakeups import wait_for_event
+from ....controllers.api.base import Node
+from ....controllers.schema.key_notation import UNIT_CLASS, to_key_text
+from ....controllers.schema.queries import Row
+from ....errors import CoveyError, Timeout
+from ...interfaces.cluster_file import NOT_REMOVABLE
+from ...interfaces.hold import HELD
+from ...interfaces.resources import (
     ActionOutcome,
     DeclaredChange,
     DeclaredCorrection,
@@ -30,24 +30,24 @@ from ..interfaces.resources import (
     DeclaredStatus,
     DeclaredValues,
 )
-from ..registry.client import NODES_PREFIX, read_prefix
-from ..resources.effects import EffectRunner
-from ..resources.machine import ResourcesMachine
-from ..resources.messages import ChangeRequest, ClassesDeclared, DiscoverClass
-from ..resources.rpc.class_variants import ClassVariants
+from ...registry.client import NODES_PREFIX, read_prefix
+from ...resources.effects import EffectRunner
+from ...resources.machine import ResourcesMachine
+from ...resources.messages import ChangeRequest, ClassesDeclared, DiscoverClass
+from ...resources.rpc.class_variants import ClassVariants
+from ..model.declaration import Declaration, Target
+from ..rollouts.driver import RolloutDriver
+from ..rollouts.mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, Applied, DeclarationMirror
+from ..store.unit_record import UnitRecord
 from . import reports
 from .controller_checks import is_unremovable, read_unlisted
 from .controller_view import ControllerView
 from .convergence import Convergence, Job, Step
-from .declaration import Declaration, Target
 from .follow_up import run_job
 from .journal import Journal
-from .mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, Applied, DeclarationMirror
 from .planner import ClassPlanner, Entry, Observation
 from .reconciler import ClassReconciler, Surroundings
 from .remover import Remover
-from .rollout_driver import RolloutDriver
-from .unit_record import UnitRecord
 
 log = logging.getLogger(__name__)
 

@@ -8,18 +8,18 @@ from typing import Any
 
 import msgspec
 
-from ...bus.rpc.client import Client
-from ..interfaces.hold import HOLD_KEY, REMOVALS_KEY
-from ..interfaces.registry import RegistryEntry, call_registry
-from ..registry.client import read_prefix
-from ..registry.mirror import RegistryMirror
-from ..registry.watch import RegistryBatch, RegistryWatch
-from ..resources.messages import APPLIED_PREFIX
-from ..resources.rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
-from .assignment import Assignment, Outcome, Turn
-from .declaration import GUARD_KEY, PREFIX, Declaration
-from .rollout import Node, Progress, Report, Rollout
-from .rollout_store import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
+from ....bus.rpc.client import Client
+from ...interfaces.hold import HOLD_KEY, REMOVALS_KEY
+from ...interfaces.registry import RegistryEntry, call_registry
+from ...registry.client import read_prefix
+from ...registry.mirror import RegistryMirror
+from ...registry.watch import RegistryBatch, RegistryWatch
+from ...resources.messages import APPLIED_PREFIX
+from ...resources.rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
+from ..model.assignment import Assignment, Outcome, Turn
+from ..model.declaration import GUARD_KEY, PREFIX, Declaration
+from .stored import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
+from .turns import Node, Progress, Report, Rollout
 
 FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, DEFINITIONS_PREFIX, STATES_PREFIX)
 """The keys whose revisions show whether the copy is current."""

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ...config.known_secrets import scrub
-from ...config.secret_text import hide_private_keys
-from ...config.text_diff import is_long_text, unified_diff
-from ...controllers.schema.queries import Row
-from ...controllers.schema.values import format_value
-from ..interfaces.resources import ActionOutcome, DeclaredChange, DeclaredCorrection, DeclaredDifference
-from ..resources.messages import ChangeRequest
+from ....config.known_secrets import scrub
+from ....config.secret_text import hide_private_keys
+from ....config.text_diff import is_long_text, unified_diff
+from ....controllers.schema.queries import Row
+from ....controllers.schema.values import format_value
+from ...interfaces.resources import ActionOutcome, DeclaredChange, DeclaredCorrection, DeclaredDifference
+from ...resources.messages import ChangeRequest
 from .planner import NOT_WRITABLE, ClassPlanner, Entry, Observation
 
 HINTS = {

@@ -8,15 +8,15 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ...config.secret_text import PRIVATE_KEY_START
-from ...controllers.schema.classes import ClassDescription
-from ...controllers.schema.content import MAX_CONTENT_BYTES, content_reference, is_content_reference
-from ..interfaces.cluster_file import ContentSource
-from .declaration import SECTION, has_reference
+from ....config.secret_text import PRIVATE_KEY_START
+from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.content import MAX_CONTENT_BYTES, content_reference, is_content_reference
+from ...interfaces.cluster_file import ContentSource
+from ..model.declaration import SECTION, has_reference
 
 if TYPE_CHECKING:
-    from ...config.loading.error_locator import Problem
-    from ...config.loading.findings import Severity
+    from ....config.loading.error_locator import Problem
+    from ....config.loading.findings import Severity
 
 TOO_LARGE = f"is larger than {MAX_CONTENT_BYTES // 1024} KiB"
 
@@ -51,7 +51,7 @@ class Place(NamedTuple):
 
     def problem(self, message: str, hint: str = "", severity: Severity = "error") -> Problem:
         """Return a problem at this place of the file."""
-        from ...config.loading.error_locator import Problem
+        from ....config.loading.error_locator import Problem
 
         parent = ("per_node", self.node) if self.node else ("values",)
         return Problem((SECTION, self.name, *parent, self.attribute), "refused", message, hint, severity)

@@ -8,18 +8,17 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from ...bus.rpc.client import Client
-from ...controllers.schema.classes import ClassDescription, resource_id
-from ...errors import BadAttribute, CoveyError, Refused, TooLarge
-from ..client.features import require_feature
-from ..interfaces.rollouts import FAILED_STATES
-from ..registry.client import read_prefix
-from ..resources.rpc.class_variants import ClassVariants
-from ..sections.plan import ClusterFile, Plan, Stored
-from .declaration import FEATURE, Declaration, interpret
-from .rollout import Rollout
-from .rollout_driver import fetch_members, next_rollout
-from .rollout_store import (
+from ....bus.rpc.client import Client
+from ....controllers.schema.classes import ClassDescription, resource_id
+from ....errors import BadAttribute, CoveyError, Refused, TooLarge
+from ...client.features import require_feature
+from ...interfaces.rollouts import FAILED_STATES
+from ...registry.client import read_prefix
+from ...resources.rpc.class_variants import ClassVariants
+from ...sections.plan import ClusterFile, Plan, Stored
+from ..model.declaration import FEATURE, Declaration, interpret
+from ..rollouts.driver import fetch_members, next_rollout
+from ..rollouts.stored import (
     CHANGES_KEY,
     MAX_CHANGES_BYTES,
     PROGRESS_KEY,
@@ -28,6 +27,7 @@ from .rollout_store import (
     describe_rollout,
     encode_rollout,
 )
+from ..rollouts.turns import Rollout
 
 
 async def plan_rollout(

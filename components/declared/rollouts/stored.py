@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ..client.features import FEATURES_PREFIX
-from ..interfaces.rollouts import RolloutNode, RolloutStatus
-from ..registry.client import NODES_PREFIX
-from ..resources.messages import APPLIED_PREFIX, ROLLOUT_KEY
-from .declaration import FEATURE
-from .record import NEW_AND_STAYING
-from .rollout import ACTIVE, HALTING, Change, Node, Progress, Rollout, RolloutState, TurnRecord
+from ...client.features import FEATURES_PREFIX
+from ...interfaces.rollouts import RolloutNode, RolloutStatus
+from ...registry.client import NODES_PREFIX
+from ...resources.messages import APPLIED_PREFIX, ROLLOUT_KEY
+from ..model.declaration import FEATURE
+from ..node.record import NEW_AND_STAYING
+from .turns import ACTIVE, HALTING, Change, Node, Progress, Rollout, RolloutState, TurnRecord
 
 PROGRESS_KEY = ROLLOUT_KEY
 """The `Progress` of the last rollout. Whoever writes a rollout compares this key and rewrites it."""

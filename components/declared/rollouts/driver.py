@@ -15,26 +15,25 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from ...bus.rpc.client import Client
-from ...bus.rpc.retry_delay import RetryDelay
-from ...bus.rpc.wakeups import wait_for_event
-from ...bus.wall_clock import current_timestamp
-from ...errors import Busy, CoveyError, Timeout
-from ..interfaces.health import Finding
-from ..interfaces.hold import HELD
-from ..interfaces.registry import Comparison, Operation, call_registry
-from ..interfaces.resources import DeclaredDifference
-from ..interfaces.rollouts import FAILED_STATES, RolloutStatus
-from ..registry.client import read_prefix
-from ..registry.mirror import RegistryMirror
-from ..registry.watch import RegistryWatch
-from ..resources.messages import SERVICE
-from ..resources.model.class_table import VersionTable
-from ..resources.rpc.change_router import audit
-from .declaration import GUARD_KEY, Declaration
+from ....bus.rpc.client import Client
+from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.wakeups import wait_for_event
+from ....bus.wall_clock import current_timestamp
+from ....errors import Busy, CoveyError, Timeout
+from ...interfaces.health import Finding
+from ...interfaces.hold import HELD
+from ...interfaces.registry import Comparison, Operation, call_registry
+from ...interfaces.resources import DeclaredDifference
+from ...interfaces.rollouts import FAILED_STATES, RolloutStatus
+from ...registry.client import read_prefix
+from ...registry.mirror import RegistryMirror
+from ...registry.watch import RegistryWatch
+from ...resources.messages import SERVICE
+from ...resources.model.class_table import VersionTable
+from ...resources.rpc.change_router import audit
+from ..model.declaration import GUARD_KEY, Declaration
 from .mirror import DeclarationMirror
-from .rollout import Node, Progress, Report, Rollout, RolloutState
-from .rollout_store import (
+from .stored import (
     CHANGES_KEY,
     MEMBER_PREFIXES,
     PROGRESS_KEY,
@@ -44,6 +43,7 @@ from .rollout_store import (
     encode_rollout,
     read_members,
 )
+from .turns import Node, Progress, Report, Rollout, RolloutState
 
 log = logging.getLogger(__name__)
 

@@ -8,22 +8,22 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...bus.messages import Role
-from ...bus.rpc.client import Client
-from ...controllers.schema.classes import ClassDescription, Field, from_wire
-from ...controllers.schema.key_notation import key_text
-from ...controllers.schema.values import format_value, octal_warnings
-from ...errors import Refused
-from ..client.features import require_feature
-from ..resources.change_roles import requires_admin
-from ..resources.rpc.class_variants import ClassVariants
-from ..sections.plan import ClusterFile, Plan, Stored
-from ..sections.service import read_stored
-from .declaration import FEATURE, SECTION, Declaration, declared_key
-from .units import UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....controllers.schema.classes import ClassDescription, Field, from_wire
+from ....controllers.schema.key_notation import key_text
+from ....controllers.schema.values import format_value, octal_warnings
+from ....errors import Refused
+from ...client.features import require_feature
+from ...resources.change_roles import requires_admin
+from ...resources.rpc.class_variants import ClassVariants
+from ...sections.plan import ClusterFile, Plan, Stored
+from ...sections.service import read_stored
+from ..model.declaration import FEATURE, SECTION, Declaration, declared_key
+from ..model.units import UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
 
 if TYPE_CHECKING:
-    from ...config.loading.error_locator import Problem
+    from ....config.loading.error_locator import Problem
 
 MAX_WARNINGS = 20
 """The warnings of a review that an apply prints."""
@@ -186,7 +186,7 @@ class Review:
                 )
 
     def _report(self, path: tuple[str, ...], message: str, hint: str) -> None:
-        from ...config.loading.error_locator import Problem
+        from ....config.loading.error_locator import Problem
 
         self.problems.append(Problem((SECTION, *path), "refused", message, hint))
 

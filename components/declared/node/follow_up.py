@@ -6,16 +6,16 @@ import asyncio
 import threading
 from contextlib import suppress
 
-from ...bus.messages import Role
-from ...config.known_secrets import scrub
-from ...controllers.api.base import Node
-from ...controllers.commands.subprocesses import environment, run_command
-from ...controllers.schema.key_notation import to_key_text
-from ...errors import CoveyError, Failed, Refused, ResourceNotFound
-from ..resources.messages import SERVICE, ChangeRequest, DiscoverClass
-from ..resources.rpc.change_router import audit
+from ....bus.messages import Role
+from ....config.known_secrets import scrub
+from ....controllers.api.base import Node
+from ....controllers.commands.subprocesses import environment, run_command
+from ....controllers.schema.key_notation import to_key_text
+from ....errors import CoveyError, Failed, Refused, ResourceNotFound
+from ...resources.messages import SERVICE, ChangeRequest, DiscoverClass
+from ...resources.rpc.change_router import audit
+from ..model.declaration import Trigger
 from .convergence import Job
-from .declaration import Trigger
 from .reconciler import Surroundings
 
 TARGET_WAIT_SECONDS = 10.0

@@ -14,26 +14,26 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from ...bus.rpc.client import Client
-from ...controllers.schema.classes import ClassDescription, from_wire
-from ...controllers.schema.content import (
+from ....bus.rpc.client import Client
+from ....controllers.schema.classes import ClassDescription, from_wire
+from ....controllers.schema.content import (
     MAX_CONTENT_BYTES,
     MAX_STAGED_BYTES,
     as_text,
     content_reference,
     is_content_reference,
 )
-from ...controllers.schema.values import format_value
-from ...errors import BadAttribute, Busy, CoveyError, Failed, KeyNotFound, QuotaExceeded, Refused, TooLarge
-from ..client.features import require_feature
-from ..interfaces.cluster_file import Change
-from ..interfaces.registry import Consistency, Operation, call_registry
-from ..registry.keys import CONTENT_PREFIX
-from ..resources.rpc.class_variants import ClassVariants
-from ..sections.plan import ClusterFile, Plan
-from ..sections.service import read_stored, revision_of
+from ....controllers.schema.values import format_value
+from ....errors import BadAttribute, Busy, CoveyError, Failed, KeyNotFound, QuotaExceeded, Refused, TooLarge
+from ...client.features import require_feature
+from ...interfaces.cluster_file import Change
+from ...interfaces.registry import Consistency, Operation, call_registry
+from ...registry.keys import CONTENT_PREFIX
+from ...resources.rpc.class_variants import ClassVariants
+from ...sections.plan import ClusterFile, Plan
+from ...sections.service import read_stored, revision_of
+from ..model.declaration import FEATURE, SECTION
 from .content_values import TOO_LARGE, Resolved, list_places, resolve_contents, warn_about_secrets
-from .declaration import FEATURE, SECTION
 
 DATA_PREFIX = CONTENT_PREFIX + "data/"
 """The bytes of each reference, in base64. Only components can write here."""

@@ -7,19 +7,19 @@ from typing import Any
 
 import msgspec
 
-from ...bus.messages import Role
-from ...bus.rpc.client import Client
-from ...controllers.schema.classes import ClassDescription, resource_id
-from ...controllers.schema.key_notation import key_text, names_resource
-from ...errors import ChangedMeanwhile, Refused, ResourceNotFound, Unsupported
-from ..client.features import require_feature
-from ..interfaces.hold import REMOVALS_KEY
-from ..interfaces.registry import Comparison, Operation, call_registry
-from ..interfaces.resources import KeptResource
-from ..registry.client import NODES_PREFIX, read_prefix
-from ..sections.plan import ClusterFile, Plan
-from ..sections.service import read_stored
-from .declaration import FEATURE, GUARD_KEY, MAX_DECLARATIONS, Declaration, Trigger, declared_key
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....controllers.schema.classes import ClassDescription, resource_id
+from ....controllers.schema.key_notation import key_text, names_resource
+from ....errors import ChangedMeanwhile, Refused, ResourceNotFound, Unsupported
+from ...client.features import require_feature
+from ...interfaces.hold import REMOVALS_KEY
+from ...interfaces.registry import Comparison, Operation, call_registry
+from ...interfaces.resources import KeptResource
+from ...registry.client import NODES_PREFIX, read_prefix
+from ...sections.plan import ClusterFile, Plan
+from ...sections.service import read_stored
+from ..model.declaration import FEATURE, GUARD_KEY, MAX_DECLARATIONS, Declaration, Trigger, declared_key
 
 CONTROLLERS_PREFIX = "/cluster/controllers/"
 

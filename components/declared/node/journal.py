@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from ...config.atomic_files import write_atomic
+from ....config.atomic_files import write_atomic
 from .record import Records
 
 log = logging.getLogger(__name__)

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ...controllers.schema.key_notation import names_resource, to_key_text
-from .assignment import Assignment, Outcome, Turn
-from .declaration import Declaration, RolloutPolicy, Trigger
-from .order import stages
+from ....controllers.schema.key_notation import names_resource, to_key_text
+from ..model.assignment import Assignment, Outcome, Turn
+from ..model.declaration import Declaration, RolloutPolicy, Trigger
+from ..model.order import stages
 from .planner import ClassPlanner, Entry, Observation, Wait, Work
 from .record import Attempts, Record, Records
 

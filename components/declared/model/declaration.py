@@ -8,13 +8,13 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from ...config.fields.quantity_text import parse_seconds
-from ...controllers.schema.classes import ClassDescription, Field
-from ...controllers.schema.conformance import checked_definition, redact_attributes
-from ...controllers.schema.values import from_text
-from ...errors import BadAttribute, CoveyError
-from ..resources.change_roles import requires_admin
-from ..sections.plan import GUARDS
+from ....config.fields.quantity_text import parse_seconds
+from ....controllers.schema.classes import ClassDescription, Field
+from ....controllers.schema.conformance import checked_definition, redact_attributes
+from ....controllers.schema.values import from_text
+from ....errors import BadAttribute, CoveyError
+from ...resources.change_roles import requires_admin
+from ...sections.plan import GUARDS
 from .units import parse_quantities
 
 SECTION = "resources"

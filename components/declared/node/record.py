@@ -13,8 +13,8 @@ from typing import Any, Literal
 
 import msgspec
 
-from .declaration import Declaration, RolloutPolicy, Trigger
-from .units import Units
+from ..model.declaration import Declaration, RolloutPolicy, Trigger
+from ..model.units import Units
 
 NEW_AND_STAYING = "the resource was newly defined, and stays"
 

@@ -16,20 +16,20 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from ...config.known_secrets import scrub
-from ...config.secret_text import hide_private_keys
-from ...config.text_diff import differing_excerpts
-from ...controllers.schema.classes import ClassDescription, resource_id
-from ...controllers.schema.conformance import checked_changes
-from ...controllers.schema.content import FOUND_PREFIX, OUTDATED_PREFIX, is_content_reference
-from ...controllers.schema.key_notation import UNIT_CLASS, key_text, names_resource
-from ...controllers.schema.values import format_value
-from ...errors import BadAttribute, CoveyError
-from ..resources.messages import ChangeRequest
-from ..resources.rpc.failover_rules import ManagedResource, affected_units, controls_unit, is_among_units
-from .declaration import Declaration, Secrets, Target, interpret, resolve
+from ....config.known_secrets import scrub
+from ....config.secret_text import hide_private_keys
+from ....config.text_diff import differing_excerpts
+from ....controllers.schema.classes import ClassDescription, resource_id
+from ....controllers.schema.conformance import checked_changes
+from ....controllers.schema.content import FOUND_PREFIX, OUTDATED_PREFIX, is_content_reference
+from ....controllers.schema.key_notation import UNIT_CLASS, key_text, names_resource
+from ....controllers.schema.values import format_value
+from ....errors import BadAttribute, CoveyError
+from ...resources.messages import ChangeRequest
+from ...resources.rpc.failover_rules import ManagedResource, affected_units, controls_unit, is_among_units
+from ..model.declaration import Declaration, Secrets, Target, interpret, resolve
+from ..model.units import Units, parse_quantities, units_in_use, with_units
 from .record import Record
-from .units import Units, parse_quantities, units_in_use, with_units
 
 MAX_WHOLE_TEXT_CHARACTERS = 75
 """Of a longer text, a message quotes only the part that differs."""

@@ -11,26 +11,26 @@ from dataclasses import dataclass
 
 import msgspec
 
-from ...bus.messages import Role
-from ...bus.rpc.component_context import ComponentContext
-from ...bus.rpc.wakeups import wait_for_event
-from ...config.known_secrets import scrub
-from ...controllers.schema.classes import resource_id
-from ...controllers.schema.key_notation import names_resource
-from ...controllers.schema.queries import Row
-from ...errors import CoveyError, Refused, ResourceNotFound
-from ..interfaces.dcm import call_dcm
-from ..interfaces.hold import HELD
-from ..interfaces.resources import NOT_REMOVED, REMOVING, ActionOutcome, DeclaredDifference
-from ..resources.messages import SERVICE, ChangeRequest, DiscoverClass
-from ..resources.rpc.change_router import audit
-from ..sections.service import revision_of
+from ....bus.messages import Role
+from ....bus.rpc.component_context import ComponentContext
+from ....bus.rpc.wakeups import wait_for_event
+from ....config.known_secrets import scrub
+from ....controllers.schema.classes import resource_id
+from ....controllers.schema.key_notation import names_resource
+from ....controllers.schema.queries import Row
+from ....errors import CoveyError, Refused, ResourceNotFound
+from ...interfaces.dcm import call_dcm
+from ...interfaces.hold import HELD
+from ...interfaces.resources import NOT_REMOVED, REMOVING, ActionOutcome, DeclaredDifference
+from ...resources.messages import SERVICE, ChangeRequest, DiscoverClass
+from ...resources.rpc.change_router import audit
+from ...sections.service import revision_of
+from ..model.declaration import Declaration
+from ..model.order import stages
+from ..store.removals import CONTROLLERS_PREFIX, Removal, Removals, declared_resources, drop_removals
 from .convergence import Convergence
-from .declaration import Declaration
 from .follow_up import run_action
-from .order import stages
 from .reconciler import Surroundings
-from .removals import CONTROLLERS_PREFIX, Removal, Removals, declared_resources, drop_removals
 
 log = logging.getLogger(__name__)
 

@@ -7,13 +7,13 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from ...config.suggestions import closest_match
-from ...controllers.schema.classes import ClassDescription
-from ...controllers.schema.conformance import checked_arguments, unknown_action_error
-from ...errors import BadAttribute, CoveyError
-from .controller_view import parse_key
-from .declaration import Declaration, Trigger, has_reference
-from .order import find_cycle
+from ....config.suggestions import closest_match
+from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.conformance import checked_arguments, unknown_action_error
+from ....errors import BadAttribute, CoveyError
+from ..model.declaration import Declaration, Trigger, has_reference
+from ..model.order import find_cycle
+from ..node.controller_view import parse_key
 
 
 class Mistake(NamedTuple):

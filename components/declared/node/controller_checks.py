@@ -7,14 +7,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from ...bus.rpc.client import Client
-from ...controllers.runtime.interface import call_controller
-from ...controllers.schema.classes import ClassDescription
-from ...controllers.schema.key_notation import UNIT_CLASS
-from ...controllers.schema.queries import AssignedResource
-from ...errors import CoveyError, Gone
-from .declaration import Declaration, Target, interpret
-from .validation import split_by_node
+from ....bus.rpc.client import Client
+from ....controllers.runtime.interface import call_controller
+from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.key_notation import UNIT_CLASS
+from ....controllers.schema.queries import AssignedResource
+from ....errors import CoveyError, Gone
+from ..apply.validation import split_by_node
+from ..model.declaration import Declaration, Target, interpret
 
 TIMEOUT_SECONDS = 10.0
 READ_SECONDS = 3.0

@@ -1,0 +1,1 @@
+"""Checks and plans the section `resources` of a cluster file."""

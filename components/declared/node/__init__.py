@@ -1,0 +1,1 @@
+"""Makes one node's resources match its assignment."""

@@ -1,0 +1,1 @@
+"""What the registry keeps beside the declarations: contents, units and pending removals."""
