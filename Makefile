@@ -16,7 +16,7 @@ MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py
 
-.PHONY: scale-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test ha-test deb deb-test nginx-test monitoring-test check docs screenshots sim sim-long sim-locks sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: scale-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test ha-test deb deb-test nginx-test monitoring-test check docs screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -51,6 +51,7 @@ help:
 	@echo "make sim           simulate random registry faults, one minute per seed (SEEDS=, FIRST=)"
 	@echo "make sim-long      the same without pytest; lists every failure, writes totals to $(VENV)/storms.txt"
 	@echo "make sim-locks     simulate lock contenders under faults and clock drift, 1,000 seeds (ten minutes)"
+	@echo "make sim-declared  simulate rollouts on modelled hosts, about 25 episodes a second on each core (EPISODES=)"
 	@echo "make sim-replication  simulate faults of a replicated service, about five seeds a second (SEEDS=, FIRST=, OPTIONS=--journal)"
 	@echo "make sim-liveness  simulate membership faults on 10 to 10,000 nodes (minutes)"
 	@echo "make sim-hours     simulate membership faults on ten nodes, about two minutes per hour (HOURS=, FIRST=)"
@@ -208,6 +209,9 @@ sim-long: $(INSTALLED)
 
 sim-locks: $(INSTALLED)
 	PYTHONPATH=tests $(BIN)/python -m support.registry.lock_storm $(FIRST) $$(($(FIRST) + 1000))
+
+sim-declared: $(INSTALLED)
+	COVEY_EPISODES=$(or $(EPISODES),10000) $(BIN)/pytest -n auto tests/sim/test_sim_declared.py
 
 sim-replication: $(INSTALLED)
 	PYTHONPATH=tests $(BIN)/python -m support.failover.replication_storm $(FIRST) $$(($(FIRST) + $(SEEDS))) $(OPTIONS)

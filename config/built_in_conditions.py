@@ -52,7 +52,7 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
     "rollout-failed": {
         "class": "Finding",
         "event": 'Code == "doctor.rollout" && Severity == "error"',
-        "summary": "A rollout of declared resources has halted or is stuck, or a node has given one up.",
+        "summary": "A rollout of declared resources has halted or is stuck, or a node cannot keep one as declared.",
     },
     "declaration-failing": {
         "class": "Finding",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -47,6 +48,8 @@ def render_node_changes(data: Applied | Resumed) -> Iterator[Block]:
 
 
 def _note(row: NodeChange) -> str:
+    if row.action == "undefine" and row.is_adopted:
+        return "covey is not known to have created it"
     return "it is no longer declared, and stays as it is" if row.action == "release" else row.note
 
 
@@ -59,17 +62,22 @@ def apply_and_undefine(
         result = await change.plan(session)
         _require_known_resources(result)
         removals = _resources_to_undefine(result)
-        if removals and any(each.before and "on_change" in each.before for each in result.changes):
-            change.undefine = sorted(removals)  # A removal runs `on_change`, which only a plan with removals shows.
+        if removals:
+            change.undefine = sorted(removals)  # Only a plan with the removals shows their effects and warnings.
             session.warnings.clear()
-            result = await change.plan(session)
+            with suppress(BadArguments, Unsupported):  # `apply` deals with a node of an older release.
+                result = await change.plan(session)
         return _mark_undefined(result, _resources_to_undefine(result))
 
     if plan:
         return run_query(preview, render, timeout=TIMEOUT_SECONDS)
     planned = run_in_session(preview, timeout=TIMEOUT_SECONDS)
     confirmed = _resources_to_undefine(planned)
-    change.ask(planned, f"Undefine {_name_resources(confirmed)}? This destroys their data." if confirmed else "")
+    question = f"Undefine {_name_resources(confirmed)}? This destroys their data."
+    rows = [row for row in planned.node_changes or () if row.action == "undefine" and row.is_adopted]
+    if adopted := list(dict.fromkeys(f"{row.cls} {row.key}" for row in rows)):
+        question += f" covey is not known to have created {format_some(adopted, MAX_NAMED_RESOURCES)}."
+    change.ask(planned, question if confirmed else "")
 
     async def apply(session: Session) -> Applied:
         try:
@@ -80,13 +88,16 @@ def apply_and_undefine(
             result = await change.commit(session)
         if change.undefine and any(each.section == "resources" for each in result.changes):
             removals, failures = confirmed, await _wait_for_removals(session, confirmed)
-            hint = "the nodes keep trying; `covey cluster drift` shows that, and `covey resource keep` gives up"
+            hint = "see `covey cluster rollout status` and `covey cluster drift`; `covey resource keep` gives up"
         else:
             removals, hint = _resources_to_undefine(result) & confirmed, "remove them with `covey resource undefine`"
             failures = await _undefine(session, removals)
             failures |= dict.fromkeys(confirmed - removals, "its node did not confirm that it is still there")
         if failures:
             lines = [f"{_name_resources({removal})}: {failures[removal]}" for removal in sorted(failures)]
+            with suppress(CoveyError):
+                if (rollout := await session.resources().rollout_status()).state == "halted":
+                    lines.append(rollout.message)
             message = "the settings were applied, but these resources were not undefined:\n" + "\n".join(lines)
             raise Failed(message, hint)
         return _mark_undefined(result, removals)
@@ -96,11 +107,11 @@ def apply_and_undefine(
 
 def _require_known_resources(result: Applied) -> None:
     """Raise Refused unless each resource to undefine can be found. The user confirms only what exists."""
-    from ...components.interfaces.cluster_file import NOT_REMOVABLE
+    from ...components.interfaces.cluster_file import NODE_IS_OFFLINE, NOT_REMOVABLE
 
     replaced = {change.name for change in result.changes if change.section == "resources" and change.before}
     for row in result.node_changes or ():
-        if row.action == "unknown" and row.name in replaced:
+        if row.action == "unknown" and row.name in replaced and row.note != NODE_IS_OFFLINE:
             hint = "try again when the node works"
         elif row.action == "release" and row.note == NOT_REMOVABLE:
             hint = "give the class an `undefine`"
@@ -131,7 +142,7 @@ def _mark_undefined(result: Applied, removals: set[Removal]) -> Applied:
 
 
 async def _wait_for_removals(session: Session, removals: set[Removal]) -> dict[Removal, str]:
-    """Wait until the nodes have tried each pending removal, and return the reason for each failure."""
+    """Wait until the online nodes have tried each pending removal, and return the reason for each failure."""
     import asyncio
 
     from ...components.interfaces.resources import NOT_REMOVED, REMOVING
@@ -153,7 +164,8 @@ async def _wait_for_removals(session: Session, removals: set[Removal]) -> dict[R
         else:
             failures.update({(item.cls, item.key, node): item.message for item in items if item.state == NOT_REMOVED})
 
-    await asyncio.gather(*map(wait, {node for _, _, node in removals}))
+    online = {node.name for node in (await session.dcm().cluster_status()).nodes if node.state != "offline"}
+    await asyncio.gather(*map(wait, online.intersection(node for _, _, node in removals)))
     return failures
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -42,7 +42,8 @@ def status() -> int:
     """Show how far the last change of declared resources has reached each node.
 
     A rollout is `stuck` while a node fails and retries, and has `halted` after a failure under `rollout:`. It is
-    `waiting` if only offline nodes could try a change. Until their turn, nodes keep the previous values.
+    `waiting` if only offline nodes could try a change, or while the failover service that would check it does not run.
+    Until their turn, nodes keep the previous values.
     """
     return run_query(lambda session: session.resources().rollout_status(), render_rollout)
 
@@ -115,7 +116,8 @@ async def _with_rollout(session: Session, applied: Applied, wait: bool) -> Appli
 
     if wait:
         try:
-            rollout = await wait_for_rollout(session, "the settings were applied, but " if applied.changed else "")
+            context = "the settings were applied, but " if applied.changed else ""
+            rollout = await wait_for_rollout(session, context, _own_declarations(applied))
         except NoVerb:  # This node's release has no rollouts.
             await wait_until_converged(session)
             return applied
@@ -135,8 +137,19 @@ async def _with_rollout(session: Session, applied: Applied, wait: bool) -> Appli
     return applied
 
 
-async def wait_for_rollout(session: Session, context: str = "") -> RolloutStatus:
-    """Print each node's progress until the rollout ends. Raises Failed, whose message starts with `context`."""
+def _own_declarations(applied: Applied) -> set[str] | None:
+    """Return the declarations for which an apply waits, or None for all. An older daemon does not tell."""
+    if not isinstance(applied.unfinished, dict):
+        return None
+    changed = {change.name for change in applied.changes if change.section == "resources"}
+    return changed.union(applied.unfinished.get("resources", ()))
+
+
+async def wait_for_rollout(session: Session, context: str = "", names: Collection[str] | None = None) -> RolloutStatus:
+    """Print each node's progress until the rollout ends. Raises Failed, whose message starts with `context`.
+
+    A failure that leaves none of the declarations `names` unfinished is only a warning.
+    """
     import msgspec
 
     shown: set[tuple[str, RolloutNode]] = set()
@@ -152,11 +165,45 @@ async def wait_for_rollout(session: Session, context: str = "") -> RolloutStatus
     rollout = await poll_until(
         session, fetch, lambda each: each.message, lambda each: each.state != "running", "the rollout", lambda _: None
     )
-    if not _has_reached_online_nodes(rollout):
+    is_foreign = names is not None and bool(rollout.unfinished) and set(rollout.unfinished or ()).isdisjoint(names)
+    if not (is_foreign or _has_reached_online_nodes(rollout)):
         raise Failed(context + rollout.message, rollout.hint, rollout=msgspec.to_builtins(rollout))
-    if rollout.is_open:
-        session.warnings.append(rollout.message)
+    if failure := await _wait_for_late_nodes(session, rollout, rollout.declarations if names is None else names):
+        raise Failed(context + failure, "see `covey cluster drift`", rollout=msgspec.to_builtins(rollout))
+    if is_foreign:
+        session.warnings.append(f"this did not wait for other declarations, of which {rollout.message}")
+    elif rollout.is_open:
+        session.warnings.append(f"{rollout.message}; {rollout.hint}" if rollout.unchecked else rollout.message)
+    notes: dict[str, list[str]] = {}
+    for row in (row for row in rollout.nodes if row.state == "done" and row.message and names != set()):
+        notes.setdefault(row.message, []).append(row.name)
+    session.warnings += [f"{format_some(nodes)}: {message}" for message, nodes in notes.items()]
     return rollout
+
+
+async def _wait_for_late_nodes(session: Session, rollout: RolloutStatus, names: Collection[str]) -> str:
+    """Wait for the nodes that catch up outside a turn. Return why one of them has failed, or ""."""
+
+    async def fetch() -> list[tuple[bool, str]]:
+        items = []
+        for row in (row for row in (await _fetch_status(session)).nodes if row.name in late):
+            if row.state == "failed" and row.declaration in names:
+                items.append((True, f"{row.name} has failed: {_note(row)}"))
+            elif row.state == "late":
+                declared = await session.resources(node=row.number, timeout=CALL_TIMEOUT_SECONDS).declared()
+                for item in (item for item in declared.items if item.name in names and not item.is_left):
+                    has_failed = item.state in ("failed", "invalid", "not_removed")
+                    items.append((has_failed, f"{row.name} lacks resources/{item.name}: {item.message}"))
+        return sorted(items, reverse=True)
+
+    def describe(items: list[tuple[bool, str]]) -> str:
+        return items[0][1] if items else ""
+
+    if not (late := {row.name for row in rollout.nodes if row.state == "late"}):
+        return ""
+    return describe(
+        await poll_until(session, fetch, describe, lambda items: not items or items[0][0], "the late nodes")
+    )
 
 
 async def _fetch_status(session: Session) -> RolloutStatus:

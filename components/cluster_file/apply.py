@@ -315,6 +315,8 @@ class ClusterFileHandlers:
             changes = [change for change in plan.changes if change.section in owner.sections]
             if not changes and owner.sections[0] not in plan.follow_up:
                 continue
+            section = owner.sections[0]
+            changes = changes or [Change(section, name, "update") for name in plan.unfinished.get(section, ())]
             try:
                 plan.warnings += await owner.applied(changes) or ()
             except CoveyError as error:
@@ -353,5 +355,6 @@ def _apply_result(planned: Plan, revision: int | None, version: int, *, plan: bo
         warnings=planned.warnings,
         effects=planned.effects,
         current_version=version,
+        unfinished={section: names for section, names in planned.unfinished.items() if names},
         digest=_digest(planned) if plan else msgspec.UNSET,
     )

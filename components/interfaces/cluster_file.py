@@ -29,6 +29,9 @@ class ContentSource(Result, frozen=True, omit_defaults=True):
     problem: str = ""
 
 
+NODE_IS_OFFLINE = "the node is not online, and applies the declarations when it joins"
+"""The `note` of an `unknown` row that is no reason to refuse `--undefine`."""
+
 NOT_REMOVABLE = "its controller cannot remove resources of this class"
 """The `note` of such a release."""
 
@@ -39,6 +42,7 @@ class NodeChange(Result, frozen=True):
     `skip` leaves a difference as it is, and `release` leaves a resource that is no longer declared. The `note` of a
     release, if any, says why the resource must not be undefined after this apply. Only the CLI reports `undefine`.
     `diffs` has the lines of a unified diff for each attribute whose long text differs on these nodes.
+    `is_adopted` marks a released resource that covey is not known to have created.
     """
 
     section: str
@@ -49,6 +53,7 @@ class NodeChange(Result, frozen=True):
     action: Annotated[str, one_of("define", "set", "skip", "release", "undefine", "unknown")]
     note: str
     diffs: Maybe[dict[str, list[str]]] = UNSET
+    is_adopted: Maybe[bool] = UNSET
 
 
 class Effect(Result, frozen=True):
@@ -103,6 +108,8 @@ class Applied(Result, frozen=True, kw_only=True):
     digest: Maybe[str] = UNSET
     rollout: Maybe[RolloutStatus] = UNSET
     """The CLI adds this, after it has waited or if the rollout continues."""
+    unfinished: Maybe[dict[str, list[str]]] = UNSET
+    """By section, the objects of the file that an earlier apply has not brought to all nodes."""
 
     def raises(self, questions: Collection[Question]) -> bool:
         """Return whether it has anything that one of these questions is about."""

@@ -155,13 +155,15 @@ class DeclaredStatus(Result, frozen=True):
 class DeclaredChange(DeclaredResource, frozen=True):
     """What a node would do about a declaration. `diffs` is as in `NodeChange`.
 
-    `is_failed` marks the release of a resource that a failed change has defined.
+    `is_failed` marks the release of a resource that a failed change has defined, and `is_adopted` that of one which
+    covey is not known to have created.
     """
 
     action: str
     note: str
     diffs: Maybe[dict[str, list[str]]] = UNSET
     is_failed: Maybe[bool] = UNSET
+    is_adopted: Maybe[bool] = UNSET
 
 
 class RunError(Result, frozen=True):

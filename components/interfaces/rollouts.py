@@ -2,7 +2,9 @@
 
 from typing import Annotated, Any, Protocol
 
-from ...bus.rpc.results import Result, Time, one_of
+from msgspec import UNSET
+
+from ...bus.rpc.results import Maybe, Result, Time, one_of
 
 ROLLOUT_STATES = ("none", "running", "stuck", "halted", "waiting", "complete")
 NODE_STATES = ("waiting", "applying", "failing", "done", "failed", "lost", "offline", "late", "unsupported")
@@ -14,7 +16,7 @@ class RolloutNode(Result, frozen=True):
 
     A node that is `failing` retries. One that has `failed`, or was `lost` during its turn, has halted the rollout. An
     `unsupported` node runs an older release, and takes every change at once. `declaration` names the one at fault.
-    A `late` node was offline when the others took their turns.
+    A `late` node was offline when the others took their turns. The `message` of one that is `done` is a warning.
     """
 
     number: int
@@ -27,8 +29,9 @@ class RolloutNode(Result, frozen=True):
 class RolloutStatus(Result, frozen=True):
     """The last rollout, its `declarations`, and the nodes that it concerns.
 
-    It is `stuck` while a node is failing, and `waiting` while only offline nodes could try some declaration. Each apply
-    and each retry makes a new `id`. `revision` is that of the last change of the declarations.
+    It is `stuck` while a node is failing, and `waiting` while only offline nodes could try some declaration, or while
+    the `unchecked` ones await the start of their failover services. Each apply and each retry makes a new `id`.
+    `revision` is that of the last change of the declarations. The `unfinished` ones have not reached all online nodes.
     """
 
     state: Annotated[str, one_of(*ROLLOUT_STATES)]
@@ -39,6 +42,8 @@ class RolloutStatus(Result, frozen=True):
     nodes: list[RolloutNode]
     message: str
     hint: str
+    unchecked: Maybe[list[str]] = UNSET
+    unfinished: Maybe[list[str]] = UNSET
 
     @property
     def is_open(self) -> bool:

@@ -14,5 +14,5 @@ def covey_component() -> Component:
         main="covey.components.daemon.wiring.resources:main",
         offers={"resources": ("dcm.local", "registry.reads", "registry.writes", "groups")},
         data=("dcm", "registry"),
-        features=("resources", "webhooks", "responses.2", "silences", "rollouts"),
+        features=("resources", "webhooks", "responses.2", "silences", "rollouts", "rollouts.2"),
     )

@@ -103,6 +103,8 @@ class Plan(msgspec.Struct):
     effects: list[Effect] = []
     follow_up: list[str] = []
     """The sections whose owners are told of the apply even if they have no changes."""
+    unfinished: dict[str, list[str]] = {}
+    """As in `Applied`. An owner without changes is told of them, as changes without values."""
     classes: dict[str, PlannedClass] = {}
     removed_classes: list[str] = []
     contents: list[str] = []
@@ -155,6 +157,7 @@ class Plan(msgspec.Struct):
         self.effects += other.effects
         self.follow_up += other.follow_up
         self.kept |= other.kept
+        self.unfinished |= other.unfinished
         if other.role > Role.OPERATOR:
             self.privileged += dict.fromkeys(change.section for change in other.changes)
         self.role = max(self.role, other.role)

@@ -17,6 +17,9 @@ UNIT_CLASS = "Service"
 UNIT_SUFFIXES = (".service", ".socket", ".mount", ".timer")
 """The types of units that the class can have."""
 
+OTHER_UNIT_SUFFIXES = (".path", ".target", ".automount", ".swap", ".slice", ".scope", ".device")
+"""systemd's other types. A name with one of these is not short for a service."""
+
 UNIT_NAME_PATTERN = re.compile(r"(?=.{,255}$)[\w:.\\-]+(@[\w:.\\@-]+)?\.(service|socket|mount|timer)", re.ASCII)
 """Matches the full name of one such unit, as opposed to a pattern or a template."""
 

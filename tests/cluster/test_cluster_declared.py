@@ -128,16 +128,20 @@ def test_failover_limits_corrections_and_only_undefine_removes_resources(cluster
     assert colours(cluster, "hall") == ["green", "green"]
     failed = apply(cluster, lamps(), "--prune", "--undefine", "--yes")
     assert failed.code == 1 and "belongs to the failover service light" in failed.error["message"]
-    assert (colours(cluster, "hall"), colours(cluster, "desk")) == ([None, None], ["green", "red"])
+    assert (colours(cluster, "hall"), colours(cluster, "desk")) == ([None, "green"], ["green", "red"])
     assert "Lamp 'desk' is not removed yet" in first.covey("cluster", "drift").out
     assert first.covey("resource", "keep", "Lamp", "desk", "-o", "json").data["node_names"] == ["n1", "n2"]
+    block_until(lambda: colours(cluster, "hall") == [None, None], "the turn of n2")
 
     assert first.covey("failover", "undefine", "light", "--yes").code == 0
     assert apply(cluster, lamps(desk="green")).code == 0
     assert second.stop() == 0
-    refused = apply(cluster, lamps(), "--prune", "--undefine", "--yes")
-    assert "cannot undefine resources/desk on n2" in refused.error["message"]
-    assert list(first.call("dcm", "cluster_dump")["resources"]) == ["desk"]
+    removed = apply(cluster, lamps(), "--prune", "--undefine", "--yes", "--wait")
+    assert removed.code == 0 and "n2 is offline, and removes Lamp desk when it returns" in removed.out
+    assert colours(cluster, "desk")[0] is None and colours(cluster, "desk")[1]
+    assert "Lamp 'desk' is still on n2" in first.covey("cluster", "drift").out
+    second.start()
+    block_until(lambda: colours(cluster, "desk") == [None, None], "the removal on n2")
 
 
 SERVICES = """
@@ -215,6 +219,6 @@ def test_a_held_cluster_changes_and_starts_nothing_until_it_resumes(cluster: Clu
     block_until(lambda: lit(cluster) == ["n1.wanted", "n2.kept"], "the services")
     assert first.covey("cluster", "wait-for", "converged").code == 0
     assert colours(cluster, "old") == [None, None]
-    assert first.call("resources", "rollout_status")["declarations"] == ["desk", "hall", "wanted"]
+    assert first.call("resources", "rollout_status")["declarations"] == ["desk", "hall", "old", "wanted"]
     assert (second.state / "wanted.lamp").stat().st_mtime_ns == corrected_at, "the restored colour was enforced first"
     assert "the cluster is not held" in first.covey("cluster", "resume").out

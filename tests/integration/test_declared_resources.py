@@ -247,7 +247,7 @@ def test_many_changes_do_not_keep_a_discovery_repeating(node: HostedNode, world:
     node.clock.run(story())
     node.clock.advance("3s")
     assert (len(world.calls), states(node)) == (80, {})
-    assert len(world.discoveries) in (1, 2), "a discovery is repeated once if it overlaps a change"
+    assert len(world.discoveries) in (2, 3), "one is repeated if it overlaps a change, and one follows the changes"
 
 
 def test_nothing_is_ever_undefined(node: HostedNode, world: Any) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 from covey.components.declared.model.declaration import Declaration, RolloutPolicy
+from covey.components.declared.rollouts.state import Node, Progress, Report, Rollout
 from covey.components.declared.rollouts.stored import (
     CHANGES_KEY,
     PROGRESS_KEY,
@@ -18,14 +19,8 @@ from covey.components.declared.rollouts.stored import (
     decode_progress,
     encode_rollout,
 )
-from covey.components.declared.rollouts.turns import (
-    MAX_SILENCE_SECONDS,
-    STUCK_AFTER_SECONDS,
-    Node,
-    Progress,
-    Report,
-    Rollout,
-)
+from covey.components.declared.rollouts.succession import successor
+from covey.components.declared.rollouts.turns import MAX_SILENCE_SECONDS, STUCK_AFTER_SECONDS, advance
 
 GUARDED = RolloutPolicy()
 ONE_BY_ONE = RolloutPolicy(at_once=1)
@@ -54,7 +49,9 @@ class World:
         self.applies += 1
         nodes = list(self.nodes.values())
         self._store(
-            self.rollout.successor(wanted, nodes, f"r{self.applies}", "", lambda each: each.values["Key"] or None)
+            successor(
+                self.rollout, wanted, nodes, Progress(f"r{self.applies}"), lambda each: each.values["Key"] or None
+            )
         )
 
     def retry(self) -> None:
@@ -63,9 +60,9 @@ class World:
     def advance(self, age: float = 0.0) -> None:
         ages = {record.id: age for record in self.rollout.progress.turns.values()}
         nodes = list(self.nodes.values())
-        self.rollout.set_progress(self.rollout.advance(nodes, self.reports, ages))
+        self.rollout.set_progress(advance(self.rollout, nodes, self.reports, ages))
         self._store(self.rollout)
-        assert self.rollout.advance(nodes, self.reports, {}) == self.rollout.progress, "other nodes must agree"
+        assert advance(self.rollout, nodes, self.reports) == self.rollout.progress, "other nodes must agree"
 
     def report(self, name: str, **outcome: object) -> None:
         turn = self.rollout.assignment(self.nodes[name]).turn
@@ -188,11 +185,13 @@ def test_a_node_that_replaces_another_has_the_previous_values() -> None:
     assert world.values("a") == [1, 1, 1]
 
 
-def test_a_rollback_needs_turns_only_where_the_change_succeeded() -> None:
+def test_a_rollback_needs_turns_only_where_the_change_was_tried() -> None:
     world = World(a=note(1))
     world.apply(a=note(2, ONE_BY_ONE))
     world.report("n1", failed="a", is_final=True)
     world.apply(a=note(1))
+    assert world.rollout.assignment(world.nodes["n1"]).turn.repeated == {"a"}
+    world.report("n1")
     assert world.state == "complete"
     world.apply(a=note(2, ONE_BY_ONE))
     world.report("n1")
@@ -200,7 +199,7 @@ def test_a_rollback_needs_turns_only_where_the_change_succeeded() -> None:
     world.apply(a=note(3, ONE_BY_ONE))
     assert world.values("a") == [2, 3, 1], "the node that failed goes first"
     world.apply(a=note(1))
-    assert (world.active(), world.values("a")) == (["n1"], [1, 1, 1])
+    assert (world.active(), world.values("a")) == (["n1", "n2"], [1, 1, 1])
 
 
 def test_a_renamed_declaration_stays_enforced_and_a_removed_one_does_not() -> None:
@@ -264,7 +263,7 @@ def random_steps(world: World, rng: random.Random) -> Iterator[None]:
 
 
 def take_turn(world: World, name: str, rng: random.Random) -> None:
-    declarations, turn = world.rollout.assignment(world.nodes[name])
+    declarations, turn, _ = world.rollout.assignment(world.nodes[name])
     assert turn is not None
     failed = [each for each in sorted(turn.names) if declarations[each].values["Value"] < 0 or rng.random() < 0.05]
     if failed:

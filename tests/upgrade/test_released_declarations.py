@@ -15,10 +15,10 @@ from covey.components.alerts.conditions import sent_alerts
 from covey.components.alerts.conditions.local_alerts import read_state_file
 from covey.components.alerts.silences import SILENCES_PREFIX, active_silences
 from covey.components.declared.model.declaration import Declaration
+from covey.components.declared.model.removals import Removals
 from covey.components.declared.node.journal import Journal
+from covey.components.declared.rollouts.state import Progress, Report
 from covey.components.declared.rollouts.stored import decode_changes
-from covey.components.declared.rollouts.turns import Progress, Report
-from covey.components.declared.store.removals import Removals
 from covey.components.failover.model.messages import Device
 from covey.components.interfaces.hold import Hold
 from covey.controllers.api.base import Node as ControllerNode
@@ -119,3 +119,22 @@ def test_a_change_whose_validation_was_interrupted_is_undone(release: Path, stat
     assert Path(MOTD).read_text() == "second\n"
     Changer(ControllerNode(1, "n1", state=str(state)), store).recover()
     assert Path(MOTD).read_text() == "first\n"
+
+
+def test_a_change_that_was_given_up_stays_so(release: Path, tmp_path: Path) -> None:
+    stored = msgspec.msgpack.decode((release / "declared.journal").read_bytes())
+    for record in stored["records"]["Note"].values():
+        record["phase"] = "held"
+    (tmp_path / "declared.journal").write_bytes(msgspec.msgpack.encode(stored))
+    journal = Journal(tmp_path)
+    journal.load()
+    assert [record.phase for record in journal.records["Note"].values()] == ["given_up"]
+
+
+def test_the_original_of_a_file_is_given_back(state: Path) -> None:
+    store = Store(state / "files")
+    history = store.copies_directory(MOTD) / ".history.json"
+    owner = history.stat()
+    history.write_text(history.read_text().replace('"uid":0,"gid":0', f'"uid":{owner.st_uid},"gid":{owner.st_gid}'))
+    Changer(ControllerNode(1, "n1", state=str(state)), store).give_back(MOTD)
+    assert Path(MOTD).read_text() == "original\n"

@@ -28,8 +28,11 @@ MOVED = {
 }
 """The other packages that have structs of a released package."""
 
-NOW_STRUCTS = {"components.dcm.history.versions.Summary": {"changes dict", "changes str"}}
-"""Maps with fixed keys that have become structs. `test_released_files.py` opens stored ones."""
+CONVERTED = {
+    "components.dcm.history.versions.Summary": {"changes dict", "changes str"},
+    "components.resources.declared.record.Record": {"phase = held"},
+}
+"""Maps with fixed keys that have become structs, and values that are migrated. Other tests open stored ones."""
 
 
 @cache
@@ -49,7 +52,7 @@ def test_each_released_struct_has_a_successor_with_the_same_encoding(release: st
     homes += MOVED.get(package, ())
     unmatched = {struct: found for home in homes for struct, found in current_structs(home).items()}
     released = {
-        name: set(recorded) - NOW_STRUCTS.get(name, set())
+        name: set(recorded) - CONVERTED.get(name, set())
         for name, recorded in RELEASED[release].items()
         if package_of(name) == package
     }

@@ -27,11 +27,16 @@ def declared_effects(
     return sorted(set(effects), key=lambda effect: (effect.service, effect.node, effect.action, effect.note))
 
 
-def _effects_on(node: str, row: NodeChange, before: Declaration | None, after: Declaration) -> Iterator[Effect]:
-    for trigger in after.on_change:
+def action_effects(node: str, declaration: Declaration) -> Iterator[Effect]:
+    """Yield the effects of a declaration's `on_change` on a node."""
+    for trigger in declaration.on_change:
         action = INTERRUPTING_ACTIONS.get(trigger.action, "run")
         note = f"{trigger.action} by `on_change`, unless it is meant to be stopped there"
         yield Effect(f"{trigger.cls} {trigger.key}".strip(), node, action, False, note)
+
+
+def _effects_on(node: str, row: NodeChange, before: Declaration | None, after: Declaration) -> Iterator[Effect]:
+    yield from action_effects(node, after)
     if _keeps_stopped(after, node) and not (before and _keeps_stopped(before, node)):
         unit = after.for_node(node).values.get("Name", row.key)
         yield Effect(f"{after.cls} {unit}", node, "stop", False, "if it runs, since ShouldRun is false")

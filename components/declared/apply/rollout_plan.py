@@ -16,18 +16,21 @@ from ...interfaces.rollouts import FAILED_STATES
 from ...registry.client import read_prefix
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan, Stored
-from ..model.declaration import FEATURE, Declaration, interpret
-from ..rollouts.driver import fetch_members, next_rollout
+from ..model.declaration import FEATURE, SECTION, Declaration, interpret, source_name
+from ..model.removals import Removals
+from ..rollouts.driver import next_rollout, read_cluster
+from ..rollouts.state import Rollout
+from ..rollouts.status import describe_rollout
 from ..rollouts.stored import (
     CHANGES_KEY,
+    CLUSTER_PREFIXES,
     MAX_CHANGES_BYTES,
     PROGRESS_KEY,
     decode_changes,
     decode_progress,
-    describe_rollout,
     encode_rollout,
 )
-from ..rollouts.turns import Rollout
+from .effects import action_effects
 
 
 async def plan_rollout(
@@ -37,23 +40,31 @@ async def plan_rollout(
     plan: Plan,
     before: dict[str, Declaration],
     after: dict[str, Declaration],
+    removals: tuple[Removals, Removals],
 ) -> None:
-    """Replace the last rollout by one that leads to `after`. Raises TooLarge.
+    """Replace the last rollout by one that leads to `after`, and from the first `removals` to the second.
 
-    This comes last in planning, because each step of a running rollout makes the apply start over.
+    This comes last in planning, because each step of a running rollout makes the apply start over. Raises TooLarge.
     """
     changed = {name: declaration for name, declaration in after.items() if declaration != before.get(name)}
     replaced = {declaration.cls for name, declaration in before.items() if declaration != after.get(name)}
     identify = await _identifier(variants, replaced & {declaration.cls for declaration in changed.values()})
     obstacle = await _find_obstacle(bus) if changed else ""
-    members = await fetch_members(bus, variants.table)
+    entries = await read_prefix(bus, CLUSTER_PREFIXES)
     stored = Stored("", await read_prefix(bus, (PROGRESS_KEY, CHANGES_KEY)))
     progress = decode_progress(stored.values.get(PROGRESS_KEY))
     if obstacle and not progress.is_open:  # An open rollout goes on, or its changes would reach all nodes at once.
         plan.warnings.append(f"all nodes apply these declarations at once: {obstacle}")
         return
-    present = Rollout(before, decode_changes(stored.values.get(CHANGES_KEY)), progress)
-    rollout = await asyncio.to_thread(next_rollout, present, after, members, identify)
+    present = Rollout(before | removals[0].tombstones(), decode_changes(stored.values.get(CHANGES_KEY)), progress)
+    cluster, omitted = read_cluster(entries, variants.table, present), set(plan.kept.get(SECTION, ()))
+    # A version in the history has all declarations of its time, but a rollback means only those that it changes.
+    listed = changed if file.is_rollback else None if file.prune else after.keys() - omitted
+    wanted = after | removals[1].tombstones()
+    rollout = await asyncio.to_thread(next_rollout, present, wanted, cluster, identify, listed)
+    nodes = [member.node for member in cluster.members]
+    if not all(node.is_upgraded for node in nodes) and any(each.restores for each in removals[1].items):
+        plan.warnings.append("until all nodes are upgraded, a file may be removed instead of being given back")
     if not progress.is_open and not rollout.progress.is_open:
         return
     arriving = {cls: planned.nodes for cls, planned in file.classes.items()}
@@ -66,8 +77,12 @@ async def plan_rollout(
     plan.put |= values
     if CHANGES_KEY not in values:
         plan.delete.append(CHANGES_KEY)
-    state = describe_rollout(present, members, 0).state
-    if state in FAILED_STATES and (retried := sorted(rollout.changes.keys() - changed.keys())):
+    for name, change in rollout.changes.items():
+        for node in (node for node in nodes if node.id in change.doubtful and not change.parked):
+            plan.effects += [each for each in action_effects(node.name, wanted[name]) if each not in plan.effects]
+    state = describe_rollout(present, cluster.members, 0).state
+    unchanged = (rollout.changes.keys() & present.wanted.keys()) - changed.keys() - rollout.parked.keys()
+    if state in FAILED_STATES and (retried := sorted(map(source_name, unchanged))):
         others = f" and {len(retried) - 1} more" if retried[1:] else ""
         plan.warnings.append(f"this also retries resources/{retried[0]}{others} of the {state} rollout")
     if obstacle:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -17,7 +17,7 @@ from ....controllers.schema.classes import ClassDescription, from_wire, resource
 from ....controllers.schema.values import octal_warnings
 from ....errors import BadAttribute, CoveyError, Refused
 from ...client.features import require_feature
-from ...interfaces.cluster_file import Change, NodeChange
+from ...interfaces.cluster_file import NODE_IS_OFFLINE, Change, NodeChange
 from ...interfaces.resources import DeclaredChange
 from ...registry.client import NODES_PREFIX, read_prefix
 from ...resources.change_roles import requires_admin
@@ -34,16 +34,17 @@ from ..model.declaration import (
     SECTION,
     Declaration,
     interpret,
+    split_by_node,
 )
 from ..node.controller_checks import find_rejections
 from ..rollouts.driver import RolloutDriver
 from ..store.content_store import ContentStore
 from ..store.content_values import list_places, resolve_contents, warn_about_secrets
-from ..store.removals import plan_removals
 from .effects import declared_effects
+from .removal_plan import Classes, declared_resources, plan_removals
 from .review import Review, without_approval
 from .rollout_plan import plan_rollout
-from .validation import classes_to_know, find_mistakes, needs_admin, split_by_node
+from .validation import classes_to_know, find_mistakes, needs_admin
 
 if TYPE_CHECKING:
     from ....config.cluster_file import Sections
@@ -108,20 +109,25 @@ class DeclarationSection:
             return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
         review.complete(plan, nodes)
         old, new = _declarations(stored.values), _declarations(after)
-        await plan_removals(self._bus, file, plan, old, new, review.classes)
+        removals = await plan_removals(self._bus, file, plan, old, new, review.classes, self._variants.table.nodes)
         if file.role >= plan.role:  # The nodes read the secret files, so the preview needs the role of the changes.
-            rows = await self._preview(file, changes, after, nodes, plan.warnings)
+            rows = await self._preview(file, changes, after, nodes, review.classes, plan.warnings)
             plan.node_changes = [row for row in rows if row.action != "missing"]
             for row in (row for row in rows if row.action == "missing"):
                 plan.warnings.append(f"`on_change` fails while there is no {row.key} on {', '.join(row.nodes)}")
             plan.effects = declared_effects(old, new, rows, file.undefine)
+        if after and not file.is_rollback:
+            with suppress(CoveyError):  # Without the status, nothing is retried.
+                unfinished = set((await self._rollouts.status()).unfinished or ()) - set(plan.kept.get(SECTION, ()))
+                plan.unfinished[SECTION] = sorted(unfinished if file.prune else unfinished & after.keys())
         if changes:
-            await plan_rollout(self._bus, self._variants, file, plan, old, new)
+            await plan_rollout(self._bus, self._variants, file, plan, old, new, removals)
         return plan
 
     async def applied(self, changes: list[Change]) -> list[str]:
-        """Retry what has failed. An apply with changes has replaced the rollout in its own transaction."""
-        is_retried = not changes and await self._rollouts.retry("halted", "stuck")
+        """Retry what the file lists and has failed. An apply with changes has done that in its own transaction."""
+        names = [change.name for change in changes if not (change.before or change.after)]
+        is_retried = bool(names) and await self._rollouts.retry("halted", "stuck", names=names)
         await self.start_over()
         return ["the rollout had failed, and is retried; see `covey cluster rollout status`"] if is_retried else []
 
@@ -180,6 +186,7 @@ class DeclarationSection:
         changes: Sequence[Change],
         after: Mapping[str, Any],
         nodes: Mapping[str, int],
+        classes: Classes,
         warnings: list[str],
     ) -> list[NodeChange]:
         """Ask each node what it would do, merge the equal responses, and add to `warnings`."""
@@ -190,12 +197,13 @@ class DeclarationSection:
             old, new = _concerning(node, before), _concerning(node, after)
             if not old and not new:
                 return []
-            reason = "the node is not online, and applies the declarations when it joins"
+            if number not in self._variants.table.nodes:
+                rows = _offline_rows(node, old, new, changed, classes)
+                return _with_changed_controllers(file, node, {}, rows)
             try:
-                if number in self._variants.table.nodes:
-                    peer = _call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
-                    rows = await peer.declared_preview(before=_declarations(old), after=_declarations(new))
-                    return _with_changed_controllers(file, node, new, rows)
+                peer = _call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+                rows = await peer.declared_preview(before=_declarations(old), after=_declarations(new))
+                return _with_changed_controllers(file, node, new, rows)
             except CoveyError as error:
                 reason = f"the node did not respond: {error.message}"
             return [_unknown_row(name, entry, reason) for name, entry in (old | new).items() if name in changed]
@@ -203,10 +211,10 @@ class DeclarationSection:
         grouped: dict[tuple[str, ...], NodeChange] = {}
         for node, rows in zip(nodes, await asyncio.gather(*map(ask, nodes, nodes.values())), strict=True):
             for row in rows:
-                identity = (row.name, row.action, row.cls, row.key, row.note, repr(row.diffs))
+                identity = (row.name, row.action, row.cls, row.key, row.note, repr(row.diffs), repr(row.is_adopted))
                 if identity not in grouped:
                     grouped[identity] = NodeChange(
-                        SECTION, row.name, [], row.cls, row.key, row.action, row.note, row.diffs
+                        SECTION, row.name, [], row.cls, row.key, row.action, row.note, row.diffs, row.is_adopted
                     )
                 grouped[identity].nodes.append(node)
                 if row.is_failed and (row.cls, row.key, node) not in file.undefine:
@@ -215,6 +223,9 @@ class DeclarationSection:
                         f"the failed resources/{row.name} has defined {resource} on {node}, which stays in effect "
                         f"unless you use --undefine, or run `covey resource undefine {resource} --node {node}`"
                     )
+        for each in (each for each in grouped.values() if file.is_rollback and each.is_adopted and each.cls == "File"):
+            if (each.cls, each.key, each.nodes[0]) not in file.undefine:
+                warnings.append(f"File {each.key} stays as it is; with --undefine, covey gives back what it has found")
         return [grouped[identity] for identity in sorted(grouped)]
 
 
@@ -262,6 +273,18 @@ def _concerning(node: str, entries: Mapping[str, Any]) -> dict[str, Any]:
 
 def _unknown_row(name: str, entry: Mapping[str, Any], note: str) -> DeclaredChange:
     return DeclaredChange(name, entry["class"], "", "unknown", note)
+
+
+def _offline_rows(
+    node: str, old: Mapping[str, Any], new: Mapping[str, Any], changed: Collection[str], classes: Classes
+) -> list[DeclaredChange]:
+    """Return the rows of a node that cannot be asked. The declarations tell which resources it releases."""
+    earlier = declared_resources(_declarations(old), classes, node)
+    released = earlier.keys() - declared_resources(_declarations(new), classes, node).keys() if earlier else set()
+    rows = [DeclaredChange(earlier[resource][0], *resource, "release", "") for resource in sorted(released)]
+    rows += [_unknown_row(name, entry, NODE_IS_OFFLINE) for name, entry in new.items() if name in changed]
+    unidentified = old.keys() - {name for name, _ in earlier.values()}
+    return rows + [_unknown_row(name, old[name], "no online node has its class") for name in sorted(unidentified)]
 
 
 def _with_changed_controllers(

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from msgspec.structs import replace
-
 from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.conformance import checked_arguments, unknown_action_error
+from ....controllers.schema.key_notation import OTHER_UNIT_SUFFIXES, UNIT_CLASS
 from ....errors import BadAttribute, CoveyError
 from ..model.declaration import Declaration, Trigger, has_reference
 from ..model.order import find_cycle
@@ -33,16 +32,6 @@ def needs_admin(before: Mapping[str, Any] | None, after: Mapping[str, Any] | Non
     return any(has_reference(value) for values in all_values for value in values.values())
 
 
-def split_by_node(declaration: Declaration, nodes: Sequence[str]) -> dict[str, Declaration]:
-    """Return a declaration for each node in `per_node`, and one under "" for the other nodes, if there are any."""
-    if not declaration.per_node:
-        return {"": declaration}
-    parts = {node: replace(declaration.for_node(node), nodes=(node,)) for node in declaration.per_node}
-    if others := tuple(node for node in declaration.nodes or nodes if node not in parts):
-        parts[""] = replace(declaration, per_node={}, nodes=others)
-    return parts
-
-
 def classes_to_know(declarations: Mapping[str, Declaration], changed: Collection[str]) -> set[str]:
     """Return the classes whose descriptions are needed to check the changed declarations."""
     classes = {declarations[name].cls for name in changed}
@@ -61,6 +50,15 @@ def find_mistakes(
     """Check the changed declarations, and the order of all."""
     for name in changed:
         declaration = declarations[name]
+        units = [
+            (("on_change", index), each.key)
+            for index, each in enumerate(declaration.on_change)
+            if each.cls == UNIT_CLASS
+        ]
+        own = [(("values",), str(declaration.values.get("Name")))] if declaration.cls == UNIT_CLASS else []
+        for place, unit in ((place, unit) for place, unit in [*own, *units] if unit.endswith(OTHER_UNIT_SUFFIXES)):
+            message = f"{unit} is not a service, socket, mount or timer, which are the units that covey manages"
+            yield Mistake((name, *place), message, f"if you mean a service of that name, write {unit}.service")
         for node in declaration.per_node:
             if node not in nodes:
                 yield Mistake((name, "per_node", node), f"there is no node named '{node}'", _suggest(node, nodes))

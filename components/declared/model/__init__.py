@@ -1,1 +1,1 @@
-"""Declarations and assignments, as the other packages share them. Pure: no I/O."""
+"""Declarations and assignments, as the other packages share them."""

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
+from ....bus.messages import Role
 from ....config.fields.quantity_text import parse_seconds
 from ....controllers.schema.classes import ClassDescription, Field
-from ....controllers.schema.conformance import checked_definition, redact_attributes
+from ....controllers.schema.conformance import (
+    checked_definition,
+    redact_attributes,
+)
 from ....controllers.schema.values import from_text
 from ....errors import BadAttribute, CoveyError
 from ...resources.change_roles import requires_admin
@@ -21,6 +26,9 @@ SECTION = "resources"
 
 FEATURE = "rollouts"
 """A node with this feature takes turns, and understands every key of a declaration."""
+
+CHECKS_FEATURE = "rollouts.2"
+"""A node with this feature also understands parked and unchecked changes, and takes its turn for a removal."""
 
 PREFIX = "/declared/"
 """A `Declaration` for each name."""
@@ -48,7 +56,7 @@ class Trigger(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     action: str
     arguments: dict[str, Any] = {}
     by_operator: bool = False
-    """Whether an operator has chosen the arguments. Only `Declaration.triggers` sets it."""
+    """Whether an operator has declared the action, which then runs with that role. `Declaration.triggers` sets it."""
 
     def __str__(self) -> str:
         return f"{self.action} of {self.cls} {self.key}".strip()
@@ -66,6 +74,16 @@ class RolloutPolicy(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=Tru
         return parse_seconds(self.timeout) or 0.0
 
 
+class Tombstone(msgspec.Struct, frozen=True):
+    """Marks a declaration that stands for a pending removal. The fields are those of `removals.Removal`."""
+
+    key: str
+    token: int
+    role: Role
+    settings: int
+    restores: bool
+
+
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """An entry of the section, as written. Without `nodes`, it concerns every node that has the class."""
 
@@ -79,6 +97,13 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     rollout: RolloutPolicy | None = None
     approval: str = ""
     """Set if an admin has applied it: `required` if its class required that at the time, and otherwise `given`."""
+    tombstone: Tombstone | None = None
+    """No file has this. With it, `values` are the key, and a rollout has definition ids in `nodes`."""
+
+    @property
+    def group(self) -> str:
+        """The class, as far as the order is concerned. The removals of a class have an order of their own."""
+        return removal_group(self.cls) if self.tombstone else self.cls
 
     @property
     def digest(self) -> str:
@@ -92,15 +117,14 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
 
     @property
     def triggers(self) -> tuple[Trigger, ...]:
-        """`on_change`, marked with who has chosen the arguments, since an action can be owed beyond its declaration."""
-        return tuple(
-            msgspec.structs.replace(each, by_operator=bool(each.arguments) and not self.approval)
-            for each in self.on_change
-        )
+        """`on_change`, marked with the role of who has declared it, since an action can outlast its declaration."""
+        if self.tombstone:
+            return self.on_change
+        return tuple(msgspec.structs.replace(each, by_operator=not self.approval) for each in self.on_change)
 
     def lacks_approval(self, description: ClassDescription) -> bool:
         """Return whether a class requires the role admin, and no admin is known to have applied this."""
-        return requires_admin(description) and not self.approval
+        return requires_admin(description) and not (self.approval or self.tombstone)
 
     def concerns(self, node_name: str) -> bool:
         """Return whether it applies to a node, provided that the node has the class."""
@@ -115,6 +139,23 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
             is_merged = isinstance(value, dict) and isinstance(values.get(name), dict)
             values[name] = values[name] | value if is_merged else value
         return msgspec.structs.replace(self, values=values, per_node={})
+
+
+def removal_group(cls: str) -> str:
+    """Return the `group` of the removals of a class."""
+    return f"removals of {cls}"
+
+
+def source_name(name: str) -> str:
+    """Return the name that a declaration has in the file. That of a tombstone has a suffix after a space."""
+    return name.partition(" ")[0]
+
+
+def can_undo(description: ClassDescription | None) -> bool:
+    """Return whether creating and removing a resource can be undone. Only covey's own class `File` saves copies."""
+    if description is None or (description.name, description.controller) != ("File", "file"):
+        return False
+    return getattr(description.attribute("Template"), "type", "") == "content"
 
 
 class Target(NamedTuple):
@@ -229,3 +270,13 @@ def _accept_paths(field: F) -> F:
         return field
     values = field.values and _accept_paths(field.values)
     return msgspec.structs.replace(field, fields=tuple(map(_accept_paths, field.fields)), values=values)
+
+
+def split_by_node(declaration: Declaration, nodes: Sequence[str]) -> dict[str, Declaration]:
+    """Return a declaration for each node in `per_node`, and one under "" for the other nodes, if there are any."""
+    if not declaration.per_node:
+        return {"": declaration}
+    parts = {node: replace(declaration.for_node(node), nodes=(node,)) for node in declaration.per_node}
+    if others := tuple(node for node in declaration.nodes or nodes if node not in parts):
+        parts[""] = replace(declaration, per_node={}, nodes=others)
+    return parts

@@ -20,7 +20,7 @@ class _Vertex(NamedTuple):
 
 
 def stages(declarations: Mapping[str, Declaration], depends: Depends) -> list[list[str]]:
-    """Group the names so that each comes in a later stage than its predecessors. Removals take the reverse order.
+    """Group the names so that each comes in a later stage than its predecessors.
 
     A predecessor that is not among `declarations` is ignored. Those in or after a cycle form the last stage.
     """
@@ -54,6 +54,6 @@ def _graph(declarations: Mapping[str, Declaration], depends: Depends) -> dict[_V
     for name, declaration in declarations.items():
         vertex = _Vertex("declaration", name)
         graph[vertex] = [_Vertex("declaration", other) for other in declaration.after if other in declarations]
-        graph[vertex] += [_Vertex("class", cls) for cls in depends.get(declaration.cls, ())]
-        graph.setdefault(_Vertex("class", declaration.cls), []).append(vertex)
+        graph[vertex] += [_Vertex("class", cls) for cls in depends.get(declaration.group, ())]
+        graph.setdefault(_Vertex("class", declaration.group), []).append(vertex)
     return graph

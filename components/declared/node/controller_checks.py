@@ -13,8 +13,7 @@ from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.key_notation import UNIT_CLASS
 from ....controllers.schema.queries import AssignedResource
 from ....errors import CoveyError, Gone
-from ..apply.validation import split_by_node
-from ..model.declaration import Declaration, Target, interpret
+from ..model.declaration import Declaration, Target, interpret, split_by_node
 
 TIMEOUT_SECONDS = 10.0
 READ_SECONDS = 3.0

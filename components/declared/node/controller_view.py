@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
 
+from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.wakeups import wait_for_event
 from ....controllers.schema.classes import ClassDescription
@@ -53,13 +54,12 @@ class ControllerView:
         self._rediscover = rediscover
         self._units = units
         self._declarations: Mapping[str, Declaration] = {}
-        self._removals: Sequence[tuple[str, str]] = ()
         self._listings: dict[str, _Listing] = {}
         self._is_known = asyncio.Event()
 
-    def update(self, declarations: Mapping[str, Declaration], removals: Sequence[tuple[str, str]] = ()) -> None:
-        """Replace the declarations that this node enforces, and the classes and keys of its pending removals."""
-        self._declarations, self._removals = declarations, removals
+    def update(self, declarations: Mapping[str, Declaration]) -> None:
+        """Replace the declarations that this node enforces, and its tombstones."""
+        self._declarations = declarations
         self._is_known.set()
         outdated = {cls for cls, listing in self._listings.items() if listing.inputs != self._inputs(cls)}
         for cls in outdated | self.too_early:
@@ -85,8 +85,9 @@ class ControllerView:
     def _inputs(self, cls: str) -> _Inputs:
         declarations = [declaration for _, declaration in sorted(self._declarations.items())]
         named = [(each, trigger.key) for each in declarations for trigger in each.on_change if trigger.cls == cls]
-        keys = {key for declaration, key in named if declaration.approval}
-        keys |= {key for removed_class, key in self._removals if removed_class == cls}
+        keys = {key for each, key in named if each.approval or (each.tombstone and each.tombstone.role >= Role.ADMIN)}
+        keys |= {each.tombstone.key for each in declarations if each.tombstone and each.cls == cls}
+        declarations = [each for each in declarations if not each.tombstone]
         operator_keys = {key for _, key in named} - keys
         return _Inputs([each for each in declarations if each.cls == cls], sorted(keys | operator_keys), operator_keys)
 

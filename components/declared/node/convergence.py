@@ -10,12 +10,15 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from ....config.suggestions import format_some
 from ....controllers.schema.key_notation import names_resource, to_key_text
 from ..model.assignment import Assignment, Outcome, Turn
-from ..model.declaration import Declaration, RolloutPolicy, Trigger
+from ..model.declaration import Declaration, RolloutPolicy, Trigger, can_undo, removal_group, source_name
 from ..model.order import stages
-from .planner import ClassPlanner, Entry, Observation, Wait, Work
-from .record import Attempts, Record, Records
+from .entries import Entry, Observation, Wait, Work
+from .planner import ClassPlanner
+from .record import ABSENT, Attempts, Record, Records
+from .reports import turn_warnings
 
 CHECK_INTERVAL_SECONDS = 1.0
 
@@ -33,6 +36,12 @@ UNRELATED_WAIT_SECONDS = 5.0
 
 UNKNOWN_GRACE_SECONDS = 8.0
 """How long a turn keeps quiet about a resource that cannot be checked. The same apply may restart its controller."""
+
+MAX_WARNINGS = 8
+"""The resources that the outcome of a turn names because they are not quite as declared."""
+
+CLOCK_TICK_SECONDS = 1e-6
+"""Moves a virtual clock on, so that a discovery that began before a request has an earlier time than the request."""
 
 RUNNING_ATTRIBUTE = "ShouldRun"
 """A resource of any class is meant to be stopped where this is declared as false."""
@@ -63,13 +72,18 @@ class Step:
 
 @dataclass
 class _TurnState:
-    """`failure` is final, and `checked` names the declarations whose checks have been scheduled."""
+    """`failure` is final, and `checked` names the declarations whose checks have been scheduled.
+
+    Some actions or the check of the `skipped` ones did not run. The postponed removals follow once it `has_passed`.
+    """
 
     turn: Turn
     started_at: float
     timeout: float
     is_guarded: bool
     checked: set[str] = field(default_factory=set)
+    skipped: set[str] = field(default_factory=set)
+    has_passed: bool = False
     failure: tuple[str, str] | None = None
     reported: Outcome | None = None
     is_over: bool = False
@@ -93,12 +107,15 @@ class Convergence:
         self._ordered: list[str] = []
         self._linked: list[str] = []  # Those of `_ordered` that may wait for another, or that another may wait for.
         self._stopped: dict[str, list[str]] = {}
+        self._reserved = frozenset[str]()
+        self._removals: list[str] = []
 
     def assign(
         self, now: float, node_name: str, assignment: Assignment, since: float, applied: Mapping[str, str]
     ) -> None:
         """Replace the declarations. A changed one needs a discovery that began at `since` or later."""
-        self.node_name = node_name
+        self.node_name, self._reserved = node_name, assignment.reserved
+        self._keep_passed_changes(assignment)
         by_class: dict[str, dict[str, Declaration]] = {}
         for name, declaration in assignment.declarations.items():
             by_class.setdefault(declaration.cls, {})[name] = declaration
@@ -114,6 +131,18 @@ class Convergence:
         self._share_turn()
         self._sort()
 
+    def _keep_passed_changes(self, assignment: Assignment) -> None:
+        """Forget what a turn has replaced once it has succeeded, or else a removal that follows would undo it."""
+        state = self._turn
+        if not (state and state.reported and not state.reported.failed) or assignment.turn == state.turn:
+            return
+        removed = {source_name(name) for name, each in assignment.declarations.items() if each.tombstone}
+        for name in (state.turn.names & self.entries.keys()) - state.reported.absent - assignment.reserved:
+            entry = self.entries[name]
+            is_settled = assignment.turn is None and assignment.declarations.get(name) == entry.declaration
+            if (is_settled or name in removed) and self.record_of(name).is_verified:
+                self.planners[entry.declaration.cls].close(entry.id)
+
     def start_over(self, now: float) -> None:
         """Compare everything with a new discovery, and retry what has failed and is not given up."""
         for planner in self.planners.values():
@@ -128,17 +157,45 @@ class Convergence:
             if record.has_failed and record.turn != turn and not planner.is_outdated(resource_id)
         }
 
+    def failing(self, now: float) -> dict[str, str]:
+        """Return why each declaration keeps failing, except for those of the present turn, which reports them."""
+        names = self._turn.turn.names if self._turn else ()
+        planners = self.planners.values()
+        reasons = (
+            (name, each.lasting_failure(now, entry)) for each in planners for name, entry in each.entries.items()
+        )
+        return {name: reason for name, reason in reasons if reason and name not in names}
+
+    def finished_removals(self) -> list[str]:
+        """Return the tombstones that have been carried out for good."""
+        names = self._turn.turn.names if self._turn else ()
+        records = ((name, self.record_of(name)) for name in self._removals if name not in names)
+        return [name for name, each in records if each.phase == "idle" and each.removed == self.entries[name].version]
+
+    def record_of(self, name: str) -> Record:
+        """Return the record of a declaration's resource."""
+        return self.planners[self.entries[name].declaration.cls].record_of(self.entries[name])
+
     def plan(self, now: float, cls: str, observation: Observation) -> Work:
         """Decide what to do next about a class."""
         planner = self.planners[cls]
         planner.needs_plan = False
         if observation.description and self._depends.get(cls, ()) != observation.description.depends:
             self._depends[cls] = observation.description.depends
+            for other in observation.description.depends:
+                self._depends[removal_group(other)] = (*self._depends.get(removal_group(other), ()), removal_group(cls))
             self._sort()
         work = planner.plan(now, observation)
         self._follow_order()
         entries = [(name, planner.entries[name]) for name in work.due]
         work.due = [name for name, entry in entries if not entry.wait and entry.declared_at <= observation.listed_at]
+        others = (record for each, _, record in self._active_records() if each is not planner and not record.error)
+        if work.returns and any(
+            record.phase in ("failed", "returning") and record.found != ABSENT for record in others
+        ):
+            # Another resource may need a new file to go back, as a unit does to be stopped and disabled.
+            work.returns = [each for each in work.returns if planner.records[each].found != ABSENT]
+            work.plan_at(now + CHECK_INTERVAL_SECONDS)
         return work
 
     def step(self, now: float) -> Step:
@@ -148,6 +205,7 @@ class Convergence:
             self._advance_turn(now, state)
         self._follow_order()
         self._start_jobs(now, step)
+        self._request_discoveries(now)
         if state and not state.is_over:
             self._conclude_turn(now, state, step)
         self._close_records()
@@ -184,8 +242,12 @@ class Convergence:
         classes = {linked for cls, depends in self._depends.items() if depends for linked in (cls, *depends)}
         names = {linked for name, each in declarations.items() if each.after for linked in (name, *each.after)}
         names |= {name for name, entry in self.entries.items() if entry.wait or entry.declaration.cls in classes}
+        self._removals = [name for name, each in declarations.items() if each.tombstone]
+        classes = {declarations[name].cls for name in self._removals}
+        names |= {name for name, each in declarations.items() if each.cls in classes}
         ordered = stages(declarations, self._depends) if names else [list(declarations)]
-        self._ordered = [name for stage in ordered for name in stage]
+        in_order = (name for stage in ordered for name in stage)
+        self._ordered = sorted(in_order, key=lambda name: not declarations[name].tombstone)
         self._linked = [name for name in self._ordered if name in names]
 
     def _follow_order(self) -> None:
@@ -193,12 +255,15 @@ class Convergence:
         passed_on: dict[str, Wait | None] = {}
         class_waits: dict[str, Wait] = {}
         class_changed_at: dict[str, float] = {}
-        failure = self._turn and self._turn.failure
+        removing: dict[str, Wait] = {}  # A file must make room before its successor is validated.
+        failure, unsettled = self._turn and self._turn.failure, self._unsettled_change() if self._removals else None
         for name in self._ordered if failure else self._linked:
             entry = self.entries[name]
-            cls, depends = entry.declaration.cls, self._depends.get(entry.declaration.cls, ())
+            cls, group = entry.declaration.cls, entry.declaration.group
+            depends = self._depends.get(group, ())
             after = [other for other in entry.declaration.after if other in passed_on]
             waits = [*map(passed_on.get, after), *map(class_waits.get, depends)]
+            waits.append(self._postponement(name, unsettled) if entry.declaration.tombstone else removing.get(cls))
             if self._turn and failure and name in self._turn.turn.names:
                 waits.append(Wait(failure[0], "failed"))
             wait = max(filter(None, waits), key=_is_stuck, default=None)
@@ -208,9 +273,44 @@ class Convergence:
 
             own = Wait(name, entry.standing) if entry.standing in ("busy", "unknown", "failed") else None
             passed_on[name] = result = max(filter(None, [own, wait]), key=_is_stuck, default=None)
-            if result and (cls not in class_waits or _is_stuck(result)):
-                class_waits[cls] = result
-            class_changed_at[cls] = max(class_changed_at.get(cls, -math.inf), entry.changed_at)
+            if result and (group not in class_waits or _is_stuck(result)):
+                class_waits[group] = result
+            class_changed_at[group] = max(class_changed_at.get(group, -math.inf), entry.changed_at)
+            if entry.declaration.tombstone and entry.is_busy:
+                removing[cls] = Wait(name, "busy")
+
+    def _postponement(self, name: str, unsettled: Wait | None) -> Wait | None:
+        """Return what a removal waits for. Only a turn can undo one, and only that of a file."""
+        state, entry = self._turn, self.entries[name]
+        if entry.standing == "ok":
+            return None
+        if state is None or name not in state.turn.names:
+            return Wait("this node's turn", "postponed") if state and not state.is_over else unsettled
+        is_due = state.has_passed or can_undo(self._observe(entry.declaration.cls).description)
+        return None if is_due else Wait("the other changes and their checks", "postponed")
+
+    def _unsettled_change(self) -> Wait | None:
+        """Return a guarded change that may yet be set back, or has been."""
+        for name, entry in self.entries.items():
+            if entry.declaration.rollout and not entry.declaration.tombstone:
+                record = self.record_of(name)
+                if record.has_failed:
+                    return Wait(name, "failed")
+                if entry.standing == "busy" or not (record.phase == "idle" or record.is_verified):
+                    return Wait(name, "postponed")
+        return None
+
+    def _request_discoveries(self, now: float) -> None:
+        """Have each change observed after its last step. Those of a turn share one discovery for each class."""
+        records = [(planner, each) for planner, _, each in self._active_records() if each.phase == "open"]
+        records = [(planner, each) for planner, each in records if each.is_unseen and not each.has_steps]
+        if not (records := [(planner, each) for planner, each in records if each.attempts.observe_at == math.inf]):
+            return
+        state = self._turn
+        unfinished = state.turn.names if state and self._overdue(state) and not self._problem(state) else ()
+        for planner, record in records:
+            if record.name not in unfinished:
+                record.attempts.observe_at, planner.needs_plan = now + CLOCK_TICK_SECONDS, True
 
     def _active_records(self) -> Iterator[tuple[ClassPlanner, str, Record]]:
         for planner in self.planners.values():
@@ -220,13 +320,14 @@ class Convergence:
         """Those of a guarded turn stay open while it lasts. Until its success is stored, the rollout may halt."""
         for planner, resource_id, record in list(self._active_records()):
             is_replaced = record.is_guarded and planner.is_outdated(resource_id)
-            if record.is_verified and record.name not in planner.guarded and not is_replaced:
+            is_needed = record.name in planner.guarded or (record.is_guarded and record.name in self._reserved)
+            if record.is_verified and not is_needed and not is_replaced:
                 planner.close(resource_id)
 
     def _start_jobs(self, now: float, step: Step) -> None:
         records = [record for _, _, record in self._active_records()]
         running = {id(record) for job in self._jobs for record in job.current}
-        owing = [each for each in records if (each.owed or each.check) and each.phase in ("open", "held")]
+        owing = [each for each in records if (each.owed or each.check) and each.phase in ("open", "given_up")]
         if not (owing := [each for each in owing if not each.is_pending and id(each) not in running]):
             return
         returning = {each.name for each in records if each.phase in ("failed", "returning") and not each.error}
@@ -297,7 +398,9 @@ class Convergence:
             record.check = None
         if not record.owed:
             record.error = ""
-        return before != (record.owed, record.check)
+        if (is_skipped := before != (record.owed, record.check)) and self._turn:
+            self._turn.skipped.add(record.name)
+        return is_skipped
 
     def _proves_nothing(self, name: str) -> bool:
         """Return whether a declaration's check cannot work here, or its actions do not run."""
@@ -353,8 +456,12 @@ class Convergence:
             return
         for name in (state.turn.names & self.entries.keys()) - state.checked:
             entry = self.entries[name]
-            if entry.standing == "ok" and entry.declaration.rollout and entry.declaration.rollout.check:
-                state.checked.add(name)
+            if entry.standing != "ok":
+                continue
+            state.checked.add(name)
+            if name in state.turn.repeated and entry.changed_at < state.started_at and entry.declaration.on_change:
+                self.planners[entry.declaration.cls].repeat_actions(now, name)
+            elif entry.declaration.rollout and entry.declaration.rollout.check:
                 self.planners[entry.declaration.cls].require_check(now, name)
 
     def _final_failure(self, now: float, state: _TurnState) -> tuple[str, str] | None:
@@ -363,7 +470,7 @@ class Convergence:
             blames = {_blame(record.name) for record in failed}
             cause = min(failed, key=lambda record: record.failure in blames)
             return cause.name, cause.failure
-        for name in sorted(state.turn.names & self.entries.keys()):
+        for name in sorted(self._due_names(state) & self.entries.keys()):
             if self.entries[name].standing == "failed":
                 return name, self.entries[name].reason
         if now < state.started_at + state.timeout:
@@ -372,30 +479,36 @@ class Convergence:
 
     def _problem(self, state: _TurnState) -> tuple[str, str] | None:
         """Return a declaration of the turn that makes no progress, and why."""
-        entries = [(name, self.entries[name]) for name in self._ordered if name in state.turn.names]
+        names = self._due_names(state)
+        entries = [(name, self.entries[name]) for name in self._ordered if name in names]
         problems = [(name, entry.reason) for name, entry in entries if entry.standing in ("failed", "unknown")]
         problems += [(each.name, each.error) for _, _, each in self._active_records() if each.error]
         problems += [
             (name, f"it {each.wait}") for name, each in entries if each.standing == "busy" and not each.is_busy
         ]
-        return next((problem for problem in problems if problem[0] in state.turn.names), None)
+        return next((problem for problem in problems if problem[0] in names), None)
 
     def _overdue(self, state: _TurnState) -> tuple[str, str] | None:
         """Return the first unfinished step of the turn, described as having timed out."""
+        names = self._due_names(state)
         steps = [(name, "the change") for name in self._ordered if self.entries[name].standing == "busy"]
         records = [record for _, _, record in self._active_records()]
         steps += [(each.name, "on_change") for each in records if each.owed or each.is_pending]
         steps += [(each.name, "the check") for each in records if each.check]
         late = ((name, f"{step} did not finish within {state.timeout:g} s") for name, step in steps)
-        return next((each for each in late if each[0] in state.turn.names), None)
+        return next((each for each in late if each[0] in names), None)
+
+    def _due_names(self, state: _TurnState) -> frozenset[str]:
+        """Return the declarations of a turn without its postponed removals."""
+        return state.turn.names.difference(name for name in self._removals if self.entries[name].is_postponed)
 
     def _conclude_turn(self, now: float, state: _TurnState, step: Step) -> None:
         step.next_at = min(step.next_at, now + CHECK_INTERVAL_SECONDS)  # A class can vanish without an event.
-        absent = frozenset[str]()
+        absent, notes = frozenset[str](), ""
         problem = state.failure or self._problem(state)
         if state.failure:
             records = [each for _, _, each in self._active_records() if each.has_failed and each.turn == state.turn.id]
-            if any((each.phase != "held" or each.owed) and not each.error for each in records):
+            if any((each.phase != "given_up" or each.owed) and not each.error for each in records):
                 return
             name, message = state.failure
             parts = [each.describe_failure() for each in records if each.name == name] or [message]
@@ -411,8 +524,21 @@ class Convergence:
                 return
             problem = overdue
         elif not problem:
-            absent = frozenset(filter(self._proves_nothing, state.turn.names))
-        outcome = Outcome(*(problem or ("", "")), is_final=bool(state.failure), absent=absent)
+            names = sorted(state.turn.names & self.entries.keys())
+            if any(self.record_of(name).is_unseen for name in names):
+                return
+            postponed = state.turn.names - self._due_names(state)
+            absent = frozenset(filter(self._proves_nothing, state.turn.names)) | (state.skipped & state.turn.names)
+            if postponed and absent <= postponed:
+                # What follows cannot be undone, so a failure is retried instead.
+                state.has_passed, state.is_guarded, state.started_at, step.next_at = True, False, now, now
+                return
+            absent |= postponed  # Without a check here, they follow once another node has proved the changes.
+            warnings = [
+                each for name in names for each in turn_warnings(name, self.entries[name], self.record_of(name))
+            ]
+            notes = format_some(warnings, MAX_WARNINGS)
+        outcome = Outcome(*(problem or ("", notes)), is_final=bool(state.failure), absent=absent)
         if outcome != state.reported:
             state.reported, step.report = outcome, (state.turn, outcome)
         state.is_over = outcome.is_final or not outcome.failed

@@ -14,7 +14,7 @@ from ....controllers.schema.key_notation import to_key_text
 from ....errors import CoveyError, Failed, Refused, ResourceNotFound
 from ...resources.messages import SERVICE, ChangeRequest, DiscoverClass
 from ...resources.rpc.change_router import audit
-from ..model.declaration import Trigger
+from ..model.declaration import Trigger, source_name
 from .convergence import Job
 from .reconciler import Surroundings
 
@@ -39,8 +39,10 @@ async def run_job(job: Job, surroundings: Surroundings, node: Node) -> str:
             await _run_check(job, node)
         else:
             is_retry = any(record.error for record in job.current)
-            await run_action(job.trigger, [record.name for record, _ in job.records], is_retry, surroundings)
+            await _run_action(job.trigger, [source_name(each.name) for each, _ in job.records], is_retry, surroundings)
     except CoveyError as error:
+        if isinstance(error, ResourceNotFound) and all(record.removed for record, _ in job.records):
+            return ""  # The action's own resource may have been removed too.
         return scrub(error.message)
     return ""
 
@@ -64,7 +66,7 @@ async def _run_check(job: Job, node: Node) -> None:
         raise Failed(": ".join(filter(None, [f"{job.command[0]} {status}", output])))
 
 
-async def run_action(trigger: Trigger, names: list[str], is_retry: bool, surroundings: Surroundings) -> None:
+async def _run_action(trigger: Trigger, names: list[str], is_retry: bool, surroundings: Surroundings) -> None:
     """Run an action of `on_change` for some declarations. Raises CoveyError."""
     resource_id = await _find_target(trigger, surroundings)
     observation = surroundings.observe(trigger.cls)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 
@@ -18,8 +18,17 @@ FILE_NAME = "declared.journal"
 
 
 class _File(msgspec.Struct):
-    format: Literal[1]
+    format: Literal[1, 2]
     records: Records
+
+
+def _decode(data: bytes) -> Records:
+    """Format 1 has the name `held` for the phase `given_up`, and lacks some fields."""
+    stored = msgspec.msgpack.decode(data, type=dict[str, Any])
+    for records in stored.get("records", {}).values() if stored.get("format") == 1 else ():
+        for record in (record for record in records.values() if record.get("phase") == "held"):
+            record["phase"] = "given_up"
+    return msgspec.convert(stored, _File).records
 
 
 class Journal:
@@ -35,10 +44,10 @@ class Journal:
     def load(self) -> None:
         """Read the file. Blocks."""
         try:
-            self.records.update(msgspec.msgpack.decode(self._path.read_bytes(), type=_File).records)
+            self.records.update(_decode(self._path.read_bytes()))
         except FileNotFoundError:
             return
-        except (OSError, ValueError, msgspec.MsgspecError) as error:
+        except (OSError, ValueError, AttributeError, msgspec.MsgspecError) as error:
             log.warning("cannot read %s, so unfinished changes are neither finished nor undone: %s", self._path, error)
         self._saved = self._encode()
 
@@ -58,4 +67,4 @@ class Journal:
             return self._problem
 
     def _encode(self) -> bytes:
-        return msgspec.msgpack.encode(_File(1, {cls: records for cls, records in self.records.items() if records}))
+        return msgspec.msgpack.encode(_File(2, {cls: records for cls, records in self.records.items() if records}))

@@ -7,14 +7,16 @@ import copy
 import logging
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from ....bus.rpc.component_context import ComponentContext
+from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import wait_for_event
 from ....controllers.api.base import Node
 from ....controllers.schema.key_notation import UNIT_CLASS, to_key_text
@@ -30,24 +32,27 @@ from ...interfaces.resources import (
     DeclaredStatus,
     DeclaredValues,
 )
+from ...interfaces.rollouts import FAILED_STATES
 from ...registry.client import NODES_PREFIX, read_prefix
 from ...resources.effects import EffectRunner
 from ...resources.machine import ResourcesMachine
 from ...resources.messages import ChangeRequest, ClassesDeclared, DiscoverClass
 from ...resources.rpc.class_variants import ClassVariants
-from ..model.declaration import Declaration, Target
+from ..model.declaration import Declaration, Target, source_name
 from ..rollouts.driver import RolloutDriver
-from ..rollouts.mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, Applied, DeclarationMirror
+from ..rollouts.mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, DeclarationMirror
+from ..rollouts.stored import Applied
+from ..store.removals import drop_removals
 from ..store.unit_record import UnitRecord
 from . import reports
 from .controller_checks import is_unremovable, read_unlisted
 from .controller_view import ControllerView
-from .convergence import Convergence, Job, Step
+from .convergence import CLOCK_TICK_SECONDS, Convergence, Job, Step
+from .entries import Entry, Observation
 from .follow_up import run_job
 from .journal import Journal
-from .planner import ClassPlanner, Entry, Observation
-from .reconciler import ClassReconciler, Surroundings
-from .remover import Remover
+from .planner import ClassPlanner
+from .reconciler import RETRY_SECONDS, ClassReconciler, Surroundings
 
 log = logging.getLogger(__name__)
 
@@ -56,9 +61,6 @@ MAX_REMEMBERED_CORRECTIONS = 20
 
 MAX_LISTED_ADJUSTMENTS = 100
 """The values that a status lists because a controller has returned others than were declared."""
-
-CLOCK_TICK_SECONDS = 1e-6
-"""Moves a virtual clock on, so that a discovery that began before a request has an earlier time than the request."""
 
 
 class DeclaredResources:
@@ -91,7 +93,7 @@ class DeclaredResources:
             UnitRecord(context.bus, variants),
         )
         self._convergence = Convergence(self._journal.records, self._new_planner, self._surroundings.observe)
-        self._remover = Remover(context, self._surroundings, self._convergence)
+        self._removal_finished = asyncio.Event()
         self.view = ControllerView(
             lambda cls: runner.feed(DiscoverClass(cls, asyncio.get_running_loop().time())), self._surroundings.units
         )
@@ -103,7 +105,7 @@ class DeclaredResources:
         await self._context.run_blocking(self._journal.load)
         async with self._tasks:
             self._tasks.create_task(self._follow_up())
-            self._tasks.create_task(self._remover.run())
+            self._tasks.create_task(self._drop_finished_removals())
             await self._mirror.follow(self._on_registry_change)
 
     async def status(self, fresh: bool, wait: float) -> DeclaredStatus:
@@ -119,7 +121,7 @@ class DeclaredResources:
         if self._mirror.declarations and await self._refresh_node_name():
             self._distribute()
         items = [item async for item in self._find_orphans()]
-        items += self._remover.differences()
+        items += self._describe_removals()
         for name, problem in self._mirror.undecodable.items():
             items.append(DeclaredDifference(name, "", "", "invalid", [], problem, "upgrade this node"))
         if fresh:
@@ -132,8 +134,9 @@ class DeclaredResources:
             if fresh and not observation.problem and observation.listed_at < now:
                 observation = replace(observation, problem=f"the discovery did not finish within {wait:g} s")
             exempt = self._exempt(cls, reconciler.planner)
-            count += len(reconciler.planner.entries) - len(exempt)
-            items += [item for item in reports.differences(reconciler.planner, observation) if item.name not in exempt]
+            count += len(reconciler.planner.entries.keys() - self._mirror.tombstones.keys()) - len(exempt)
+            found = reports.differences(now, reconciler.planner, observation)
+            items += [item for item in found if item.name not in exempt]
             adjusted += reports.adjustments(reconciler.planner)
         items += self.rollouts.withheld(self._node_name)
         if self._mirror.held:  # The usual hint promises a correction.
@@ -146,7 +149,12 @@ class DeclaredResources:
         """Return the declaration that this node enforces for a resource, if there is one."""
         planner = self._convergence.planners.get(cls)
         name = planner.names_by_id.get(resource_id) if planner else None
-        if planner is None or name is None or (target := planner.entries[name].target) is None:
+        if (
+            planner is None
+            or name is None
+            or name in self._mirror.tombstones
+            or (target := planner.entries[name].target) is None
+        ):
             return None
         differences = (await self.status(False, wait)).items
         rollout = await self.rollouts.status()
@@ -213,10 +221,12 @@ class DeclaredResources:
 
     def note_manual_change(self, change: ChangeRequest, outcome: Row | ActionOutcome) -> list[str]:
         """Return the warnings about an operator's completed change."""
-        self._remover.note_manual_change(change, outcome)
         if (reconciler := self._reconcilers.get(change.cls)) is None:
             return []
         planner = reconciler.planner
+        if change.what in ("define", "undefine"):
+            planner.note_removed(asyncio.get_running_loop().time(), outcome.id)
+            reconciler.wake.set()
         warning = reports.manual_change_warning(
             planner, self._surroundings.observe(change.cls, planner), change, outcome
         )
@@ -240,12 +250,11 @@ class DeclaredResources:
         """Give each class's reconciler the declarations that concern this node."""
         # The discoveries of a join are recent enough for the declarations that exist at that time.
         now = asyncio.get_running_loop().time()
-        since = -math.inf if is_first and not self.view.too_early else now
+        since = -math.inf if is_first and not self.view.too_early else now + CLOCK_TICK_SECONDS
         assignment = self._mirror.assignment(self._node_name)
         if self._mirror.held:  # The time of a turn must not run while nothing may be changed.
             assignment = assignment._replace(turn=None)
-        self._remover.update()
-        self.view.update(assignment.declarations, self._remover.resources())
+        self.view.update(assignment.declarations | self._mirror.tombstones)
         digests = self._mirror.applied.digests if is_first else {}
         self._convergence.assign(now, self._node_name, assignment, since, digests)
         for cls in self._convergence.planners.keys() - self._reconcilers.keys():
@@ -270,6 +279,8 @@ class DeclaredResources:
                 if reconciler.planner.needs_plan:
                     reconciler.wake.set()
             await self._journal.save()
+            if self._convergence.finished_removals():
+                self._removal_finished.set()
             if step.report:
                 self._mirror.report(*step.report)
             started = [(job, self._tasks.create_task(self._run_job(job))) for job in step.jobs]
@@ -279,6 +290,34 @@ class DeclaredResources:
                     task.cancel()
                     self._convergence.finish(0.0, job, "")
             await wait_for_event(self._progressed, until=step.next_at if step.next_at < math.inf else None)
+
+    async def _drop_finished_removals(self) -> None:
+        """Take this node out of the removals that it has carried out, until cancelled."""
+
+        async def drop() -> None:
+            names, node = set(self._convergence.finished_removals()), self._context.local.node
+            await drop_removals(self._context.bus, lambda item, each: each == node and item.tombstone_name in names)
+
+        report = partial(log.info, "cannot store the finished removals yet: %s")
+        while await self._removal_finished.wait():
+            self._removal_finished.clear()
+            await RetryDelay(*RETRY_SECONDS).until_success(drop, report)
+
+    def _describe_removals(self) -> Iterator[DeclaredDifference]:
+        rollout, convergence = self._mirror.rollout, self._convergence
+        is_in_turn = bool(rollout.progress.active_turn(self._context.local.definition_id))
+        for name, tombstone in self._mirror.tombstones.items():
+            entry = convergence.entries.get(name)
+            record = convergence.record_of(name) if entry else None
+            state = "halted" if name in rollout.parked else rollout.progress.state
+            is_blocked = (is_in_turn or not entry) and state in (*FAILED_STATES, "waiting")
+            is_done = (
+                entry and record and record.removed == entry.version and (record.is_verified or record.phase == "idle")
+            )
+            if is_done and not (is_in_turn and record and record.is_guarded):  # A failed turn would undo it.
+                continue
+            obstacle = HELD if self._mirror.held else f"the rollout is {state}" if is_blocked else ""
+            yield reports.removal_item(name, tombstone, entry, record, obstacle)
 
     async def _run_job(self, job: Job) -> None:
         local = self._context.local
@@ -307,9 +346,16 @@ class DeclaredResources:
     async def _find_orphans(self) -> AsyncIterator[DeclaredDifference]:
         """Yield the declarations that no node would report. One node does so for the cluster."""
         versions, local = self._machine.versions, self._context.local
-        if not self._mirror.declarations or local.node != min(versions.nodes, default=local.node):
+        if not self._mirror.rollout.wanted or local.node != min(versions.nodes, default=local.node):
             return
-        nodes = {item.value["name"] for item in await read_prefix(self._context.bus, NODES_PREFIX)}
+        definitions = [item.value for item in await read_prefix(self._context.bus, NODES_PREFIX)]
+        offline = {each["definition_id"]: each["name"] for each in definitions if each["number"] not in versions.nodes}
+        for name, each in self._mirror.rollout.wanted.items():
+            if each.tombstone and (names := [offline[node] for node in each.nodes if node in offline]):
+                message = f"{each.cls} '{each.tombstone.key}' is still on {', '.join(names)}"
+                hint = "an offline node removes it when it returns"
+                yield DeclaredDifference(source_name(name), each.cls, "", "different", [], message, hint, True)
+        nodes = {each["name"] for each in definitions}
         classes = versions.variants()
         for name, declaration in self._mirror.declarations.items():
             entry = Entry(declaration, 0.0)
@@ -339,6 +385,12 @@ class DeclaredResources:
     def _applied(self) -> Applied:
         planners = [reconciler.planner for reconciler in self._reconcilers.values()]
         digests = {name: digest for planner in planners for name, digest in planner.applied_digests().items()}
-        reasons = self._convergence.given_up()
-        explained = {name: reasons[name][:MAX_MESSAGE_LENGTH] for name in sorted(reasons)[:MAX_EXPLAINED]}
-        return Applied(digests, dict.fromkeys(reasons, "see `covey cluster drift`") | explained)
+        reasons, entries = self._convergence.given_up(), self._convergence.entries
+        given_up = dict.fromkeys(reasons, "see `covey cluster drift`") | _shorten(reasons)
+        given_up_digests = {name: entries[name].declaration.digest for name in reasons.keys() & entries.keys()}
+        failing = self._convergence.failing(asyncio.get_running_loop().time())
+        return Applied(digests, given_up, given_up_digests, _shorten(failing))
+
+
+def _shorten(reasons: Mapping[str, str]) -> dict[str, str]:
+    return {name: reasons[name][:MAX_MESSAGE_LENGTH] for name in sorted(reasons)[:MAX_EXPLAINED]}

@@ -1,40 +1,38 @@
 """Compares one node's resources of a class with their declarations, and decides what to change. Pure: no I/O.
 
-The planner never removes a resource. It acts only on a complete discovery that began after the declaration changed and
-after the back-off from the previous attempt, because an older one may not show what exists now.
+The planner acts only on a complete discovery that began after the declaration changed and after the back-off from the
+previous attempt, because an older one may not show what exists now. Only a tombstone makes it remove a resource.
 """
 
 from __future__ import annotations
 
 import copy
-import hashlib
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
-import msgspec
-
+from ....bus.messages import Role
 from ....config.known_secrets import scrub
 from ....config.secret_text import hide_private_keys
 from ....config.text_diff import differing_excerpts
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....controllers.schema.conformance import checked_changes
-from ....controllers.schema.content import FOUND_PREFIX, OUTDATED_PREFIX, is_content_reference
-from ....controllers.schema.key_notation import UNIT_CLASS, key_text, names_resource
+from ....controllers.schema.content import FOUND_PREFIX, LAST_REMOVED, ORIGINAL, OUTDATED_PREFIX, is_content_reference
+from ....controllers.schema.key_notation import UNIT_CLASS, names_resource
 from ....controllers.schema.values import format_value
-from ....errors import BadAttribute, CoveyError
+from ....errors import BadAttribute, CoveyError, Failed
 from ...resources.messages import ChangeRequest
 from ...resources.rpc.failover_rules import ManagedResource, affected_units, controls_unit, is_among_units
-from ..model.declaration import Declaration, Secrets, Target, interpret, resolve
+from ..model.declaration import Declaration, Secrets, Target, can_undo, interpret, resolve
 from ..model.units import Units, parse_quantities, units_in_use, with_units
-from .record import Record
+from .entries import Assessment, Entry, Observation, Standing, Wait, Work, digest
+from .record import ABSENT, Record
 
 MAX_WHOLE_TEXT_CHARACTERS = 75
 """Of a longer text, a message quotes only the part that differs."""
 
-ATTEMPT_MEMORY_SECONDS = 180.0
+ATTEMPT_MEMORY_SECONDS = 300.0
 """The back-off starts over after this long without an attempt. A success does not reset it, so that covey does not
 fight at full speed with a program that keeps changing the resource."""
 
@@ -42,121 +40,17 @@ CLASS_GRACE_SECONDS = 3.0
 """How long a new declaration waits for a missing or failing class, whose controller may be about to start."""
 
 PATIENT_ATTEMPTS = 3
-"""After this many attempts, nothing waits for a value that keeps changing, or for a return that is no longer needed."""
+"""After this many attempts, nothing waits for a value that keeps changing, or for a return that is no longer needed.
+
+As many corrections within `ATTEMPT_MEMORY_SECONDS` are a failure.
+"""
 
 NOT_WRITABLE = "only a new resource can get that value"
+KEEPS_CHANGING = "it was corrected three times in five minutes, so something else keeps changing it"
+DRIFT_IS_REPORTED = "its declaration has `drift: report`"
+NORMAL_FORM_HINT = "if that is another form of the same value, the controller's `set` can return it"
 
 _NO_RECORD = Record(name="")
-
-Standing = Literal["busy", "ok", "skipped", "absent", "unknown", "failed"]
-"""How far the values of a declaration are. A *skipped* one must be left alone, and an *absent* one has no class."""
-
-
-class Wait(NamedTuple):
-    """The predecessor that holds a declaration up."""
-
-    name: str
-    standing: Standing
-
-    def __str__(self) -> str:
-        states = {"failed": ", which has failed", "unknown": ", whose state is unknown"}
-        return f"waits for {self.name}{states.get(self.standing, '')}"
-
-
-@dataclass(frozen=True)
-class Observation:
-    """What the node knows about a class.
-
-    `problem` says why its resources are unknown, and `listed_at` is when the last successful discovery began.
-    `attributes` returns those of a resource by id, without the ones that cannot be read, or None if it does not exist.
-    `find` returns the id and the key of the resource that a text names. `stamps` changes when a secret file does.
-    """
-
-    description: ClassDescription | None
-    problem: str = ""
-    listed_at: float = -math.inf
-    attributes: Callable[[str], Mapping[str, Any] | None] = lambda _: None
-    secrets: Secrets = field(default_factory=dict)
-    managed: Sequence[ManagedResource] = ()
-    find: Callable[[str], tuple[str, Mapping[str, Any]] | None] = lambda _: None
-    stamps: Mapping[str, str] = field(default_factory=dict)
-    is_absent: bool = False
-
-
-@dataclass(frozen=True)
-class Assessment:
-    """How a resource compares with its declaration. `action` is what may be done, and `obstacle` why nothing may."""
-
-    state: Literal["ok", "missing", "different", "invalid", "unknown"]
-    message: str = ""
-    attributes: tuple[str, ...] = ()
-    action: Literal["define", "set", ""] = ""
-    obstacle: str = ""
-    is_resend: bool = False
-    """Whether only secrets are sent, which have not changed since an earlier run sent them."""
-    is_refresh: bool = False
-    """Whether only contents differ that the controller derives from inputs that have changed. That is not drift."""
-
-
-@dataclass
-class Entry:
-    """A declaration, and this node's progress with it.
-
-    `applied` means that the resource has matched it at some time, so that a difference is drift. `sent_secrets` has the
-    file contents that the controller last accepted, since a discovery does not show them.
-    """
-
-    declaration: Declaration
-    declared_at: float
-    applied: bool = False
-    sent_secrets: Secrets | None = None
-    attempts: int = 0
-    attempted_at: float = -math.inf
-    retry_at: float = -math.inf
-    error: CoveyError | None = None
-    held: bool = False
-    target: Target | None = None
-    id: str = ""
-    invalid: str = ""
-    standing: Standing = "busy"
-    reason: str = ""
-    wait: Wait | None = None
-    changed_at: float = -math.inf
-    grace_until: float | None = None
-
-    @property
-    def version(self) -> str:
-        """Identifies the whole declaration."""
-        return _digest(self.declaration)
-
-    @property
-    def is_busy(self) -> bool:
-        """Whether a change or a discovery is about to happen."""
-        return self.standing == "busy" and (self.wait is None or self.wait.standing == "busy")
-
-    @property
-    def key(self) -> str:
-        """The resource's key as text, or "" if it is not known."""
-        return key_text(self.target.key) if self.target else ""
-
-
-@dataclass
-class Work:
-    """The declarations to act on now, the time after which a discovery must have begun, and when to plan again.
-
-    `returns` has the ids of the resources whose found values must be set back.
-    """
-
-    due: list[str] = field(default_factory=list)
-    discover_since: float | None = None
-    next_at: float | None = None
-    returns: list[str] = field(default_factory=list)
-
-    def plan_at(self, at: float) -> None:
-        self.next_at = at if self.next_at is None else min(self.next_at, at)
-
-    def discover(self, since: float) -> None:
-        self.discover_since = since if self.discover_since is None else max(self.discover_since, since)
 
 
 class ClassPlanner:
@@ -229,7 +123,9 @@ class ClassPlanner:
     def plan(self, now: float, observation: Observation) -> Work:
         """Decide what to do next."""
         work = Work()
-        for identity in list(self.records) if self._description else ():
+        for identity in (
+            reversed(list(self.records)) if self._description else ()
+        ):  # Returns undo the last change first.
             self._review(now, identity, observation, work)
         for name, entry in self.entries.items():
             entry.standing, entry.reason = self._plan_entry(now, name, observation, work)
@@ -241,9 +137,17 @@ class ClassPlanner:
         if record.has_failed:
             entry.applied, entry.error, entry.retry_at = False, None, -math.inf
             return ("busy", "") if record.version != entry.version else ("failed", record.describe_failure())
-        if entry.held and assessment.action:  # Failover may have started the resource since the last discovery.
+        if record.phase == "open" and not record.is_pending:
+            assessment = self._verify(now, entry, assessment, observation, work)
+        elif assessment.state == "ok" and observation.listed_at >= entry.changed_at:
+            entry.was_seen = True
+        if record.has_failed:
+            return "failed", record.describe_failure()
+        if entry.fights_until > now:
+            work.plan_at(entry.fights_until)
+        if entry.had_obstacle and assessment.action:  # Failover may have started the resource since the last discovery.
             entry.retry_at = max(entry.retry_at, now)
-        entry.held = bool(assessment.obstacle)
+        entry.had_obstacle = bool(assessment.obstacle)
         not_before = max(entry.declared_at, entry.retry_at) if assessment.action else entry.declared_at
         if not_before > now:
             work.plan_at(not_before)
@@ -257,6 +161,37 @@ class ClassPlanner:
             if record.is_pending:  # Nothing is left to set of a change that was interrupted.
                 record.confirm(now)
         return standing, reason
+
+    def _verify(
+        self, now: float, entry: Entry, assessment: Assessment, observation: Observation, work: Work
+    ) -> Assessment:
+        """Judge a change by the discovery that follows its actions. Return the assessment to act on meanwhile."""
+        record, is_different = self.record_of(entry), assessment.state in ("missing", "different")
+        is_drift = entry.was_seen or assessment.is_refresh or bool(self._unsent_secrets(entry, observation.secrets))
+        if record.is_unseen and observation.listed_at < record.attempts.observe_at:
+            if record.attempts.observe_at <= now:
+                work.discover(record.attempts.observe_at)
+            elif record.attempts.observe_at < math.inf:
+                work.plan_at(record.attempts.observe_at)
+            # The value may appear only with the actions.
+            return Assessment("ok") if is_different and not (is_drift or record.error) else assessment
+        if assessment.state == "ok":
+            has_appeared, entry.was_seen = bool(record.missed and record.is_unseen), True
+            record.is_unseen, record.missed = False, ""
+            if has_appeared:
+                record.confirm(now)
+        elif is_different and record.is_unseen:
+            record.is_unseen = False
+            if not is_drift and (assessment.action or assessment.obstacle == DRIFT_IS_REPORTED):
+                hint = f"; {NORMAL_FORM_HINT}" if assessment.state == "different" else ""
+                record.missed = f"a discovery after the change shows that it {assessment.message}{hint}"
+                entry.applied, entry.error = False, Failed(record.missed)
+                if record.is_guarded:
+                    self.record_error(now, record, record.missed)
+                return self.assess(entry, observation)
+        if assessment.obstacle:
+            record.missed = ""
+        return assessment
 
     def _standing(
         self, now: float, entry: Entry, assessment: Assessment, observation: Observation, work: Work
@@ -289,25 +224,29 @@ class ClassPlanner:
         record, entry = self.records[resource_id], self._entry_of(resource_id)
         self._convert_found(record)
         if record.phase == "open" and self.is_outdated(resource_id):
+            record.missed = ""
             if record.is_guarded:
                 record.fail(now, "the declaration was replaced before the change had succeeded", "")
                 record.version = ""
             elif entry is None and record.is_pending:
                 record.on_change = () if record.error else record.on_change
                 record.confirm(now)
+            record.is_unseen = False
         if record.phase == "failed":
             self._choose_return(now, resource_id, observation, work)
         if record.phase == "returning":
             is_hopeless = self.is_outdated(resource_id) and record.attempts.failures >= PATIENT_ATTEMPTS
-            if is_hopeless or (not observation.problem and observation.attributes(resource_id) is None):
-                record.hold(now, has_changed=False)
+            is_gone = not observation.problem and observation.attributes(resource_id) is None
+            if is_hopeless or (is_gone and LAST_REMOVED not in record.found.values()):
+                record.end_return(now, has_changed=is_gone and record.found == ABSENT)
             elif record.attempts.retry_at > now:
                 work.plan_at(record.attempts.retry_at)
             else:
                 work.returns.append(resource_id)
-        if record.phase == "held" and self._is_released(resource_id, observation, work):
+        if record.phase == "given_up" and self._is_released(resource_id, observation, work):
             record.release()
-            if entry is not None and record.is_new:  # It may match already, but nothing has shown that it works.
+            # A new resource may match already, but nothing has shown that it works.
+            if entry is not None and record.is_new and not entry.declaration.tombstone:
                 self._open(now, entry)
                 record.is_pending, record.unconfirmed = True, self._writable_attributes(entry)
         if record.owed and record.attempts.failures and record.phase == "open" and self.is_outdated(resource_id):
@@ -340,11 +279,12 @@ class ClassPlanner:
         if needs_discovery and observation.attributes(resource_id) is None:
             record.is_new = False
         actual = {} if observation.problem else observation.attributes(resource_id) or {}
-        record.unconfirmed = [name for name in record.found if name not in actual or actual[name] != record.found[name]]
-        if record.unconfirmed:
-            record.phase = "returning"
+        if record.found == ABSENT and not (actual or observation.problem) and record.is_pending:
+            record.found = {}  # The file was never created.
+        if differing := [name for name in record.found if name not in actual or actual[name] != record.found[name]]:
+            record.begin_return(differing)
         else:
-            record.hold(now, has_changed=bool(record.found) and not record.is_pending)
+            record.end_return(now, has_changed=bool(record.found) and not record.is_pending)
 
     def _is_released(self, resource_id: str, observation: Observation, work: Work) -> bool:
         """Return whether the declaration, its secrets or the found values have changed since a return."""
@@ -352,8 +292,8 @@ class ClassPlanner:
         actual = observation.attributes(resource_id)
         if entry is None:  # A retry must still run the actions for a new resource, although it will match.
             return not record.is_new or (actual is None and not observation.problem)
-        if self.is_outdated(resource_id):
-            return True
+        if entry.declaration.tombstone or self.is_outdated(resource_id):
+            return self.is_outdated(resource_id)
         assert entry.target is not None
         if observation.problem or (actual is not None and entry.target.values.keys() - actual.keys()):
             return False
@@ -361,7 +301,7 @@ class ClassPlanner:
             work.discover(record.attempts.since)
             return False
         values = actual and [actual[name] for name in sorted(entry.target.values)]
-        left = _digest([values, _stamp(entry, observation)])
+        left = digest([values, _stamp(entry, observation)])
         record.left = record.left or left
         return record.left != left
 
@@ -381,6 +321,10 @@ class ClassPlanner:
         if observation.problem or entry.target is None or self._description is None:
             return Assessment("unknown", f"cannot be checked: {observation.problem}")
         actual = observation.attributes(entry.id)
+        if entry.declaration.tombstone:  # It acts once, since a resource that is defined later is another one.
+            if self.record_of(entry).removed == entry.version:
+                return Assessment("ok")
+            return Assessment("missing" if actual is None else "different", "is not removed yet", (), "undefine")
         if actual is None:
             obstacle = self._obstacle(entry, observation)
             return Assessment("missing", "does not exist", (), "" if obstacle else "define", obstacle)
@@ -407,13 +351,25 @@ class ClassPlanner:
         obstacle = self._obstacle(entry, observation, is_refresh)
         return Assessment("different", message, writable, "" if obstacle else "set", obstacle, is_resend, is_refresh)
 
-    def change(self, entry: Entry, assessment: Assessment, secrets: Secrets) -> ChangeRequest:
-        """Return the request for an assessment's action. Raises CoveyError if a secret file cannot be used."""
-        assert self._description is not None
+    def change(self, entry: Entry, assessment: Assessment, secrets: Secrets) -> ChangeRequest | None:
+        """Return the request for an assessment's action, if it needs one. Raises CoveyError for a bad secret file."""
+        assert self._description is not None and entry.target is not None
+        if tombstone := entry.declaration.tombstone:
+            exists, cls = assessment.state != "missing", entry.declaration.cls
+            if tombstone.restores and can_undo(self._description):
+                return _write(cls, entry.id, entry.target.key | {"Content": ORIGINAL}, exists, tombstone.role)
+            return ChangeRequest("undefine", cls, entry.id, role=tombstone.role) if exists else None
         cls, values = entry.declaration.cls, resolve(self._description, self._values(entry), secrets)
         if assessment.action == "define":
             return ChangeRequest("define", cls, "", values)
         return ChangeRequest("set", cls, entry.id, {name: values[name] for name in assessment.attributes})
+
+    def return_request(self, cls: str, resource_id: str, observation: Observation) -> ChangeRequest:
+        """Return the request that sets the found values of a resource back."""
+        record = self.records[resource_id]
+        if LAST_REMOVED in record.found.values():
+            return _write(cls, resource_id, record.found, observation.attributes(resource_id) is not None)
+        return ChangeRequest("set", cls, resource_id, {name: record.found[name] for name in record.unconfirmed})
 
     def begin(self, now: float, entry: Entry, assessment: Assessment, observation: Observation) -> Record | None:
         """Record that a change is about to be made. Return the previous record, for `cancel`."""
@@ -423,7 +379,13 @@ class ClassPlanner:
         record = self._open(now, entry)
         record.is_pending, record.unconfirmed = True, list(assessment.attributes or self._writable_attributes(entry))
         record.is_new |= assessment.action == "define"
-        if record.is_guarded and not record.is_new:
+        if tombstone := entry.declaration.tombstone:
+            record.is_new, record.note = False, ""
+            if entry.target and record.is_guarded and (assessment.state != "missing" or tombstone.restores):
+                record.found = entry.target.key | {"Content": LAST_REMOVED}
+        elif record.is_guarded and assessment.action == "define" and can_undo(self._description):
+            record.found = dict(ABSENT)
+        elif record.is_guarded and not record.is_new:
             actual = observation.attributes(entry.id) or {}
             known = {name: actual[name] for name in record.unconfirmed if self._can_return(name, actual)}
             unknown = [name for name in record.unconfirmed if name not in known and name not in record.found]
@@ -445,11 +407,14 @@ class ClassPlanner:
         """Note the outcome of a change. Retries fall on whole seconds, so that many share one discovery."""
         entry.attempts = entry.attempts + 1 if now - entry.attempted_at < ATTEMPT_MEMORY_SECONDS else 1
         entry.attempted_at, entry.error = now, error
+        record = self.records.get(entry.id, _NO_RECORD)
+        if error is None and record is not _NO_RECORD:
+            record.is_created |= action == "define" and not entry.was_seen
+            record.removed = entry.version if action == "undefine" else ""
         entry.retry_at = math.ceil(now + self._backoff(entry.attempts))
         if error is None:
             entry.applied, entry.changed_at = True, now
             entry.sent_secrets = {path: observation.secrets.get(path, "") for path in _paths(entry)}
-        record = self.records.get(entry.id, _NO_RECORD)
         if record.phase == "failed":  # Its turn has failed meanwhile.
             record.attempts.since = now
         elif record.is_pending and error is not None:
@@ -457,6 +422,17 @@ class ClassPlanner:
         elif record.is_pending:
             record.secrets = _stamp(entry, observation)
             record.confirm(now)
+
+    def record_correction(self, now: float, entry: Entry) -> None:
+        """Count a correction of drift. Many of them mean that another program or declaration undoes them."""
+        recent = [at for at in entry.corrected_at if at > now - ATTEMPT_MEMORY_SECONDS]
+        entry.corrected_at = [*recent, now][-PATIENT_ATTEMPTS:]
+        if len(entry.corrected_at) == PATIENT_ATTEMPTS:
+            entry.fights_until = now + ATTEMPT_MEMORY_SECONDS
+
+    def lasting_failure(self, now: float, entry: Entry) -> str:
+        """Return why a declaration fails although its changes succeed, or "". One look at it may not show that."""
+        return self.record_of(entry).missed or (KEEPS_CHANGING if now < entry.fights_until else "")
 
     def learn_normal_forms(self, entry: Entry, names: Collection[str], returned: Mapping[str, Any], at: str) -> None:
         """Note what a change has returned for the attributes `names`, before `record_attempt`.
@@ -489,7 +465,7 @@ class ClassPlanner:
     def record_return(self, now: float, record: Record, error: CoveyError | None) -> None:
         """Note the outcome of setting the found values back."""
         if error is None:
-            record.hold(now, has_changed=True)
+            record.end_return(now, has_changed=True)
         else:
             self.record_error(now, record, f"set failed: {error.message}")
 
@@ -498,18 +474,33 @@ class ClassPlanner:
         if not self.record_of(self.entries[name]).check:
             self._open(now, self.entries[name])
 
+    def repeat_actions(self, now: float, name: str) -> None:
+        """Owe the actions of a declaration that matches its resource."""
+        self._open(now, self.entries[name]).confirm(now)
+
+    def note_removed(self, now: float, resource_id: str) -> None:
+        """Note that somebody has removed or defined a resource, which is then not the one that a tombstone means."""
+        entry = self._entry_of(resource_id)
+        if entry and entry.declaration.tombstone and self.record_of(entry).removed != entry.version:
+            record = self._open(now, entry)
+            record.release()
+            record.removed, entry.error = entry.version, None
+            record.confirm(now)
+
     def close(self, resource_id: str) -> None:
         """Forget a change that has succeeded."""
         record = self.records[resource_id]
         record.close()
-        if not record.normal and not record.secrets:
+        if not (record.normal or record.secrets or record.is_created or record.removed):
             del self.records[resource_id]
 
     def _open(self, now: float, entry: Entry) -> Record:
         name = self.names_by_id[entry.id]
         record = self.records.setdefault(entry.id, Record(name=name))
         record.name = name
-        record.open(now, entry.declaration, entry.version, bool(entry.declaration.rollout) or name in self.guarded)
+        is_guarded = bool(entry.declaration.rollout) or name in self.guarded
+        is_final = entry.declaration.tombstone is not None and not can_undo(self._description)
+        record.open(now, entry.declaration, entry.version, is_guarded and not is_final)
         return record
 
     def _writable_attributes(self, entry: Entry) -> list[str]:
@@ -551,13 +542,15 @@ class ClassPlanner:
 
     def _index(self) -> None:
         self.names_by_id = {}
-        for name, entry in self.entries.items():
+        for name, entry in sorted(self.entries.items(), key=lambda item: bool(item[1].declaration.tombstone)):
             entry.invalid = ""
             if self._description is None:
                 continue
             try:
                 if entry.target is None:
-                    entry.target = interpret(self._description, self._values(entry))
+                    is_key = entry.declaration.tombstone is not None
+                    values = entry.declaration.values if is_key else self._values(entry)
+                    entry.target = Target(values, {}, {}) if is_key else interpret(self._description, values)
                     entry.id = resource_id(self._node, entry.target.key)
             except BadAttribute as error:
                 entry.invalid = f"does not fit this node's class: {error.message}"
@@ -590,7 +583,7 @@ class ClassPlanner:
         """Return why a difference must be left alone, or ""."""
         assert entry.target is not None
         if entry.applied and entry.declaration.drift == "report" and not is_refresh:
-            return "its declaration has `drift: report`"
+            return DRIFT_IS_REPORTED
         if entry.declaration.cls == UNIT_CLASS:
             return _unit_obstacle(entry.target, observation.attributes(entry.id) or {}, observation.managed)
         record = self.record_of(entry)
@@ -621,8 +614,11 @@ def _unit_obstacle(target: Target, actual: Mapping[str, Any], managed: Sequence[
     return ""
 
 
-def _digest(value: Any) -> str:
-    return hashlib.sha256(msgspec.msgpack.encode(value, order="sorted")).hexdigest()[:16]
+def _write(cls: str, resource_id: str, values: dict[str, Any], exists: bool, role: Role | None = None) -> ChangeRequest:
+    """Return the request that gives a file a saved content. `values` also has the key."""
+    if exists:
+        return ChangeRequest("set", cls, resource_id, {"Content": values["Content"]}, role=role)
+    return ChangeRequest("define", cls, "", values, role=role)
 
 
 def _stamp(entry: Entry, observation: Observation) -> str:

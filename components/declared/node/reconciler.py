@@ -17,7 +17,7 @@ from ....bus.rpc.wakeups import wait_for_event
 from ....bus.wall_clock import current_timestamp
 from ....controllers.schema.classes import resource_path
 from ....controllers.schema.key_notation import names_resource
-from ....errors import BadAttribute, Busy, CoveyError, Failed
+from ....errors import BadAttribute, Busy, CoveyError, Failed, Refused, ResourceNotFound
 from ...interfaces.dcm import call_dcm
 from ...interfaces.resources import DeclaredCorrection
 from ...resources.effects import EffectRunner
@@ -25,12 +25,16 @@ from ...resources.machine import ResourcesMachine
 from ...resources.messages import SERVICE, ChangeRequest, DiscoverClass
 from ...resources.rpc.change_router import audit
 from ...resources.rpc.failover_rules import managed_resources
-from ..model.declaration import Secrets
-from ..rollouts.mirror import Applied, DeclarationMirror
+from ...sections.service import revision_of
+from ..model.declaration import Secrets, can_undo, source_name
+from ..model.removals import CONTROLLERS_PREFIX
+from ..rollouts.mirror import DeclarationMirror
+from ..rollouts.stored import Applied
 from ..store.unit_record import UnitRecord
 from .convergence import Convergence
+from .entries import Assessment, Entry, Observation
 from .journal import Journal
-from .planner import Assessment, ClassPlanner, Entry, Observation
+from .planner import ClassPlanner
 from .record import Record
 from .reports import status_item
 
@@ -135,8 +139,9 @@ class ClassReconciler:
             return work.next_at
         if work.returns:  # These need neither a quorum nor the newest declarations.
             await surroundings.journal.save()
-            for start in range(0, len(work.returns), self._batch_size()):
-                await asyncio.gather(*map(self._set_back, work.returns[start : start + self._batch_size()]))
+            size = 1 if can_undo(observation.description) else self._batch_size()  # A file needs its directory.
+            for start in range(0, len(work.returns), size):
+                await asyncio.gather(*map(self._set_back, work.returns[start : start + size]))
         elif work.due:
             await self._change_all(work.due, observation)
         if work.due or work.returns:
@@ -151,9 +156,9 @@ class ClassReconciler:
 
     async def _set_back(self, resource_id: str) -> None:
         record, error = self.planner.records[resource_id], None
-        values = {name: record.found[name] for name in record.unconfirmed}
+        request = self.planner.return_request(self._cls, resource_id, self._surroundings.observe(self._cls))
         try:
-            await self._surroundings.runner.request(ChangeRequest("set", self._cls, resource_id, values))
+            await self._surroundings.runner.request(request)
         except CoveyError as failure:
             error = failure
         self.planner.record_return(asyncio.get_running_loop().time(), record, error)
@@ -220,7 +225,7 @@ class ClassReconciler:
             if outcome:
                 by_outcome.setdefault((change.assessment.action, outcome), []).append(change.name)
         for (action, outcome), changed in by_outcome.items():
-            details = {"class": self._cls, "declarations": changed}
+            details = {"class": self._cls, "declarations": list(map(source_name, changed))}
             await audit(self._surroundings.bus, SERVICE, -1, f"declared_{action}", outcome, details)
 
     async def _change(self, change: _Change, observation: Observation, unsaved: str) -> str:
@@ -235,12 +240,37 @@ class ClassReconciler:
             return self._note_attempt(change, observation, Failed(unsaved))
         try:
             request = planner.change(entry, assessment, observation.secrets)
-            row = await self._surroundings.runner.request(request)
+            if entry.declaration.tombstone:
+                await self._remove(entry, request, observation)
+            elif request:
+                row = await self._surroundings.runner.request(request)
+                planner.learn_normal_forms(entry, request.values, row.attributes, current_timestamp())
         except CoveyError as error:
             self._surroundings.progressed.set()
             return self._note_attempt(change, observation, error)
-        planner.learn_normal_forms(entry, request.values, row.attributes, current_timestamp())
         return self._note_attempt(change, observation, None)
+
+    async def _remove(self, entry: Entry, request: ChangeRequest | None, observation: Observation) -> None:
+        """Carry out a tombstone, unless its resource may be another one or is in use. Raises CoveyError."""
+        surroundings, tombstone = self._surroundings, entry.declaration.tombstone
+        assert tombstone is not None and observation.description is not None
+        settings = await revision_of(surroundings.bus, CONTROLLERS_PREFIX + observation.description.controller)
+        if settings != tombstone.settings:
+            raise Refused("the settings of its controller have changed, so its key may name another resource")
+        if request is None:
+            return
+        for item in surroundings.mirror.failover_items:
+            for used in (each for part in ("resources", "checks", "requires") for each in item.value.get(part, ())):
+                if used["class"] == self._cls and names_resource(used["key"], entry.id, entry.declaration.values):
+                    raise Refused(f"it belongs to the failover service {item.key.rpartition('/')[2]}")
+        if check := surroundings.runner.check_change:
+            await check(request)
+        try:
+            await surroundings.runner.request(request)
+        except ResourceNotFound as error:
+            if not tombstone.restores:
+                raise
+            self.planner.record_of(entry).note = f"stays: {error.message}"
 
     def _note_attempt(self, change: _Change, observation: Observation, error: CoveyError | None) -> str:
         name, entry, assessment, _ = change
@@ -254,7 +284,8 @@ class ClassReconciler:
             log.warning("resources/%s: %s failed: %s", name, assessment.action, error.message)
         elif was_applied and assessment.is_refresh:
             log.info("resources/%s: updated, because its inputs have changed", name)
-        elif was_applied:
+        elif was_applied and not assessment.is_resend and assessment.action != "undefine":
+            self.planner.record_correction(asyncio.get_running_loop().time(), entry)
             cause = assessment.message.removeprefix("differs: ") if assessment.action == "set" else "it does not exist"
             item = status_item(name, entry, assessment.state, f"was corrected: {cause}", "")
             log.warning("resources/%s: %s", name, item.message)

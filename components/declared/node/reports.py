@@ -12,16 +12,26 @@ from ....config.secret_text import hide_private_keys
 from ....config.text_diff import is_long_text, unified_diff
 from ....controllers.schema.queries import Row
 from ....controllers.schema.values import format_value
-from ...interfaces.resources import ActionOutcome, DeclaredChange, DeclaredCorrection, DeclaredDifference
+from ...interfaces.resources import (
+    NOT_REMOVED,
+    REMOVING,
+    ActionOutcome,
+    DeclaredChange,
+    DeclaredCorrection,
+    DeclaredDifference,
+)
 from ...resources.messages import ChangeRequest
-from .planner import NOT_WRITABLE, ClassPlanner, Entry, Observation
+from ..model.declaration import Declaration, source_name
+from .entries import Entry, Observation
+from .planner import KEEPS_CHANGING, NOT_WRITABLE, ClassPlanner
+from .record import Record
 
 HINTS = {
     "invalid": "change the declaration, or install the same plugin version on all nodes",
     "unknown": "see `covey plugin ls` on that node",
 }
 
-HELD_HINT = "it is tried again when the declaration or the resource changes, or after `covey cluster apply`"
+GIVEN_UP_HINT = "it is tried again when the declaration or the resource changes, or after `covey cluster apply`"
 
 MAX_NODE_DIFF_LINES = 50
 
@@ -36,18 +46,21 @@ def status_item(
     )
 
 
-def differences(planner: ClassPlanner, observation: Observation) -> Iterator[DeclaredDifference]:
+def differences(now: float, planner: ClassPlanner, observation: Observation) -> Iterator[DeclaredDifference]:
     """Yield an item for each resource that is not known to match its declaration."""
     for name, entry in planner.entries.items():
+        if entry.declaration.tombstone:
+            continue
         found = planner.assess(entry, observation)
         state, message, hint = str(found.state), found.message, HINTS.get(found.state, "covey is correcting it")
         record = planner.record_of(entry)
         if record.has_failed:
-            state, message, hint = "failed", f"was given up: {record.describe_failure()}", HELD_HINT
+            state, message, hint = "failed", f"was given up: {record.describe_failure()}", GIVEN_UP_HINT
         elif record.error and not record.is_pending:
             state, message, hint = "failed", f"was changed, but {record.error}", "it will be retried"
-        elif found.state == "ok" and (record.owed or record.check):
-            state, message = "unknown", f"awaits its {'on_change' if record.owed else 'check'}"
+        elif found.state == "ok" and (record.owed or record.check or record.is_unseen):
+            step = "on_change" if record.owed else "check" if record.check else "next discovery"
+            state, message = "unknown", f"awaits its {step}"
         elif found.state == "ok":
             continue
         elif found.action and entry.wait:
@@ -57,8 +70,8 @@ def differences(planner: ClassPlanner, observation: Observation) -> Iterator[Dec
         elif found.action and entry.error is not None:
             state, message = "failed", f"{message}; {found.action} failed: {entry.error.message}"
             hint = "; ".join(filter(None, [entry.error.hint, f"attempt {entry.attempts + 1} will follow"]))
-        elif record.error:
-            state, message = "failed", f"{message}; {record.error}"
+        elif record.error or entry.fights_until > now:
+            state, message = "failed", f"{message}; {record.error or KEEPS_CHANGING}"
         item = status_item(name, entry, state, message, hint, found.attributes)
         is_left = state != "failed" and found.obstacle not in ("", NOT_WRITABLE)
         yield replace(item, is_left=True) if is_left else item
@@ -68,11 +81,41 @@ def adjustments(planner: ClassPlanner) -> Iterator[DeclaredCorrection]:
     """Yield the declared values that a controller has replaced by others. It may have ignored or limited them."""
     for name, entry in planner.entries.items():
         record = planner.record_of(entry)
-        for attribute, (declared, normal) in record.normal.items():
-            if entry.target and entry.target.values.get(attribute) == declared:
-                text = f"{attribute} is {format_value(normal)}, not the declared {format_value(declared)}"
-                item = status_item(name, entry, "", f"was adjusted by its controller: {text}", "")
-                yield DeclaredCorrection(name, item.cls, item.key, item.message, record.normal_at)
+        for message in _adjustments(entry, record):
+            item = status_item(name, entry, "", message, "")
+            yield DeclaredCorrection(name, item.cls, item.key, item.message, record.normal_at)
+
+
+def _adjustments(entry: Entry, record: Record) -> Iterator[str]:
+    for attribute, (declared, normal) in record.normal.items():
+        if entry.target and entry.target.values.get(attribute) == declared:
+            text = f"{attribute} is {format_value(normal)}, not the declared {format_value(declared)}"
+            yield f"was adjusted by its controller: {text}"
+
+
+def turn_warnings(name: str, entry: Entry, record: Record) -> list[str]:
+    """Return how a resource that has passed its turn is not quite as declared."""
+    messages = [record.note] if entry.declaration.tombstone else list(_adjustments(entry, record))
+    return [f"resources/{source_name(name)} {message}" for message in messages if message]
+
+
+def removal_item(
+    name: str, tombstone: Declaration, entry: Entry | None, record: Record | None, obstacle: str
+) -> DeclaredDifference:
+    """Describe a pending removal. `obstacle` says why the rollout does not go on, if it does not."""
+    assert tombstone.tombstone is not None
+    cls, key, summary, error = tombstone.cls, tombstone.tombstone.key, "is not removed yet", obstacle
+    if entry and record and record.has_failed:
+        error = record.describe_failure()
+    elif entry and record and record.removed == entry.version and record.error:
+        summary, error = "is removed, but on_change failed", record.error.removeprefix("on_change failed: ")
+    elif entry and entry.wait and entry.wait.standing in ("failed", "unknown"):
+        error = f"it {entry.wait}"
+    elif entry and entry.standing in ("failed", "unknown"):
+        error = entry.error.message if entry.error else entry.reason
+    state, message = (NOT_REMOVED, f"{summary}: {error}") if error else (REMOVING, "is being removed")
+    hint = f"see `covey cluster rollout status`; `covey resource keep {cls} {key}` gives up"
+    return DeclaredDifference(source_name(name), cls, key, state, [], f"{cls} '{key}' {message}", hint)
 
 
 def preview(before: ClassPlanner, after: ClassPlanner, observation: Observation) -> Iterator[DeclaredChange]:
@@ -99,7 +142,8 @@ def preview(before: ClassPlanner, after: ClassPlanner, observation: Observation)
         elif entry.target is not None and observation.attributes(entry.id) is not None:
             record = after.records.get(entry.id)
             is_failed = record is not None and record.is_new and record.has_failed
-            yield replace(row(name, entry, "release", ""), is_failed=is_failed or UNSET)
+            is_adopted = not (record and (record.is_created or record.is_new))
+            yield replace(row(name, entry, "release", ""), is_failed=is_failed or UNSET, is_adopted=is_adopted or UNSET)
 
 
 def _text_diffs(entry: Entry, observation: Observation) -> dict[str, list[str]]:
@@ -121,6 +165,8 @@ def manual_change_warning(
     """Return the warning for an operator whose completed change conflicts with a declaration, or ""."""
     name = planner.names_by_id.get(outcome.id)
     if name is None or (target := (entry := planner.entries[name]).target) is None or not observation.description:
+        return ""
+    if entry.declaration.tombstone:
         return ""
     declared = [*target.values, *target.files]
     if change.what == "undefine":

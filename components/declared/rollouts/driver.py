@@ -9,8 +9,8 @@ import asyncio
 import logging
 import math
 import secrets
-from collections.abc import Callable, Collection, Hashable, Mapping
-from typing import Any
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -22,7 +22,7 @@ from ....bus.wall_clock import current_timestamp
 from ....errors import Busy, CoveyError, Timeout
 from ...interfaces.health import Finding
 from ...interfaces.hold import HELD
-from ...interfaces.registry import Comparison, Operation, call_registry
+from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from ...interfaces.resources import DeclaredDifference
 from ...interfaces.rollouts import FAILED_STATES, RolloutStatus
 from ...registry.client import read_prefix
@@ -31,19 +31,14 @@ from ...registry.watch import RegistryWatch
 from ...resources.messages import SERVICE
 from ...resources.model.class_table import VersionTable
 from ...resources.rpc.change_router import audit
-from ..model.declaration import GUARD_KEY, Declaration
+from ..model.declaration import GUARD_KEY, Declaration, source_name
 from .mirror import DeclarationMirror
-from .stored import (
-    CHANGES_KEY,
-    MEMBER_PREFIXES,
-    PROGRESS_KEY,
-    REPORTS_PREFIX,
-    Member,
-    describe_rollout,
-    encode_rollout,
-    read_members,
-)
-from .turns import Node, Progress, Report, Rollout, RolloutState
+from .services import Service, read_services
+from .state import Node, Progress, Report, Rollout, RolloutState
+from .status import describe_rollout
+from .stored import CHANGES_KEY, CLUSTER_PREFIXES, PROGRESS_KEY, REPORTS_PREFIX, Member, encode_rollout, read_members
+from .succession import Identify, successor
+from .turns import advance
 
 log = logging.getLogger(__name__)
 
@@ -56,10 +51,20 @@ TAKEOVER_SECONDS = 1.0
 ABSENCE_SECONDS = 5.0
 """How long a node may be missing during its turn. New polling intervals restart its Resource Manager, for example."""
 
+VACANCY_SECONDS = 120.0
+"""How long a rollout waits for a node to start a failover service. After that, the service may need the change."""
+
 CATCH_UP_SECONDS = 3.0
 RETRY_SECONDS = (0.2, 2.0)
 MAX_RETRY_ATTEMPTS = 8
 """How often `rollout retry` tries to store its rollout while nodes advance the present one."""
+
+
+class Cluster(NamedTuple):
+    """The defined nodes and the failover services."""
+
+    members: list[Member]
+    services: list[Service]
 
 
 class RolloutDriver:
@@ -72,9 +77,10 @@ class RolloutDriver:
         self._mirror = mirror
         self._clock = asyncio.get_running_loop().time
         self._entries: dict[str, Any] = {}
-        """The nodes, their features and their reports, which are followed while a rollout is open."""
+        """The nodes, their reports and the failover services, which are followed while a rollout is open."""
         self._first_seen: dict[str, float] = {}
         self._missing_since: dict[str, float] = {}
+        self._vacant_since: dict[str, float] = {}
         self._progress_seen = (0, 0.0)
         """The revision of the progress, and when this node first saw it."""
         self._overdue: tuple[int, float] | None = None
@@ -90,11 +96,13 @@ class RolloutDriver:
                     following = tasks.create_task(self._follow_entries())
                     await self._drive()
                     following.cancel()
-                self._entries = {}
+                self._entries, self._vacant_since = {}, {}
 
     async def status(self) -> RolloutStatus:
         """Describe the last rollout. Raises CoveyError unless that is known to be current."""
-        members, _ = await asyncio.gather(fetch_members(self._bus, self._table), self._catch_up())
+        return self._describe((await self._fetch_cluster()).members)
+
+    def _describe(self, members: list[Member]) -> RolloutStatus:
         status = describe_rollout(self._mirror.rollout, members, self._mirror.revision(GUARD_KEY))
         if not (self._mirror.held and status.is_open):
             return status
@@ -108,14 +116,14 @@ class RolloutDriver:
 
         The previous versions are as outdated as the backup, so a node leaves these resources alone until its turn.
         """
-        members, _ = await asyncio.gather(fetch_members(self._bus, self._table), self._catch_up())
+        cluster = await self._fetch_cluster()
         present = self._mirror.rollout
         changing = {*names, *present.changes}
         if not changing:
             return {}
         settled = {name: declaration for name, declaration in present.wanted.items() if name not in changing}
-        members.sort(key=lambda member: member.node.name not in nodes)
-        return encode_rollout(next_rollout(Rollout(settled, {}, Progress()), present.wanted, members))
+        cluster.members.sort(key=lambda member: member.node.name not in nodes)
+        return encode_rollout(next_rollout(Rollout(settled, {}, Progress()), present.wanted, cluster))
 
     def withheld(self, node_name: str) -> list[DeclaredDifference]:
         """Return the declarations of which this node does not enforce the newest version yet."""
@@ -127,9 +135,18 @@ class RolloutDriver:
         ]
 
     async def findings(self) -> list[Finding]:
-        """Report a rollout that cannot continue, and the nodes that would ignore one."""
-        status, findings = await self.status(), []
+        """Report a rollout that cannot continue, and the nodes that keep failing or would ignore a rollout."""
+        members, rollout = (await self._fetch_cluster()).members, self._mirror.rollout
+        status, findings = self._describe(members), []
+        for member in (member for member in members if member.node.is_online):
+            if name := min(member.failing.keys() & rollout.wanted.keys(), default=""):
+                message = f"resources/{source_name(name)} keeps failing on {member.node.name}: {member.failing[name]}"
+                findings.append(Finding("doctor.rollout", "error", member.number, message, "see `covey cluster drift`"))
         if status.state in FAILED_STATES:
+            findings.append(Finding("doctor.rollout", "error", None, status.message, status.hint))
+        elif rollout.parked:  # The alert lasts while other changes are rolled out.
+            halted = Rollout(rollout.wanted, rollout.changes, Progress(state="halted"))
+            status = describe_rollout(halted, members, 0)
             findings.append(Finding("doctor.rollout", "error", None, status.message, status.hint))
         elif status.state == "waiting":
             findings.append(Finding("doctor.rollout", "warning", None, status.message, status.hint))
@@ -142,17 +159,25 @@ class RolloutDriver:
                 findings.append(Finding("doctor.rollout", "warning", row.number, message, "upgrade it"))
         return findings
 
-    async def retry(self, *states: RolloutState) -> bool:
-        """Give new turns to the nodes that need one. Return False unless the rollout was in one of `states`."""
+    async def retry(self, *states: RolloutState, names: Collection[str] | None = None) -> bool:
+        """Give new turns for the failed declarations `names`, or for all. Return whether any had failed.
+
+        The rollout must be in one of `states`, or have parked changes.
+        """
         for _ in range(MAX_RETRY_ATTEMPTS):
-            members, _ = await asyncio.gather(fetch_members(self._bus, self._table), self._catch_up())
+            cluster = await self._fetch_cluster()
             present, revision = self._mirror.rollout, self._mirror.revision(PROGRESS_KEY)
-            if describe_rollout(present, members, 0).state not in states:
+            has_parked = any(names is None or source_name(name) in names for name in present.parked)
+            if describe_rollout(present, cluster.members, 0).state not in states and not has_parked:
                 return False
-            values = encode_rollout(next_rollout(present, present.wanted, members))
+            values = encode_rollout(next_rollout(present, present.wanted, cluster, listed=names))
             if await self._store(revision, values, [] if CHANGES_KEY in values else [CHANGES_KEY]):
                 return True
         raise Busy("the rollout keeps changing; nothing was retried", "try again")
+
+    async def _fetch_cluster(self) -> Cluster:
+        entries, _ = await asyncio.gather(read_prefix(self._bus, CLUSTER_PREFIXES), self._catch_up())
+        return read_cluster(entries, self._table, self._mirror.rollout)
 
     async def _catch_up(self) -> None:
         try:
@@ -162,7 +187,7 @@ class RolloutDriver:
             raise Timeout("this node has not received the current state of the rollout yet") from None
 
     async def _follow_entries(self) -> None:
-        prefixes = (*MEMBER_PREFIXES, REPORTS_PREFIX)
+        prefixes = (*CLUSTER_PREFIXES, REPORTS_PREFIX)
         entries = RegistryMirror[Any](prefixes)
         async for batch in RegistryWatch(self._bus, prefixes).batches():
             entries.apply(batch)
@@ -200,19 +225,20 @@ class RolloutDriver:
             self._first_seen = {}  # No node changes anything until `covey cluster resume`, so no turn runs out.
             return
         self._first_seen = {each.id: self._first_seen.get(each.id, now) for each in rollout.progress.turns.values()}
-        members = read_members(self._entries, self._table.nodes)
+        members = read_members(self._entries, self._table.nodes, rollout.wanted)
         online = [member.number for member in members if member.node.is_online]
         if self._node not in online:
             return  # This node does not know yet who is online.
         reports = {key: value for key, value in self._entries.items() if key.startswith(REPORTS_PREFIX)}
         ages = {turn: now - seen for turn, seen in self._first_seen.items()}
         nodes = self._excuse_short_absences([member.node for member in members], rollout.progress, now)
+        services = self._end_long_vacancies(read_services(self._entries), now)
         delay = online.index(self._node) * TAKEOVER_SECONDS
         if self._progress_seen[0] != revision:
             self._progress_seen = revision, now
         if now < self._progress_seen[1] + delay:
             return  # Computing a step is costly, and another node is still making them.
-        progress = rollout.advance(nodes, msgspec.convert(list(reports.values()), list[Report]), ages)
+        progress = advance(rollout, nodes, msgspec.convert(list(reports.values()), list[Report]), ages, services)
         if progress == rollout.progress:
             self._overdue = None
             return
@@ -232,6 +258,16 @@ class RolloutDriver:
         excused = {turn for turn, since in self._missing_since.items() if now < since + ABSENCE_SECONDS}
         return [node._replace(is_online=True) if progress.active_turn(node.id) in excused else node for node in nodes]
 
+    def _end_long_vacancies(self, services: list[Service], now: float) -> list[Service]:
+        vacant = [service.name for service in services if service.state == "vacant"]
+        self._vacant_since = {name: self._vacant_since.get(name, now) for name in vacant}
+        overdue = {name for name, since in self._vacant_since.items() if now > since + VACANCY_SECONDS}
+        # The previous values may be what keeps the service down, so they do not count as having worked.
+        return [
+            each._replace(state="stopped", owner="", has_ever_run=False) if each.name in overdue else each
+            for each in services
+        ]
+
     async def _store(self, revision: int, values: Mapping[str, Any], obsolete: list[str]) -> bool:
         then = (*(Operation("put", *item) for item in values.items()), *(Operation("delete", key) for key in obsolete))
         return (await call_registry(self._bus).txn(compare=(Comparison(PROGRESS_KEY, revision),), then=then)).succeeded
@@ -242,17 +278,19 @@ class RolloutDriver:
         await audit(self._bus, SERVICE, -1, "rollout", progress.state, {"rollout": progress.id, "message": message})
 
 
-async def fetch_members(bus: Client, table: VersionTable) -> list[Member]:
-    """Return the defined nodes."""
-    return read_members({entry.key: entry.value for entry in await read_prefix(bus, MEMBER_PREFIXES)}, table.nodes)
+def read_cluster(entries: Iterable[RegistryEntry], table: VersionTable, present: Rollout) -> Cluster:
+    """Interpret the entries under `CLUSTER_PREFIXES`."""
+    values = {entry.key: entry.value for entry in entries}
+    return Cluster(read_members(values, table.nodes, present.wanted), read_services(values))
 
 
 def next_rollout(
     present: Rollout,
     wanted: Mapping[str, Declaration],
-    members: list[Member],
-    identify: Callable[[Declaration], Hashable] = lambda declaration: None,
+    cluster: Cluster,
+    identify: Identify = lambda declaration: None,
+    listed: Collection[str] | None = None,
 ) -> Rollout:
     """Return the successor of a rollout, with a new id."""
-    nodes = [member.node for member in members]
-    return present.successor(wanted, nodes, secrets.token_hex(6), current_timestamp(), identify)
+    nodes, start = [member.node for member in cluster.members], Progress(secrets.token_hex(6), current_timestamp())
+    return successor(present, wanted, nodes, start, identify, cluster.services, listed)

@@ -18,8 +18,9 @@ from ...resources.messages import APPLIED_PREFIX
 from ...resources.rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
 from ..model.assignment import Assignment, Outcome, Turn
 from ..model.declaration import GUARD_KEY, PREFIX, Declaration
-from .stored import CHANGES_KEY, PROGRESS_KEY, decode_changes, decode_progress
-from .turns import Node, Progress, Report, Rollout
+from ..model.removals import Removals
+from .state import Node, Progress, Report, Rollout
+from .stored import CHANGES_KEY, PROGRESS_KEY, Applied, decode_changes, decode_progress
 
 FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, DEFINITIONS_PREFIX, STATES_PREFIX)
 """The keys whose revisions show whether the copy is current."""
@@ -34,18 +35,13 @@ POLL_SECONDS = 30.0
 """Long poll duration in seconds."""
 
 
-class Applied(msgspec.Struct, frozen=True):
-    """What a node stores about its work: the digests for `drift: report`, and why it has given declarations up."""
-
-    digests: dict[str, str] = {}
-    given_up: dict[str, str] = {}
-
-
 class DeclarationMirror:
     """The declarations, the failover services, and what this node has applied."""
 
     def __init__(self, bus: Client, node: int, definition_id: str) -> None:
         self.declarations: dict[str, Declaration] = {}
+        self.tombstones: dict[str, Declaration] = {}
+        """The pending removals of this node."""
         self.applied = Applied()
         self.rollout = Rollout({}, {}, Progress())
         self.rollout_changed = asyncio.Event()
@@ -71,11 +67,6 @@ class DeclarationMirror:
         return HOLD_KEY in self._fencing.values
 
     @property
-    def removals(self) -> Any:
-        """The pending removals, as they are stored."""
-        return self._fencing.values.get(REMOVALS_KEY, {})
-
-    @property
     def failover_items(self) -> list[RegistryEntry]:
         """The definitions and states of the failover services."""
         keys = [key for key in self._fencing.values if key.startswith((DEFINITIONS_PREFIX, STATES_PREFIX))]
@@ -99,7 +90,8 @@ class DeclarationMirror:
 
     def withheld(self, node_name: str) -> list[str]:
         """Return the declarations of which this node does not enforce the newest version now."""
-        return self.rollout.withheld(Node(self._definition_id, node_name))
+        names = self.rollout.withheld(Node(self._definition_id, node_name))
+        return [name for name in names if name in self.declarations]
 
     def revision(self, key: str) -> int:
         """Return the revision of a key in `FENCING_PREFIXES`, or 0."""
@@ -157,8 +149,12 @@ class DeclarationMirror:
             decode_progress(self._fencing.values.get(PROGRESS_KEY)),
         )
         keys = {change.key for change in batch.changes}
-        if batch.is_listing or not keys.isdisjoint((GUARD_KEY, CHANGES_KEY)):
-            self.rollout = Rollout(self.declarations, decode_changes(self._changes.values.get("")), progress)
+        if batch.is_listing or not keys.isdisjoint((GUARD_KEY, CHANGES_KEY, REMOVALS_KEY)):
+            tombstones = msgspec.convert(self._fencing.values.get(REMOVALS_KEY, {}), Removals).tombstones()
+            self.tombstones = {name: each for name, each in tombstones.items() if self._definition_id in each.nodes}
+            self.rollout = Rollout(
+                self.declarations | tombstones, decode_changes(self._changes.values.get("")), progress
+            )
             return True
         self.rollout.set_progress(progress)
         return keys != {PROGRESS_KEY} or self.rollout.progress_of(self._assigned) != before

@@ -23,7 +23,7 @@ from ...api.base import Controller, Failed, Found, Resource, Retry, action
 from ...api.progress import cancelled
 from ...api.reporter import Reporter
 from ...runtime.lifecycle import discovery_deadline, setup, task, validator
-from ...schema.content import FOUND_PREFIX, OUTDATED_PREFIX, content_reference
+from ...schema.content import FOUND_PREFIX, LAST_REMOVED, ORIGINAL, OUTDATED_PREFIX, content_reference
 from .changes import Changer, find_id
 from .diff import format_diff
 from .location import Signature, Snapshot, locate, read_signature
@@ -156,7 +156,7 @@ class File(Controller):
         """Remove a file, a link or an empty directory after saving it."""
         path = resource.key["Path"]
         with self._changing(path) as entry:
-            self._changer.remove(path)
+            self._changer.remove(path, is_release=True)
             entry.reported = None
 
     @action("File", "Diff")
@@ -186,7 +186,11 @@ class File(Controller):
         with self._changing(path) as entry:
             was_absent = entry.declared.get("Type") == "absent" and not os.path.lexists(path)
             found_id = _parse_found_id(bodies)
-            if values.get("Type") == "absent":
+            if bodies.get("Content") == ORIGINAL:
+                self._changer.give_back(path)
+            elif bodies.get("Content") == LAST_REMOVED:
+                self._changer.undo_release(path)
+            elif values.get("Type") == "absent":
                 if os.path.lexists(parse_spec(path, values).path):
                     self._changer.remove(path)
             elif found_id or (was_absent and not bodies and values.get("Type")):

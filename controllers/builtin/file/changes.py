@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from ....errors import CoveyError
+from ....errors import CoveyError, ResourceNotFound
 from ...api.base import Failed, Node
 from .location import Location, Snapshot, locate
 from .spec import PATH_PLACEHOLDER, Spec
@@ -74,6 +74,8 @@ class Changer:
             if old is not None and (data is None or (old.kind, old.data) == (spec.kind, data)):
                 if spec.values.get("Type", old.kind) != old.kind:
                     raise Failed(f"{spec.path} is a {old.kind}, not a {spec.kind}", "move it away")
+                if _with_permissions(old, spec.permissions(old.mode)) != old:
+                    self._store.record_permissions(spec.path, old)
                 _change_permissions(spec.path, location, old, spec.permissions(old.mode))
                 return
             new = _build_replacement(spec, old, data)
@@ -96,19 +98,57 @@ class Changer:
             saved = self._store.find_copy(path, content_id)
             self._record_replacement(path, old)
             location.replace(_with_permissions(saved, permissions))
+            if self._identify(path, saved) == self._store.history(path).original:
+                self._store.record_release(path, ("", ""))  # Nothing is left to give back.
 
-    def remove(self, path: str) -> None:
-        """Remove a file, a link or an empty directory after saving it."""
+    def remove(self, path: str, is_release: bool = False) -> None:
+        """Remove a file, a link or an empty directory after saving it. A release ends covey's charge of the path."""
         with self._changing(path) as location:
-            if (old := location.read()) is None:
+            self._remove(path, location, is_release)
+
+    def give_back(self, path: str) -> None:
+        """Release a path as covey has found it. Raises ResourceNotFound, and leaves it, if the original is gone."""
+        with self._changing(path) as location:
+            history, old = self._store.history(path), location.read()
+            if history.release and history.release[0] != self._identify(path, old):
                 return
-            if old.kind == "special file":
-                raise Failed(f"{path} is a special file, which covey does not remove")
-            if old.kind == "directory":  # Its copy is empty, and only keeps the owner and the mode.
-                self._store.record_change(path, msgspec.structs.replace(old, data=b""))
-            else:
+            found = history.permissions
+            permissions = {"Owner": str(found.uid), "Group": str(found.gid), "Mode": f"{found.mode:o}"} if found else {}
+            if history.original == "":
+                self._remove(path, location, is_release=True)
+            elif history.original:
+                try:
+                    saved = self._store.find_copy(path, history.original)
+                except Failed:
+                    raise ResourceNotFound(f"the copy of the original {path} is gone") from None
                 self._record_replacement(path, old)
-            location.remove()
+                self._store.record_release(path, (self._identify(path, old), history.original))
+                location.replace(_with_permissions(saved, permissions))
+            elif old is not None and found is not None and old.kind == found.kind:
+                location.set_permissions(_with_permissions(old, permissions))
+
+    def undo_release(self, path: str) -> None:
+        """Undo the last removal or `give_back`, unless it did not happen or the path has changed since."""
+        with self._changing(path) as location:
+            taken, left = self._store.history(path).release or ("", "")
+            if taken and self._identify(path, location.read()) == left:
+                saved = self._store.find_copy(path, taken)
+                self._owe_reload(path)
+                location.replace(saved)
+                self._store.record_release(path, None)
+
+    def _remove(self, path: str, location: Location, is_release: bool) -> None:
+        if (old := location.read()) is None:
+            return
+        if old.kind == "special file":
+            raise Failed(f"{path} is a special file, which covey does not remove")
+        if old.kind == "directory":  # Its copy is empty, and only keeps the owner and the mode.
+            self._store.record_change(path, old := msgspec.structs.replace(old, data=b""))
+        else:
+            self._record_replacement(path, old)
+        if is_release or self._store.history(path).original == "":
+            self._store.record_release(path, (self._identify(path, old) if is_release else "", ""))
+        location.remove()
 
     @contextmanager
     def _changing(self, path: str) -> Iterator[Location]:
@@ -131,6 +171,9 @@ class Changer:
             raise Failed(f"{path} is a {old.kind}, which covey does not replace", "move it away")
         if copy := self._store.record_change(path, old, new_id, reported_id):
             log.info("saved %s as %s", path, copy)
+        self._owe_reload(path)
+
+    def _owe_reload(self, path: str) -> None:
         if _is_unit(path) and SYSTEMD_MARKER.is_dir():
             self._unfinished.reload = True
             self._store.dump(_OWED, self._unfinished)

@@ -8,7 +8,7 @@ import os
 import threading
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import msgspec
 
@@ -23,7 +23,7 @@ MAX_COPIES = {"original": 1, "edited": 10, "previous": 3}
 """Copies per path: of what covey found first, of what others wrote later, and of what covey wrote."""
 
 MAX_SAVED_BYTES = 256 * 1024 * 1024
-"""The size of all copies. Beyond it, the oldest are deleted."""
+"""The size of all copies. Beyond it, the oldest are deleted, except for the originals."""
 
 
 class _Copy(msgspec.Struct):
@@ -33,11 +33,20 @@ class _Copy(msgspec.Struct):
     metadata: Snapshot
 
 
-class _History(msgspec.Struct):
-    """`written` has the ids of the last contents that covey wrote to a path. The newest copy comes first."""
+class History(msgspec.Struct):
+    """`written` has the ids of the last contents that covey wrote to a path. The newest copy comes first.
+
+    `original` is the id of the content that covey has first replaced, or "" if it has created the path. `permissions`
+    are those that it has first replaced. `release` has the ids before and after covey has given the path up, so that
+    the next change finds a new original. Format 1 lacks these three.
+    """
 
     written: list[str] = []
     copies: list[_Copy] = []
+    format: Literal[1, 2] = 1
+    original: str | None = None
+    permissions: Snapshot | None = None
+    release: tuple[str, str] | None = None
 
 
 class Store:
@@ -80,19 +89,21 @@ class Store:
 
     def was_written(self, path: str, content_id: str) -> bool:
         """Return whether covey itself wrote this content."""
-        return content_id in self._history(path).written
+        return content_id in self.history(path).written
 
     def record_change(self, path: str, old: Snapshot | None, new_id: str = "", reported_id: str = "") -> Path | None:
         """Save what is about to be replaced, and return the copy unless it is covey's own content.
 
         `reported_id` is what the caller believes to be there. It finds the copy too, in case of an edit in between.
         """
-        history, reported_copy = self._history(path), None
+        old_id = self.identify(path, old.kind, old.data) if old else ""
+        history, reported_copy = self._current_history(path, old, old_id), None
+        if history.original is None:
+            history.original = old_id
         if old is not None:
             if old.data is None:
                 text = f"{path} is larger than {MAX_FOUND_BYTES >> 20} MiB, so it cannot be saved first"
                 raise Failed(text, "move it away")
-            old_id = self.identify(path, old.kind, old.data)
             copy = self._add_copy(path, history, old, [old_id, reported_id])
             reported_copy = None if copy.reason == "previous" else self.copies_directory(path) / copy.name
             if new_id:
@@ -100,12 +111,33 @@ class Store:
         if new_id:
             history.written = [*history.written[-1:], new_id]
         # Without copies, losing the record only makes covey's own content count as found.
-        self.write(self.copies_directory(path) / ".history.json", msgspec.json.encode(history), bool(history.copies))
+        self._save_history(path, history, sync=bool(history.copies))
         return reported_copy
+
+    def record_permissions(self, path: str, old: Snapshot) -> None:
+        """Save the owner and the mode that are about to be replaced, unless covey has changed the path before."""
+        if (history := self.history(path)).release or history.permissions is None:
+            self._save_history(path, self._current_history(path, old, ""))
+
+    def record_release(self, path: str, ids: tuple[str, str] | None) -> None:
+        """Note that covey is about to give a path up, or with None that it has taken that back."""
+        self._save_history(path, msgspec.structs.replace(self.history(path), release=ids))
+
+    def _current_history(self, path: str, old: Snapshot | None, old_id: str) -> History:
+        """Return the history of a path that is about to change. It begins anew after a release that has happened."""
+        history = self.history(path)
+        if history.release and not (old_id and old_id == history.release[0]):
+            history = History(copies=history.copies, format=2)
+        if old and history.original is None and history.permissions is None:
+            history.permissions = msgspec.structs.replace(old, data=None)
+        return msgspec.structs.replace(history, release=None)
+
+    def _save_history(self, path: str, history: History, sync: bool = True) -> None:
+        self.write(self.copies_directory(path) / ".history.json", msgspec.json.encode(history), sync)
 
     def find_copy(self, path: str, content_id: str) -> Snapshot:
         """Return the newest copy with an id, or without one the newest of all."""
-        for copy in self._history(path).copies:
+        for copy in self.history(path).copies:
             if not content_id or content_id in copy.ids:
                 with suppress(FileNotFoundError):
                     data = (self.copies_directory(path) / copy.name).read_bytes()
@@ -119,19 +151,25 @@ class Store:
                 self._key = (path if path.exists() else self.write(path, os.urandom(32))).read_bytes()
             return self._key
 
-    def _history(self, path: str) -> _History:
-        return self.load(self.copies_directory(path) / ".history.json", _History, _History())
+    def history(self, path: str) -> History:
+        """Return what covey has done to a path."""
+        history = self.load(self.copies_directory(path) / ".history.json", History, History(format=2))
+        if history.format == 1:
+            history.original = next((copy.ids[0] for copy in history.copies if copy.reason == "original"), "")
+        return msgspec.structs.replace(history, format=2)
 
-    def _add_copy(self, path: str, history: _History, old: Snapshot, ids: list[str]) -> _Copy:
+    def _add_copy(self, path: str, history: History, old: Snapshot, ids: list[str]) -> _Copy:
         """Write a copy, and delete those that it displaces. Content that is saved again keeps its one copy."""
         same = next((copy for copy in history.copies if copy.ids[0] == ids[0]), None)
         if same is not None:
             history.copies.remove(same)
-            reason = same.reason
-        elif ids[0] in history.written:
-            reason = "previous"
+        if ids[0] == history.original:
+            reason = "original"
         else:
-            reason = "edited" if history.written or history.copies else "original"
+            reason = same.reason if same else "previous" if ids[0] in history.written else "edited"
+        if same is not None and same.reason != reason:
+            (self.copies_directory(path) / same.name).unlink(missing_ok=True)
+            same = None
         name = same.name if same else f"{now():%Y%m%dT%H%M%SZ}-{ids[0][:6]}.{reason}"
         self._evict_oldest_copies(len(old.data or b""))
         self.write(self.copies_directory(path) / name, old.data or b"")
@@ -147,7 +185,7 @@ class Store:
             copies = {copy: copy.stat() for copy in self.directory.glob("saved/*/[0-9]*")}
             self._saved_bytes = sum(status.st_size for status in copies.values())
             for copy in sorted(copies, key=lambda copy: copies[copy].st_mtime_ns):
-                if self._saved_bytes + size > MAX_SAVED_BYTES:
+                if self._saved_bytes + size > MAX_SAVED_BYTES and copy.suffix != ".original":
                     copy.unlink()
                     self._saved_bytes -= copies[copy].st_size
         self._saved_bytes += size

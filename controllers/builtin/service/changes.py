@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 
 from ....errors import Cancelled
@@ -25,7 +26,12 @@ def set_start_at_boot(systemctl: Systemctl, name: str, wanted: bool) -> None:
         raise Failed(f"disabling {unit.name} would remove its alias {name}", f"name it {unit.name}")
     verb = "enable" if wanted else "disable"
     if unit["UnitFileState"] not in ("static", "generated", "transient"):
+        file = os.path.realpath(unit["FragmentPath"]) if unit["FragmentPath"] else ""
         systemctl.run(verb, "--", unit.name)
+        if not wanted and file and "@" not in name and systemctl.show_one(name)["LoadState"] == "not-found":
+            systemctl.run(
+                "link", "--", file
+            )  # `disable` also removes the link to a file outside systemd's directories.
         unit = systemctl.show_one(name)
     if unit.starts_at_boot != wanted:
         hint = "omit StartAtBoot, or give the unit an [Install] section with WantedBy="

@@ -257,7 +257,7 @@ def test_saved_copies_are_private_and_bounded(host: Host, monkeypatch: pytest.Mo
     assert mode_of(Path(host.node.state, "files")) == 0o700
     monkeypatch.setattr(store, "MAX_SAVED_BYTES", 1)
     host.apply(Content="e")
-    assert host.saved() == [(".previous", "d")]
+    assert host.saved() == [(".original", "first"), (".previous", "d")]
 
 
 def test_a_released_file_stays_until_it_is_undefined(host: Host) -> None:

@@ -10,7 +10,8 @@ import pytest
 from covey.components.cluster_file import declared_units
 from covey.components.declared.model.declaration import Declaration, Trigger
 from covey.components.declared.node.controller_view import ControllerView
-from covey.components.declared.node.planner import ClassPlanner, Observation
+from covey.components.declared.node.entries import Observation
+from covey.components.declared.node.planner import ClassPlanner
 from covey.components.declared.store.unit_record import UnitRecord
 from covey.components.resources.messages import ChangeRequest
 from covey.components.resources.rpc.failover_rules import ManagedResource, needs_check

@@ -14,7 +14,8 @@ import pytest
 from covey.components.declared.model.assignment import Assignment, Outcome, Turn
 from covey.components.declared.model.declaration import Declaration, RolloutPolicy, Trigger
 from covey.components.declared.node.convergence import Convergence, Job
-from covey.components.declared.node.planner import ClassPlanner, Observation
+from covey.components.declared.node.entries import Observation
+from covey.components.declared.node.planner import ClassPlanner
 from covey.components.declared.node.record import Records
 from covey.components.declared.node.reports import differences
 from covey.components.resources.rpc.failover_rules import ManagedResource
@@ -78,7 +79,7 @@ class Host:
 
     def items(self) -> dict[str, str]:
         planners = self.node.planners.items()
-        found = [item for cls, planner in planners for item in differences(planner, self.observe(cls))]
+        found = [item for cls, planner in planners for item in differences(self.now, planner, self.observe(cls))]
         return {item.name: f"{item.state}: {item.message}; {item.hint}" for item in found}
 
     def run(self, seconds: float, *, until_crash: bool = False) -> None:
@@ -183,7 +184,10 @@ def test_a_fresh_host_gets_the_file_then_the_unit_then_the_action_and_two_checks
     assert host.log == ["define site", "define web", "Reload", "check", "check"]
     host.assign(site("new"))
     host.run(1)
-    assert (host.outcomes, host.items(), host.records) == ([Outcome()], {}, {"File": {}, "Unit": {}})
+    assert (host.outcomes, host.items()) == ([Outcome()], {})
+    assert {(each.phase, each.is_created) for records in host.records.values() for each in records.values()} == {
+        ("idle", True)
+    }
 
 
 @pytest.mark.parametrize("rollout", [POLICY, None])

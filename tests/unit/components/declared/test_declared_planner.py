@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 from covey.components.declared.model.declaration import Declaration, interpret, resolve
-from covey.components.declared.node.planner import ClassPlanner, Observation
+from covey.components.declared.node.entries import Observation
+from covey.components.declared.node.planner import ClassPlanner
 from covey.components.resources.rpc.failover_rules import ManagedResource
 from covey.controllers.schema.classes import Attribute, ClassDescription, Field
 from covey.errors import BadAttribute

@@ -6,7 +6,8 @@ from unittest.mock import AsyncMock, Mock
 
 from covey.components.declared.model.declaration import Declaration, RolloutPolicy
 from covey.components.declared.node.controller_view import ControllerView
-from covey.components.declared.node.planner import ClassPlanner, Observation
+from covey.components.declared.node.entries import Observation
+from covey.components.declared.node.planner import ClassPlanner
 from covey.controllers.schema.classes import Attribute, ClassDescription
 
 DECLARATIONS = {"ann": Declaration(cls="Role", values={"Name": "ann", "Timeout": 40}, rollout=RolloutPolicy())}

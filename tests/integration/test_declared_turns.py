@@ -1,0 +1,231 @@
+"""A rollout reports only what it has seen work: real files on three in-process nodes, judged by what is on disk."""
+
+import importlib
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+from covey.errors import InvalidFile
+from covey.testing import clock, cluster
+from support.nodes.fake_packages import put_package
+
+__all__ = ["clock", "cluster"]  # fixtures
+
+pytestmark = pytest.mark.usefixtures("instant_threads")
+
+CODE = """\
+from pathlib import Path
+
+import covey
+
+values, restarts, running, broken = {}, [], set(), set()
+
+
+class Web(covey.Controller):
+    description = "web.yaml"
+
+    async def discover(self):
+        yield covey.Found("Server", key={"Name": "web"}, Workers=values.get(self.node.name, 1))
+
+    async def read(self, resource):
+        return {"Up": self.node.name in running}
+
+    async def set(self, resource, changes):
+        values[self.node.name] = min(changes["Workers"], 8)
+        return {"Workers": 8} if changes["Workers"] == 99 else None
+
+    @covey.action("Server", "Start")
+    @covey.action("Server", "Restart")
+    async def start(self, resource):
+        sites = [path.read_text() for path in Path(self.options_root, self.node.name).iterdir()]
+        restarts.append((self.node.name, *sorted(sites)))
+        running.discard(self.node.name)
+        if "typo" in sites or self.node.name in broken:
+            raise covey.Failed("it does not start")
+        running.add(self.node.name)
+
+    @covey.action("Server", "Stop")
+    async def stop(self, resource):
+        running.discard(self.node.name)
+"""
+
+DESCRIPTION = """\
+covey: 2
+controller: web
+classes:
+  Server:
+    version: 1
+    key: [Name]
+    attributes:
+      Name: {type: string, kind: persistent}
+      Workers: {type: int32, kind: persistent, writable: true}
+      Up: {type: bool, kind: dynamic}
+    actions: {Start: {}, Stop: {}, Restart: {}}
+"""
+
+NODES = ("n1", "n2", "n3")
+RESTART = {"on_change": [{"class": "Server", "key": "web", "action": "Restart"}]}
+GUARDED = RESTART | {"rollout": {"at_once": 1}}
+
+
+class Sites:
+    """A cluster whose nodes each have a directory of sites."""
+
+    def __init__(self, cluster, root, web):
+        self.cluster, self.root, self.web, self.node = cluster, root, web, cluster[3]
+
+    def file(self, name, text, keys=GUARDED):
+        per_node = {node: {"Path": str(self.root / node / name)} for node in NODES}
+        return {name: {"class": "File", "values": {"Content": text}, "per_node": per_node, **keys}}
+
+    def removals(self, name):
+        return [("File", str(self.root / node / name), node) for node in NODES]
+
+    def apply(self, entries, seconds=4, **options):
+        text = yaml.safe_dump({"covey": 1, "resources": entries})
+        return self.run("dcm", "cluster_apply", seconds, text=text, file="c.yaml", **options)
+
+    def run(self, service, method, seconds=4, **arguments):
+        result = self.node.call(service, method, **arguments)
+        self.node.clock.advance(f"{seconds}s")
+        return result
+
+    @property
+    def on_disk(self):
+        return [{path.name: path.read_text() for path in (self.root / node).iterdir()} for node in NODES]
+
+    @property
+    def status(self):
+        return self.node.call("resources", "rollout_status")
+
+    @property
+    def errors(self):
+        findings = self.node.call("resources", "findings")
+        return [each["message"] for each in findings if (each["code"], each["severity"]) == ("doctor.rollout", "error")]
+
+
+@pytest.fixture
+def sites(cluster, tmp_path, monkeypatch):
+    put_package(tmp_path, "covey-web", {"web/__init__.py": CODE, "web/web.yaml": DESCRIPTION}, {"web": "web:Web"})
+    monkeypatch.syspath_prepend(tmp_path)
+    web = importlib.import_module("web")
+    web.Web.options_root = root = tmp_path / "hosts"
+    for node in NODES:
+        (root / node).mkdir(parents=True)
+    nodes = cluster(3, controllers={"web": {}, "file": {}})
+    nodes[1].clock.advance("2s")
+    yield Sites(nodes, root, web)
+    del sys.modules["web"]
+
+
+def test_a_rename_with_a_typo_is_undone_and_parked_until_its_correction(sites):
+    sites.apply(sites.file("shop", "good"))
+    sites.apply(sites.file("store", "typo"), prune=True, undefine=sites.removals("shop"))
+    assert (sites.status["state"], sites.on_disk) == ("halted", [{"shop": "good"}] * 3)
+    assert sites.web.restarts[3:] == [("n1", "typo"), ("n1", "good")]
+
+    for _ in range(2):  # The second one changes nothing.
+        assert not sites.apply(sites.file("motd", "hello", {}))["unfinished"]
+        assert (sites.on_disk, len(sites.web.restarts)) == ([{"shop": "good", "motd": "hello"}] * 3, 5)
+        assert (sites.status["unfinished"], len(sites.errors)) == (["shop", "store"], 1)
+
+    sites.apply(sites.file("store", "fixed"))
+    assert (sites.status["state"], sites.on_disk, sites.errors) == (
+        "complete",
+        [{"store": "fixed", "motd": "hello"}] * 3,
+        [],
+    )
+    assert sites.node.call("resources", "declared")["items"] == []
+
+
+def test_a_rollback_gives_back_what_covey_has_found(sites):
+    for node in NODES:
+        (sites.root / node / "shop").write_text("packaged")
+        (sites.root / node / "shop").chmod(0o640)
+    version = sites.apply(sites.file("motd", "hello", {}))["current_version"]
+    entries = sites.file("shop", "first") | sites.file("new", "mine")
+    entries["shop"]["values"]["Mode"] = "0600"
+    sites.apply(entries)
+    sites.apply(sites.file("shop", "second"))
+    next(Path(sites.cluster[2].state).glob("files/saved/shop-*/*.original")).unlink()
+    plan = sites.node.call("dcm", "cluster_rollback", version=version, plan=True)
+    assert {(row["name"], row.get("is_adopted", False)) for row in plan["node_changes"]} == {
+        ("shop", True),
+        ("new", False),
+    }
+    assert "with --undefine, covey gives back" in plan["warnings"][0]
+
+    sites.run("dcm", "cluster_rollback", version=version, undefine=sites.removals("shop") + sites.removals("new"))
+    assert sites.on_disk == [{"shop": text, "motd": "hello"} for text in ("packaged", "second", "packaged")]
+    assert (sites.root / "n1/shop").stat().st_mode & 0o777 == 0o640
+    assert ["the copy of the original" in row["message"] for row in sites.status["nodes"]] == [False, True, False]
+
+
+def test_the_rollback_of_a_stuck_rollout_is_a_turn_of_the_node_that_failed(sites):
+    version = sites.apply(sites.file("shop", "good", RESTART))["current_version"]
+    sites.web.broken.add("n1")
+    sites.apply(sites.file("shop", "other", RESTART), seconds=12)
+    result = sites.run("dcm", "cluster_rollback", 12, version=version)
+    assert (sites.status["state"], [each["node"] for each in result["effects"]]) == ("stuck", ["n1"])
+    sites.web.broken.clear()
+    sites.run("resources", "rollout_retry")
+    assert (sites.status["state"], sites.web.running) == ("complete", set(NODES))
+
+
+def workers(count, **keys):
+    return {"web": {"class": "Server", "values": {"Name": "web", "Workers": count}, **RESTART, **keys}}
+
+
+def test_a_value_that_never_appears_fails_and_one_that_is_adjusted_is_named(sites):
+    sites.apply(workers(20), seconds=40)
+    assert (sites.status["state"], sites.web.restarts) == ("stuck", [("n1",)])
+    assert "Workers is 8, not 20; if that is another form of the same value" in sites.status["message"]
+    sites.apply(workers(99))
+    assert sites.status["state"] == "complete"
+    assert all("Workers is 8, not the declared 99" in row["message"] for row in sites.status["nodes"])
+
+
+def test_three_corrections_in_five_minutes_are_a_failure(sites):
+    sites.apply(workers(4))
+    for _ in range(3):
+        assert not sites.errors
+        sites.web.values["n3"] = 2
+        sites.run("resources", "declared", 10, fresh=True)
+    assert sites.web.values["n3"] == 4
+    assert "keeps failing on n3: it was corrected three times" in sites.errors[0]
+
+
+def test_an_offline_node_removes_a_file_whose_absence_is_no_longer_declared(sites):
+    sites.apply(entries := sites.file("shop", "good"))
+    sites.cluster[2].call("dcm", "node_offline")
+    sites.node.clock.advance("5s")
+    sites.apply({"shop": entries["shop"] | {"values": {"Type": "absent"}}})
+    assert "n2 is offline, and removes File" in sites.apply({}, prune=True)["warnings"][0]
+    assert "is still on n2" in sites.cluster[1].call("resources", "declared")["items"][0]["message"]
+    sites.cluster[2].call("dcm", "node_online")
+    sites.node.clock.advance("10s")
+    assert (sites.on_disk, sites.cluster[1].call("resources", "declared")["items"]) == ([{}] * 3, [])
+
+
+def test_a_change_to_a_stopped_service_is_checked_by_its_next_start(sites):
+    sites.apply(sites.file("shop", "good"))
+    sites.web.running.clear()
+    service = {"resources": [{"class": "Server", "key": "web", "running": "Up == true"}], "restarts": 0}
+    sites.run("dcm", "cluster_apply", 8, text=yaml.safe_dump({"covey": 1, "failover": {"web": service}}), file="f")
+    sites.run("failover", "stop", name="web")
+    sites.apply(sites.file("shop", "typo"))
+    assert (sites.status["state"], sites.status["unchecked"]) == ("waiting", ["shop"])
+    assert sites.on_disk == [{"shop": "typo"}] * 3
+    sites.run("failover", "start", 15, name="web", wait=False)
+    assert (sites.status["state"], sites.on_disk) == ("halted", [{"shop": "good"}] * 3)
+
+    sites.apply(sites.file("shop", "better"), seconds=40)
+    assert (sites.status["state"], sites.on_disk, len(sites.web.running)) == ("complete", [{"shop": "better"}] * 3, 1)
+
+
+def test_a_unit_of_another_type_is_not_taken_for_a_service(sites):
+    with pytest.raises(InvalidFile, match=r"backup\.path is not a service"):
+        sites.apply(
+            sites.file("shop", "good", {"on_change": [{"class": "Service", "key": "backup.path", "action": "Stop"}]})
+        )

@@ -1,0 +1,65 @@
+"""Seeded episodes of applies, removals, rollbacks, stops, moves and lost nodes, on modelled hosts.
+
+`make sim-declared` runs many more.
+"""
+
+import os
+
+import pytest
+from covey.components.declared.node.convergence import Convergence
+from covey.components.declared.node.planner import ClassPlanner
+from covey.components.declared.rollouts import succession, turns
+from support.declared.world import generate, play, shrink
+
+EPISODES = int(os.environ.get("COVEY_EPISODES", "60"))
+BLOCKS = 2 + EPISODES // 500
+
+
+@pytest.mark.parametrize("block", range(BLOCKS))
+def test_each_promise_holds(block):
+    for seed in range(block, EPISODES, BLOCKS):
+        if play(seed % 6, episode := generate(seed)):
+            episode = shrink(seed % 6, episode)
+            pytest.fail(f"play({seed % 6}, {episode}) breaks {play(seed % 6, episode)}")
+
+
+def take_for_granted(planner, now, entry, assessment, *_):
+    planner.record_of(entry).is_unseen = False
+    return assessment
+
+
+RULES = {
+    "done is observed": (ClassPlanner, "_verify", take_for_granted, 0, [("edit", 3, 20)]),
+    "unchecked is a state": (turns, "services_of", lambda *_: [], 0, [("stop_or_start", 0, 2), ("edit", 2, 8)]),
+    "a removal is undone": (
+        ClassPlanner,
+        "_choose_return",
+        lambda self, now, key, *_: self.records[key].end_return(now, False),
+        1,
+        [("rename", 1, 20)],
+    ),
+    "a removal awaits the check": (Convergence, "_postponement", lambda *_: None, 1, [("drop_database", 1, 20)]),
+    "a rollback is a turn": (succession, "_doubtful", lambda *_: (), 5, [("edit", 2, 20), ("roll_back", 0, 8)]),
+    "a halt is parked": (succession, "_park", lambda *_: {}, 1, [("edit", 1, 20), ("other_team", 0, 8)]),
+}
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_an_episode_breaks_without_each_rule(rule, monkeypatch):
+    owner, name, replacement, variant, episode = RULES[rule]
+    assert play(variant, episode) is None
+    monkeypatch.setattr(owner, name, replacement)
+    assert play(variant, episode) is not None
+
+
+@pytest.mark.parametrize(
+    ("variant", "episode"),
+    [
+        (2, [("rename", 3, 2), ("other_team", 4, 20), ("other_team", 9, 1)]),
+        (2, [("drop_database", 1, 2), ("stop_or_start", 8, 2)]),
+        (0, [("power", 1, 20), ("edit", 2, 20), ("rename", 0, 4), ("stop_or_start", 7, 20)]),
+        (1, [("rename", 4, 4), ("retry", 3, 2), ("rename", 2, 0)]),
+    ],
+)
+def test_an_episode_that_once_broke_a_promise(variant, episode):
+    assert play(variant, episode) is None

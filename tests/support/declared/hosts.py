@@ -1,0 +1,159 @@
+"""A modelled host with a web server, and the real planners on it. Time advances in whole seconds.
+
+A site's text decides how it works: see `Text`. The server reads its sites when it starts or reloads.
+"""
+
+import math
+
+import msgspec
+from covey.components.declared.model.assignment import Assignment
+from covey.components.declared.node.convergence import Convergence
+from covey.components.declared.node.planner import ClassPlanner, Observation
+from covey.components.declared.node.record import Records
+from covey.components.declared.rollouts.state import Node, Report
+from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
+from covey.controllers.schema.content import LAST_REMOVED
+
+
+class Text:
+    """The first word of a site's text."""
+
+    GOOD = "good"
+    BAD = "bad"
+    """The server runs, and the check fails."""
+    FATAL = "fatal"
+    """The server exits."""
+    IGNORED = "ignored"
+    """`set` returns, and the file stays as it was."""
+
+
+def _describe(name, controller, *more):
+    key = Attribute(name="Path", type="string", kind="persistent")
+    fields = [Attribute(name=each, type=kind, kind="persistent", writable=True, optional=True) for each, kind in more]
+    return ClassDescription(name=name, version=1, controller=controller, key=("Path",), attributes=(key, *fields))
+
+
+CLASSES = {
+    "File": _describe("File", "file", ("Type", "string"), ("Content", "string"), ("Template", "content")),
+    "Database": _describe("Database", "database", ("Content", "string")),
+}
+
+
+def kind(text):
+    return text.split()[0]
+
+
+class Host:
+    """`live` has the sites of the running server, or is None. `resources` is by class and path."""
+
+    def __init__(self, world, number, resources):
+        self.world, self.number, self.name = world, number, f"n{number}"
+        self.resources = resources
+        self.removed = {}
+        self.live = None
+        self.is_online = True
+        self.disk = msgspec.msgpack.encode({})
+        self.report = None
+        self.given_up = {}
+        self.boot()
+
+    @property
+    def node(self):
+        return Node(f"id{self.number}", self.name, self.is_online, self.given_up)
+
+    @property
+    def sites(self):
+        return {path: text for path, text in self.resources["File"].items() if path.startswith("site")}
+
+    def boot(self):
+        self.records = msgspec.msgpack.decode(self.disk, type=Records)
+        self.seen, self.listed_at, self.paths = {}, {}, {}
+        for cls in CLASSES:
+            self.discover(cls)
+        self.convergence = Convergence(self.records, lambda: ClassPlanner(1, self.name, lambda n: n * 2), self.observe)
+        self.assignment, self.wake_at, self.jobs = None, -math.inf, []
+
+    def load(self):
+        """Start or reload the server. Return whether it runs."""
+        self.live = None if Text.FATAL in map(kind, self.sites.values()) else self.sites
+        if self.live and set(map(kind, self.live.values())) == {Text.GOOD}:
+            self.world.has_worked.update(self.live.values())
+        return self.live is not None
+
+    def discover(self, cls):
+        self.listed_at[cls], self.seen[cls] = self.world.now, {}
+        for path in self.resources[cls]:
+            self._show(cls, path, self.resources[cls][path])
+
+    def _show(self, cls, path, text):
+        identity = self.world.ids.get(path) or self.world.ids.setdefault(path, resource_id(1, {"Path": path}))
+        self.paths[identity] = path
+        self.seen[cls][identity] = None if text is None else {"Path": path, "Type": "file", "Content": text}
+
+    def observe(self, cls):
+        if cls not in CLASSES:
+            return Observation(None, managed=self.world.failover.managed)
+        return Observation(CLASSES[cls], "", self.listed_at[cls], self.seen[cls].get)
+
+    def assign(self, assignment: Assignment):
+        if assignment != self.assignment:
+            since = -math.inf if self.assignment is None else self.world.now
+            self.assignment, self.wake_at = assignment, -math.inf
+            self.convergence.assign(self.world.now, self.name, assignment, since, {})
+
+    def run(self):
+        """Do one second of work. An action or a check ends in the next one."""
+        for job in self.jobs:
+            self.convergence.finish(self.world.now, job, self._perform(job))
+        self.jobs, self.wake_at = [], math.inf
+        for _ in range(3):
+            is_busy = any([self._reconcile(cls, planner) for cls, planner in self.convergence.planners.items()])  # noqa: C419
+            step = self.convergence.step(self.world.now)
+            self.jobs += step.jobs
+            if step.report:
+                turn, outcome = step.report
+                self.report = Report(turn.id, outcome.failed, outcome.message, outcome.is_final, tuple(outcome.absent))
+            if not (is_busy := is_busy or any(each.needs_plan for each in self.convergence.planners.values())):
+                break
+        self.wake_at = -math.inf if is_busy or self.jobs else min(self.wake_at, step.next_at)
+        self.disk, self.given_up = msgspec.msgpack.encode(self.records), self.convergence.given_up()
+
+    def _reconcile(self, cls, planner):
+        self.world.now += 1e-4
+        planner.describe(CLASSES[cls])
+        now, observation = self.world.now, self.observe(cls)
+        work = self.convergence.plan(now, cls, observation)
+        self.wake_at = min(self.wake_at, work.next_at or math.inf)
+        for identity in work.returns:
+            self._change(planner.return_request(cls, identity, observation))
+            planner.record_return(now, planner.records[identity], None)
+        for entry in [] if work.returns else map(planner.entries.get, work.due):
+            assessment = planner.assess(entry, observation)
+            planner.begin(now, entry, assessment, observation)
+            if request := planner.change(entry, assessment, {}):
+                self._change(request)
+            planner.record_attempt(now, entry, observation, None, assessment.action)
+        if work.discover_since is not None:
+            self.world.now += 1e-4
+            self.discover(cls)
+        return bool(work.due or work.returns or work.discover_since is not None)
+
+    def _change(self, request):
+        resources, path = self.resources[request.cls], request.values.get("Path") or self.paths[request.id]
+        text = request.values.get("Content")
+        if request.what == "undefine" or request.values.get("Type") == "absent":
+            self.removed[path], text = resources.pop(path, None), None
+            self.world.note_removal(self, request.cls)
+        elif text == LAST_REMOVED:
+            if text := resources.get(path) or self.removed.get(path):
+                resources[path] = text
+        elif kind(text) != Text.IGNORED:
+            resources[path] = text
+        self._show(request.cls, path, text)
+
+    def _perform(self, job):
+        if job.trigger:
+            self.world.note_restart(self)
+            is_left_alone = self.live is None and self.world.failover.is_used
+            return "" if is_left_alone or self.load() else "the server did not stay running"
+        return "" if self.live and Text.BAD not in map(kind, self.live.values()) else "500"
