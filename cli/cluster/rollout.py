@@ -172,6 +172,8 @@ async def wait_for_rollout(session: Session, context: str = "", names: Collectio
         raise Failed(context + failure, "see `covey cluster drift`", rollout=msgspec.to_builtins(rollout))
     if is_foreign:
         session.warnings.append(f"this did not wait for other declarations, of which {rollout.message}")
+        if unchecked := sorted(set(rollout.unchecked or ()).intersection(names or ())):
+            session.warnings.append(f"no node could check {format_some(unchecked)}, whose service does not run")
     elif rollout.is_open:
         session.warnings.append(f"{rollout.message}; {rollout.hint}" if rollout.unchecked else rollout.message)
     notes: dict[str, list[str]] = {}

@@ -31,7 +31,8 @@ def test_set_changes_what_it_can_and_explains_the_rest(systemd_shell: SystemdShe
             "loop.service": "[Service]\nExecStart=/bin/sleep 0.1\nRestart=always\n",
         }
     )
-    systemd_shell.run("systemctl enable real")
+    (systemd_shell.directory / "outside.service").write_text(DAEMON + INSTALL)
+    systemd_shell.run('systemctl enable real "$PWD/outside.service"')
     expected = {
         "static:StartAtBoot=false": None,
         "static:StartAtBoot=true": "static.service is static, so systemctl cannot enable it",
@@ -44,6 +45,8 @@ def test_set_changes_what_it_can_and_explains_the_rest(systemd_shell: SystemdShe
         "alias:StartAtBoot=false": "would remove its alias",
         "real:ShouldRun=false": None,
         "real:StartAtBoot=false": None,
+        "outside:StartAtBoot=false": None,
+        "outside:ShouldRun=true": None,
         "once:ShouldRun=true": "does not stay active",
         "stays:ShouldRun=true": None,
         "loop:ShouldRun=true": "loop.service did not stay running",
@@ -52,7 +55,7 @@ def test_set_changes_what_it_can_and_explains_the_rest(systemd_shell: SystemdShe
     command = shlex.join([sys.executable, "-P", service_driver.__file__, "{}", *expected])
     for (step, message), result in zip(expected.items(), json.loads(systemd_shell.run(command)), strict=True):
         assert result is None if message is None else message in str(result), (step, result)
-    assert systemd_shell.run("systemctl is-enabled slow@a real").split() == ["enabled", "disabled"]
+    assert systemd_shell.run("systemctl is-enabled slow@a real outside").split() == ["enabled", "disabled", "linked"]
     assert systemd_shell.run("systemctl is-active slow@a real stays").split() == ["active", "inactive", "active"]
 
 
@@ -93,3 +96,8 @@ def test_a_declared_unit_is_kept_running_and_left_alone_afterwards(systemd_shell
     assert "refused" not in apply("--prune --undefine --yes", resources={})
     assert shell.show("web", "InvocationID") != invocation
     assert is_kept()
+
+    shell.add_units({"a.service": DAEMON, "b.service": "[Unit]\nRequires=a.service\n" + DAEMON})
+    units = {name: {"class": "Service", "values": {"Name": name, "ShouldRun": name == "b"}} for name in "ab"}
+    units["b"]["rollout"] = {"timeout": "10s"}
+    assert apply("--wait --yes", resources=units).endswith("refused"), "b needs what a forbids"
