@@ -63,8 +63,8 @@ async def plan_rollout(
     wanted = after | removals[1].tombstones()
     rollout = await asyncio.to_thread(next_rollout, present, wanted, cluster, identify, listed)
     nodes = [member.node for member in cluster.members]
-    if not all(node.is_upgraded for node in nodes) and any(each.restores for each in removals[1].items):
-        plan.warnings.append("until all nodes are upgraded, a file may be removed instead of being given back")
+    if file.undefine and not all(node.is_upgraded for node in nodes):
+        plan.warnings.append("until all nodes are upgraded, removals take no turns, and a file may not be given back")
     if not progress.is_open and not rollout.progress.is_open:
         return
     arriving = {cls: planned.nodes for cls, planned in file.classes.items()}

@@ -170,7 +170,7 @@ class Rollout:
 
     def _premature_removals(self, declarations: Mapping[str, Declaration], node: Node) -> list[str]:
         """A removal must not overtake the changes that replace its resource, nor their check unless it is of a file."""
-        removals = [name for name, declaration in declarations.items() if declaration.tombstone]
+        removals = [name for name, each in declarations.items() if each.tombstone and name in self.changes]
         others = [name for name in self.pending(node) if not self.wanted[name].tombstone] if removals else []
         is_behind = not all(self.has_wanted(name, node) for name in others)
         is_unchecked = not self.progress.unchecked.keys().isdisjoint(others)
