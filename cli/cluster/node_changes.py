@@ -87,22 +87,27 @@ def apply_and_undefine(
             change.undefine = []
             result = await change.commit(session)
         if change.undefine and any(each.section == "resources" for each in result.changes):
-            removals, failures = confirmed, await _wait_for_removals(session, confirmed)
-            hint = "see `covey cluster rollout status` and `covey cluster drift`; `covey resource keep` gives up"
-        else:
-            removals, hint = _resources_to_undefine(result) & confirmed, "remove them with `covey resource undefine`"
-            failures = await _undefine(session, removals)
-            failures |= dict.fromkeys(confirmed - removals, "its node did not confirm that it is still there")
-        if failures:
-            lines = [f"{_name_resources({removal})}: {failures[removal]}" for removal in sorted(failures)]
-            with suppress(CoveyError):
-                if (rollout := await session.resources().rollout_status()).state == "halted":
-                    lines.append(rollout.message)
-            message = "the settings were applied, but these resources were not undefined:\n" + "\n".join(lines)
-            raise Failed(message, hint)
+            pending.update(confirmed)
+            if not wait:  # Otherwise the rollout's progress comes first.
+                await finish(session)
+            return _mark_undefined(result, confirmed)
+        removals = _resources_to_undefine(result) & confirmed
+        failures = await _undefine(session, removals)
+        failures |= dict.fromkeys(confirmed - removals, "its node did not confirm that it is still there")
+        _raise_failures(failures, "remove them with `covey resource undefine`")
         return _mark_undefined(result, removals)
 
-    return change.run(lambda: run_with_rollout(apply, render, wait, TIMEOUT_SECONDS))
+    async def finish(session: Session) -> None:
+        hint = "see `covey cluster rollout status` and `covey cluster drift`; `covey resource keep` gives up"
+        _raise_failures(await _wait_for_removals(session, pending) if pending else {}, hint)
+
+    pending: set[Removal] = set()
+    return change.run(lambda: run_with_rollout(apply, render, wait, TIMEOUT_SECONDS, finish))
+
+
+def _raise_failures(failures: dict[Removal, str], hint: str) -> None:
+    if lines := [f"{_name_resources({removal})}: {failures[removal]}" for removal in sorted(failures)]:
+        raise Failed("the settings were applied, but these resources were not undefined:\n" + "\n".join(lines), hint)
 
 
 def _require_known_resources(result: Applied) -> None:

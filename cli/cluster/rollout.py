@@ -93,6 +93,7 @@ def run_with_rollout(
     render: Callable[[Applied], Iterator[Block]],
     wait: bool,
     timeout: float,
+    after_wait: Callable[[Session], Awaitable[None]] | None = None,
 ) -> int:
     """Apply settings and print the result. As text, the changes come before the wait, which may be long or fail."""
     prints_early = wait and settings().output not in ("json", "yaml")
@@ -103,7 +104,10 @@ def run_with_rollout(
             print_blocks(render(applied))
             while session.warnings:
                 print_warning(session.warnings.pop(0))
-        return await _with_rollout(session, applied, wait)
+        applied = await _with_rollout(session, applied, wait)
+        if after_wait and wait:
+            await after_wait(session)
+        return applied
 
     return run_query(
         request, render_rollout_outcome if prints_early else render, timeout=WAIT_TIMEOUT_SECONDS if wait else timeout
@@ -159,6 +163,8 @@ async def wait_for_rollout(session: Session, context: str = "", names: Collectio
         if (rollout.is_open or shown) and settings().output not in ("json", "yaml"):
             for row in (row for row in rollout.nodes if (rollout.id, row) not in shown):
                 shown.add((rollout.id, row))
+                if row.state == "failed" and names is not None and row.declaration not in names:
+                    continue  # The warning or the error at the end has that.
                 print_note(": ".join(filter(None, [row.name, row.state, _note(row)])))
         return rollout
 

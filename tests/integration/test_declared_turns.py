@@ -38,7 +38,7 @@ class Web(covey.Controller):
     @covey.action("Server", "Start")
     @covey.action("Server", "Restart")
     async def start(self, resource):
-        sites = [path.read_text() for path in Path(self.options_root, self.node.name).iterdir()]
+        sites = [path.read_text() for path in Path(self.options_root, self.node.name).rglob("*") if path.is_file()]
         restarts.append((self.node.name, *sorted(sites)))
         running.discard(self.node.name)
         if "typo" in sites or self.node.name in broken:
@@ -93,7 +93,9 @@ class Sites:
 
     @property
     def on_disk(self):
-        return [{path.name: path.read_text() for path in (self.root / node).iterdir()} for node in NODES]
+        return [
+            {path.name: path.read_text() for path in (self.root / node).rglob("*") if path.is_file()} for node in NODES
+        ]
 
     @property
     def status(self):
@@ -220,8 +222,8 @@ def test_a_change_to_a_stopped_service_is_checked_by_its_next_start(sites):
     sites.run("failover", "start", 15, name="web", wait=False)
     assert (sites.status["state"], sites.on_disk) == ("halted", [{"shop": "good"}] * 3)
 
-    sites.apply(sites.file("shop", "better"), seconds=40)
-    assert (sites.status["state"], sites.on_disk, len(sites.web.running)) == ("complete", [{"shop": "better"}] * 3, 1)
+    sites.apply(sites.file("store", "better"), seconds=40, prune=True, undefine=sites.removals("shop"))
+    assert (sites.status["state"], sites.on_disk, len(sites.web.running)) == ("complete", [{"store": "better"}] * 3, 1)
 
 
 def test_a_unit_of_another_type_is_not_taken_for_a_service(sites):
@@ -229,3 +231,18 @@ def test_a_unit_of_another_type_is_not_taken_for_a_service(sites):
         sites.apply(
             sites.file("shop", "good", {"on_change": [{"class": "Service", "key": "backup.path", "action": "Stop"}]})
         )
+
+
+def test_a_failed_rename_of_a_directory_is_undone_in_order_and_a_rollback_cancels_its_removals(sites):
+    def tree(name, text):
+        directory, inner = sites.file(name, "")[name], sites.file(f"{name}/inner", text)[f"{name}/inner"]
+        return {"directory": directory | {"values": {"Type": "directory"}}, "inner": inner | {"after": ["directory"]}}
+
+    version = sites.apply(sites.file("motd", "hello", {}))["current_version"]
+    sites.apply(tree("old", "good"))
+    removals = sites.removals("old") + sites.removals("old/inner")
+    sites.apply(tree("new", "typo"), undefine=removals)
+    assert sites.web.restarts[3:] == [("n1", "hello", "typo"), ("n1", "good", "hello")]
+    assert "unknown" not in {row["action"] for row in sites.apply(tree("new", "fixed"), 0, plan=True)["node_changes"]}
+    assert "cancels the unfinished removal" in sites.run("dcm", "cluster_rollback", version=version)["warnings"][0]
+    assert (sites.status["state"], sites.on_disk) == ("complete", [{"motd": "hello", "inner": "good"}] * 3)

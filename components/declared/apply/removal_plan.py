@@ -44,9 +44,11 @@ async def plan_removals(
     after: Mapping[str, Declaration],
     classes: Classes,
     online: Collection[int],
+    unfinished: Collection[str],
 ) -> tuple[Removals, Removals]:
     """Add the confirmed removals to a plan, and cancel those of resources that it declares again.
 
+    A rollback also cancels those that a rollout has left `unfinished`, since it takes their apply back.
     Return the pending removals before and after the apply.
     """
     stored, revision = await read_removals(bus)
@@ -63,6 +65,10 @@ async def plan_removals(
     kept = current.without(lambda item, node: item.resource in declared[node])
     for cls, key in sorted({item.resource for item in current.items if item not in kept.items}):
         plan.warnings.append(f"{cls} {key} is declared again, which cancels its pending removal")
+    if file.is_rollback:
+        for cls, key in sorted({item.resource for item in kept.items if item.name in unfinished}):
+            plan.warnings.append(f"this cancels the unfinished removal of {cls} {key}, which stays as it is")
+        kept = kept.without(lambda item, _: item.name in unfinished)
 
     added: dict[tuple[str, tuple[str, str]], Removal] = {}
     settings = (await read_stored(bus, CONTROLLERS_PREFIX)).revisions

@@ -19,6 +19,7 @@ from ....errors import BadAttribute, CoveyError, Refused
 from ...client.features import require_feature
 from ...interfaces.cluster_file import NODE_IS_OFFLINE, Change, NodeChange
 from ...interfaces.resources import DeclaredChange
+from ...interfaces.rollouts import FAILED_STATES
 from ...registry.client import NODES_PREFIX, read_prefix
 from ...resources.change_roles import requires_admin
 from ...resources.messages import SERVICE
@@ -109,20 +110,27 @@ class DeclarationSection:
             return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
         review.complete(plan, nodes)
         old, new = _declarations(stored.values), _declarations(after)
-        removals = await plan_removals(self._bus, file, plan, old, new, review.classes, self._variants.table.nodes)
+        has_failed, unfinished = await self._find_unfinished()
+        omitted = unfinished.intersection(plan.kept.get(SECTION, ()))
+        if not file.is_rollback:
+            plan.unfinished[SECTION] = sorted(unfinished if file.prune else (unfinished & after.keys()) - omitted)
+        online = self._variants.table.nodes
+        removals = await plan_removals(self._bus, file, plan, old, new, review.classes, online, unfinished)
         if file.role >= plan.role:  # The nodes read the secret files, so the preview needs the role of the changes.
             rows = await self._preview(file, changes, after, nodes, review.classes, plan.warnings)
+            rows = [row for row in rows if not (has_failed and row.name in omitted)]  # These stay parked.
             plan.node_changes = [row for row in rows if row.action != "missing"]
             for row in (row for row in rows if row.action == "missing"):
                 plan.warnings.append(f"`on_change` fails while there is no {row.key} on {', '.join(row.nodes)}")
             plan.effects = declared_effects(old, new, rows, file.undefine)
-        if after and not file.is_rollback:
-            with suppress(CoveyError):  # Without the status, nothing is retried.
-                unfinished = set((await self._rollouts.status()).unfinished or ()) - set(plan.kept.get(SECTION, ()))
-                plan.unfinished[SECTION] = sorted(unfinished if file.prune else unfinished & after.keys())
         if changes:
             await plan_rollout(self._bus, self._variants, file, plan, old, new, removals)
         return plan
+
+    async def _find_unfinished(self) -> tuple[bool, set[str]]:
+        """Return whether the present rollout has failed, and the declarations that it has not finished."""
+        status = await self._rollouts.status()
+        return status.state in FAILED_STATES, set(status.unfinished or ())
 
     async def applied(self, changes: list[Change]) -> list[str]:
         """Retry what the file lists and has failed. An apply with changes has done that in its own transaction."""
@@ -281,7 +289,9 @@ def _offline_rows(
     """Return the rows of a node that cannot be asked. The declarations tell which resources it releases."""
     earlier = declared_resources(_declarations(old), classes, node)
     released = earlier.keys() - declared_resources(_declarations(new), classes, node).keys() if earlier else set()
-    rows = [DeclaredChange(earlier[resource][0], *resource, "release", "") for resource in sorted(released)]
+    rows = [
+        DeclaredChange(earlier[resource][0], *resource, "release", "", is_adopted=True) for resource in sorted(released)
+    ]
     rows += [_unknown_row(name, entry, NODE_IS_OFFLINE) for name, entry in new.items() if name in changed]
     unidentified = old.keys() - {name for name, _ in earlier.values()}
     return rows + [_unknown_row(name, old[name], "no online node has its class") for name in sorted(unidentified)]

@@ -28,11 +28,15 @@ async def read_unlisted(bus: Client, cls: ClassDescription | None, targets: Mapp
         return {}
     controller = call_controller(bus, service=f"controller.{cls.controller}")
     found: dict[str, Any] = {name: {} for name in targets}
+    # The controller remembers what was last set, such as `Type: absent`, which must not mix with a target's values.
+    unset = {attribute.name: None for attribute in cls.attributes if attribute.writable and attribute.optional}
     with suppress(TimeoutError):
         async with asyncio.timeout(READ_SECONDS):
             for name, target in targets.items():
                 try:
-                    found[name] = (await controller.read(cls=cls.name, key=target.key, stored=target.values)).attributes
+                    found[name] = (
+                        await controller.read(cls=cls.name, key=target.key, stored=unset | target.values)
+                    ).attributes
                 except CoveyError as error:
                     found[name] = None if isinstance(error, Gone) else {}
     return found

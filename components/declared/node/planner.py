@@ -384,7 +384,8 @@ class ClassPlanner:
             if entry.target and record.is_guarded and (assessment.state != "missing" or tombstone.restores):
                 record.found = entry.target.key | {"Content": LAST_REMOVED}
         elif record.is_guarded and assessment.action == "define" and can_undo(self._description):
-            record.found = dict(ABSENT)
+            # A file that somebody has deleted stays once it is back, since it has worked before.
+            record.found = {} if entry.was_seen or record.is_created else dict(ABSENT)
         elif record.is_guarded and not record.is_new:
             actual = observation.attributes(entry.id) or {}
             known = {name: actual[name] for name in record.unconfirmed if self._can_return(name, actual)}
@@ -497,6 +498,8 @@ class ClassPlanner:
     def _open(self, now: float, entry: Entry) -> Record:
         name = self.names_by_id[entry.id]
         record = self.records.setdefault(entry.id, Record(name=name))
+        if record.phase == "idle":  # The records are in the order of their changes.
+            self.records[entry.id] = self.records.pop(entry.id)
         record.name = name
         is_guarded = bool(entry.declaration.rollout) or name in self.guarded
         is_final = entry.declaration.tombstone is not None and not can_undo(self._description)

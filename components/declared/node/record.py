@@ -141,7 +141,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
 
     def close(self) -> None:
         """Forget a change that has succeeded."""
-        removed = self.removed
+        removed, self.is_created = self.removed, self.is_created and not self.removed
         self.release()
         self.phase, self.version, self.is_new, self.on_change, self.removed = "idle", "", False, (), removed
 

@@ -106,7 +106,7 @@ def removal_item(
     assert tombstone.tombstone is not None
     cls, key, summary, error = tombstone.cls, tombstone.tombstone.key, "is not removed yet", obstacle
     if entry and record and record.has_failed:
-        error = record.describe_failure()
+        error = record.describe_failure() if record.error or (record.phase == "given_up" and not record.owed) else ""
     elif entry and record and record.removed == entry.version and record.error:
         summary, error = "is removed, but on_change failed", record.error.removeprefix("on_change failed: ")
     elif entry and entry.wait and entry.wait.standing in ("failed", "unknown"):

@@ -56,7 +56,7 @@ def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int)
     unchecked = _source_names(progress.unchecked)
     if state == "waiting" and unchecked:
         message = f"the rollout is not complete: no node could check {format_some(unchecked, MAX_NAMED)}"
-        hint = "the online nodes have the change, and the next start of its failover service is the check"
+        hint = "the change is checked when its failover service starts on a node that has it"
     names = _source_names(rollout.changes if progress.is_open else progress.completed)
     unfinished = _source_names(unfinished_changes(rollout, [member.node for member in members]))
     details = progress.id, progress.started, revision, names, rows, message, hint

@@ -216,7 +216,9 @@ class _Step:
             return self.progress("waiting")
         if untried or any(node.is_online for node in unfinished):
             return self.progress("running")
-        if awaited & self.unchecked.keys():
+        # With `per_node` keys, each node has a removal of its own, and the one where the service runs is the check.
+        down = {name for name, services in self.services.items() if any(each.state != "running" for each in services)}
+        if any(name in down or not rollout.wanted[name].tombstone for name in awaited & self.unchecked.keys()):
             return self.progress("waiting")
         if rollout.parked:
             return self.progress("halted")
