@@ -49,7 +49,7 @@ def render_node_changes(data: Applied | Resumed) -> Iterator[Block]:
 
 def _note(row: NodeChange) -> str:
     if row.action == "undefine" and row.is_adopted:
-        return "covey is not known to have created it"
+        return "covey is not known to have created it" + ("; a rollback gives it back" if row.cls == "File" else "")
     return "it is no longer declared, and stays as it is" if row.action == "release" else row.note
 
 
@@ -99,7 +99,11 @@ def apply_and_undefine(
 
     async def finish(session: Session) -> None:
         hint = "see `covey cluster rollout status` and `covey cluster drift`; `covey resource keep` gives up"
-        _raise_failures(await _wait_for_removals(session, pending) if pending else {}, hint)
+        if failures := await _wait_for_removals(session, pending) if pending else {}:
+            with suppress(CoveyError):  # The cause may be another declaration.
+                rollout = await session.resources().rollout_status()
+                hint = f"{rollout.message}; {hint}" if rollout.state in ("halted", "stuck") else hint
+        _raise_failures(failures, hint)
 
     pending: set[Removal] = set()
     return change.run(lambda: run_with_rollout(apply, render, wait, TIMEOUT_SECONDS, finish))

@@ -219,6 +219,9 @@ def test_a_change_to_a_stopped_service_is_checked_by_its_next_start(sites):
     sites.apply(sites.file("shop", "typo"))
     assert (sites.status["state"], sites.status["unchecked"]) == ("waiting", ["shop"])
     assert sites.on_disk == [{"shop": "typo"}] * 3
+    sites.apply(sites.file("motd", "hello", {"rollout": {"check": ["false"]}}), seconds=6)
+    assert (sites.status["unfinished"], sites.on_disk) == (["motd"], [{"shop": "typo"}] * 3), "that is another halt"
+    sites.apply(sites.file("shop", "typo"), prune=True)
     sites.run("failover", "start", 15, name="web", wait=False)
     assert (sites.status["state"], sites.on_disk) == ("halted", [{"shop": "good"}] * 3)
 

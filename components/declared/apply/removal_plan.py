@@ -98,7 +98,8 @@ async def plan_removals(
             )
             added.setdefault((name, resource), removal).nodes.append(number)
             if number not in online:
-                plan.warnings.append(f"{node['name']} is offline, and removes {' '.join(resource)} when it returns")
+                verb = "removes or gives back" if removal.restores else "removes"
+                plan.warnings.append(f"{node['name']} is offline, and {verb} {' '.join(resource)} when it returns")
     if added:
         await _require_support(bus, [*kept.items, *added.values()])
     if not added and kept == stored:

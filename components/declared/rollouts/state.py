@@ -159,7 +159,7 @@ class Rollout:
         reserved = frozenset(name for name, goes_back in self.progress.unchecked.items() if goes_back)
         if not (turn_id := self.progress.active_turn(node.id)):
             return Assignment(declarations, None, reserved)
-        names = self.pending(node)
+        names = self.turn_names(node)
         for name in names & declarations.keys():
             # A node that is named waits for the class, instead of reporting it absent before its controller starts.
             if node.name in self.progress.arriving.get(declarations[name].cls, ()):
@@ -184,6 +184,13 @@ class Rollout:
                 name for name in names if self.changes[name].needs_turn(self.wanted[name], node)
             )
         return self._pending[node.id, node.name]
+
+    def turn_names(self, node: Node) -> frozenset[str]:
+        """Return the declarations of a node's last turn. An unchecked one that it has already needs only a check."""
+        if (record := self.progress.turns.get(node.id)) and record.run:
+            return self.pending(node)
+        unchecked = self.changes.keys() & self.progress.unchecked.keys()
+        return self.pending(node).difference(name for name in unchecked if node.id in self.changes[name].begun)
 
     def progress_of(self, node: Node) -> Hashable:
         """Return all of the progress on which a node's assignment depends."""

@@ -69,7 +69,7 @@ def unfinished_changes(rollout: Rollout, nodes: Iterable[Node]) -> set[str]:
     for node in nodes:
         names.update(node.given_up)
         if rollout.turn_state(node) != "done" and (node.is_online or rollout.turn_state(node) in HALTING):
-            names |= rollout.pending(node)
+            names |= rollout.turn_names(node)
     return names | ((rollout.changes.keys() & rollout.unproved) - rollout.progress.unchecked.keys())
 
 

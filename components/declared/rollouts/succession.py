@@ -69,7 +69,7 @@ def _failed_changes(rollout: Rollout, nodes: Sequence[Node]) -> dict[str, Failur
     failures, by_id = dict(rollout.parked), {node.id: node for node in nodes}
     for node_id, record in rollout.progress.turns.items():
         if record.state in HALTING or (record.state, rollout.progress.state) == ("failing", "stuck"):
-            own = rollout.pending(by_id[node_id]) if node_id in by_id else rollout.changes
+            own = rollout.turn_names(by_id[node_id]) if node_id in by_id else rollout.changes
             names = [name for name in rollout.changes if name in own or rollout.wanted[name].tombstone]
             failures = dict.fromkeys(names, Failure(node_id, record.declaration, record.message)) | failures
     return failures

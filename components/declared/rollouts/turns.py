@@ -42,7 +42,7 @@ def advance(
     step.judge_turns({report.turn: report for report in reports})
     step.blame_failed_services()
     if any(record.state in HALTING for record in step.turns.values()):
-        step.unchecked = {name: False for name, goes_back in step.unchecked.items() if not goes_back}
+        step.take_back_unchecked()
         return step.progress("halted")
     step.release_unchecked()
     step.issue_turns()
@@ -111,6 +111,18 @@ class _Step:
                     if has_failed_start or (record.run and name not in self.unchecked):
                         message = f"the failover service {service.name} has failed: {service.failures[node.name]}"
                         self.turns[node.id] = TurnRecord(record.id, "failed", name, message)
+
+    def take_back_unchecked(self) -> None:
+        """After a halt, let the nodes go back from the unchecked changes, except for earlier ones that have no part."""
+        rollout = self.rollout
+        names = {name for name in self.unchecked if not rollout.changes[name].begun}
+        names |= {name for name, found in self.services.items() if any(each.state == "failed" for each in found)}
+        for node in self.nodes:
+            if (record := self.turns.get(node.id)) and record.state in HALTING:
+                names |= rollout.pending(node) if record.run else {record.declaration}
+        if not names.isdisjoint(self.unchecked):  # They may be what has replaced a removed file.
+            names |= {name for name in self.unchecked if rollout.wanted[name].tombstone}
+        self.unchecked = {name: back for name, back in self.unchecked.items() if not (back and name in names)}
 
     def release_unchecked(self) -> None:
         """Let all nodes have the changes that none can check, because there is no running service to protect."""

@@ -278,6 +278,9 @@ class File(Controller):
             entry, values = self._entries.setdefault(path, _Entry()), declared.get(path, {})
             if entry.spec is not None and repr(values) == repr(entry.declared):  # For Python, True equals 1.
                 continue
+            if bool(values) != bool(entry.declared) and path != self._changing_path:
+                with suppress(OSError, Failed), locate(path, self._state) as location:
+                    self._store.record_declaration(path, bool(values), location.read)
             entry.declared, entry.spec, entry.rendering, entry.signature = values, None, None, None
             with suppress(Failed):
                 entry.spec = parse_spec(path, values)

@@ -6,6 +6,7 @@ import hashlib
 import hmac
 import os
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal, TypeVar
@@ -38,7 +39,7 @@ class History(msgspec.Struct):
 
     `original` is the id of the content that covey has first replaced, or "" if it has created the path. `permissions`
     are those that it has first replaced. `release` has the ids before and after covey has given the path up, so that
-    the next change finds a new original. Format 1 lacks these three.
+    the next change finds a new original. A path that `is_undeclared` is not looked after. Format 1 lacks these four.
     """
 
     written: list[str] = []
@@ -47,6 +48,7 @@ class History(msgspec.Struct):
     original: str | None = None
     permissions: Snapshot | None = None
     release: tuple[str, str] | None = None
+    is_undeclared: bool = False
 
 
 class Store:
@@ -122,6 +124,18 @@ class Store:
     def record_release(self, path: str, ids: tuple[str, str] | None) -> None:
         """Note that covey is about to give a path up, or with None that it has taken that back."""
         self._save_history(path, msgspec.structs.replace(self.history(path), release=ids))
+
+    def record_declaration(self, path: str, is_declared: bool, read: Callable[[], Snapshot | None]) -> None:
+        """Note that a path is declared, or no longer. What somebody has written in between is the new original."""
+        history = self.history(path)
+        if history.original is None or history.is_undeclared != is_declared:
+            return
+        history.is_undeclared = not is_declared
+        if is_declared and not history.release:
+            found = read()
+            if found is None or self.identify(path, found.kind, found.data) not in history.written:
+                history.release = ("", "")
+        self._save_history(path, history, sync=False)
 
     def _current_history(self, path: str, old: Snapshot | None, old_id: str) -> History:
         """Return the history of a path that is about to change. It begins anew after a release that has happened."""

@@ -470,3 +470,20 @@ def test_an_absent_path_is_removed_and_can_be_put_back(host: Host) -> None:
     assert host.apply(host.path.parent / "no" / "directory", Type="absent") == {}
     with pytest.raises(covey.Failed, match="not empty"):
         host.apply(host.path.parent, Type="absent")
+
+
+@pytest.mark.parametrize("first", [None, "first"])
+@pytest.mark.parametrize("by_hand", [None, "by hand"])
+def test_what_is_written_between_two_declarations_is_the_original(host: Host, first: Any, by_hand: Any) -> None:
+    if first:
+        host.path.write_text(first)
+    host.apply(Content="one")
+    host.declare()
+    host.reported()
+    if by_hand:
+        host.path.write_text(by_hand)
+    host.apply(Content="two")
+    host.set({"Content": "found:original"})
+    assert (host.path.read_text() if host.path.exists() else None) == (by_hand or first)
+    host.set({"Content": "found:removed"})
+    assert host.path.read_text() == "two"
