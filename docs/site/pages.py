@@ -53,8 +53,8 @@ def pages() -> Iterator[tuple[str, str]]:
         text = (ROOT / source).read_text(encoding="utf-8")
         text = program_page(source, text) if source.endswith(".py") else rewrite_links(text, source, site_paths)
         component = Path(source).parent
-        if component.parent.name == "components":
-            messages = min((ROOT / component).glob("**/messages.py"), key=lambda path: len(path.parts))
+        if component.parent.name == "components" and (found := list((ROOT / component).glob("**/messages.py"))):
+            messages = min(found, key=lambda path: len(path.parts))
             module = ".".join(messages.relative_to(ROOT).with_suffix("").parts)
             text += "\n" + code_reference.messages(f"covey.{module}")
         yield site_path, text
