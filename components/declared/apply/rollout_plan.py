@@ -58,8 +58,9 @@ async def plan_rollout(
         return
     present = Rollout(before | removals[0].tombstones(), decode_changes(stored.values.get(CHANGES_KEY)), progress)
     cluster, omitted = read_cluster(entries, variants.table, present), set(plan.kept.get(SECTION, ()))
-    # A version in the history has all declarations of its time, but a rollback means only those that it changes.
-    listed = changed if file.is_rollback else None if file.prune else after.keys() - omitted
+    listed = None if file.prune else after.keys() - omitted
+    if file.is_rollback:  # A version has all declarations of its time, but a rollback means only those that it changes.
+        listed = set(changed)
     wanted = after | removals[1].tombstones()
     rollout = await asyncio.to_thread(next_rollout, present, wanted, cluster, identify, listed)
     nodes = [member.node for member in cluster.members]

@@ -316,7 +316,9 @@ class DeclaredResources:
             )
             if is_done and not (is_in_turn and record and record.is_guarded):  # A failed turn would undo it.
                 continue
-            obstacle = HELD if self._mirror.held else f"the rollout is {state}" if is_blocked else ""
+            obstacle = f"the rollout is {state}" if is_blocked else ""
+            if self._mirror.held:
+                obstacle = HELD
             yield reports.removal_item(name, tombstone, entry, record, obstacle)
 
     async def _run_job(self, job: Job) -> None:

@@ -8,6 +8,7 @@ keyed digests: of what is on the host, by which `set` finds its saved copy, and 
 from __future__ import annotations
 
 import grp
+import logging
 import os
 import pwd
 import threading
@@ -30,6 +31,8 @@ from .location import Signature, Snapshot, locate, read_signature
 from .spec import BODY_ATTRIBUTES, Spec, parse_spec
 from .store import Store
 from .templates import Rendering, Templates
+
+log = logging.getLogger(__name__)
 
 SWEEP_SECONDS = 1.0
 SWEPT_FILES_PER_SECOND = 250
@@ -279,8 +282,7 @@ class File(Controller):
             if entry.spec is not None and repr(values) == repr(entry.declared):  # For Python, True equals 1.
                 continue
             if bool(values) != bool(entry.declared) and path != self._changing_path:
-                with suppress(OSError, Failed), locate(path, self._state) as location:
-                    self._store.record_declaration(path, bool(values), location.read)
+                self._record_declaration(path, bool(values))
             entry.declared, entry.spec, entry.rendering, entry.signature = values, None, None, None
             with suppress(Failed):
                 entry.spec = parse_spec(path, values)
@@ -294,6 +296,16 @@ class File(Controller):
         self._templates.retain([spec for spec in specs if spec and spec.body == "Template"])
         with suppress(OSError):  # On a full disk, differences are still reported, and each change says why it fails.
             self._store_paths()
+
+    def _record_declaration(self, path: str, is_declared: bool) -> None:
+        def read() -> Snapshot | None:
+            with locate(path, self._state) as location:
+                return location.read()
+
+        try:
+            self._store.record_declaration(path, is_declared, read)
+        except (OSError, Failed) as error:
+            log.warning("a rollback may give back an outdated original of %s: %s", path, error)
 
     def _examine(self, paths: Collection[str]) -> list[str]:
         """Bring the entries up to date, and return the paths whose reports have changed."""

@@ -179,8 +179,10 @@ class Store:
             history.copies.remove(same)
         if ids[0] == history.original:
             reason = "original"
+        elif same is not None:
+            reason = same.reason
         else:
-            reason = same.reason if same else "previous" if ids[0] in history.written else "edited"
+            reason = "previous" if ids[0] in history.written else "edited"
         if same is not None and same.reason != reason:
             (self.copies_directory(path) / same.name).unlink(missing_ok=True)
             same = None
