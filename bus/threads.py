@@ -1,12 +1,17 @@
-"""The policy for work that an event loop hands to threads. A test harness injects its own."""
+"""Work that an event loop hands to threads, and the policy for it. A test harness injects its own policy."""
 
 from __future__ import annotations
 
+import asyncio
+import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
+
+T = TypeVar("T")
 
 
 class ThreadPolicy(NamedTuple):
@@ -22,3 +27,25 @@ class ThreadPolicy(NamedTuple):
 
 _DEFAULT = ThreadPolicy()
 thread_policy: ContextVar[ThreadPolicy] = ContextVar("thread_policy", default=_DEFAULT)
+
+
+def run_on_daemon_thread(work: Callable[[], T], name: str) -> Future[T]:
+    """Run a function on a thread that does not keep the process from exiting."""
+    result: Future[T] = Future()
+    # A running future cannot be cancelled, so the thread can still set its result after the caller has timed out.
+    result.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            result.set_result(work())
+        except BaseException as error:
+            # A plugin's SystemExit or KeyboardInterrupt must not be raised again in the caller's event loop.
+            result.set_exception(error if isinstance(error, Exception) else RuntimeError(repr(error)))
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return result
+
+
+async def run_detached(work: Callable[[], T], name: str) -> T:
+    """Run blocking `work` on a thread that nothing waits for once the caller is cancelled."""
+    return await asyncio.wrap_future(run_on_daemon_thread(work, name))

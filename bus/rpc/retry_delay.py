@@ -3,14 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from ...errors import CoveyError
+from ...errors import (
+    ConnectionLost,
+    CoveyError,
+    NoQuorum,
+    NoService,
+    NotOnline,
+    Overloaded,
+    ReadOnly,
+    ServiceDied,
+    Timeout,
+    Unreachable,
+)
 from ..backoff import backoff
 
 T = TypeVar("T")
+
+OUTAGES = (ConnectionLost, NoQuorum, NoService, NotOnline, Overloaded, ReadOnly, ServiceDied, Timeout, Unreachable)
+"""The errors of a node or a cluster that is unavailable. Alerts report that, so a retry need not."""
+
+FAILURES_BEFORE_WARNING = 5
 
 
 def jittered(seconds: float) -> float:
@@ -28,6 +45,8 @@ class RetryDelay:
         self._first = first
         self._longest = longest
         self._failures = 0
+        self._errors = 0
+        """The failures that were not outages."""
 
     def take(self) -> float:
         """Count a failure, and return the seconds to wait."""
@@ -39,9 +58,16 @@ class RetryDelay:
         """Sleep after a failure."""
         await asyncio.sleep(self.take())
 
+    async def wait_after(self, error: CoveyError, log: logging.Logger, activity: str) -> None:
+        """Log that `activity` has failed, and sleep. An error that persists and is no outage gives one warning."""
+        self._errors += not isinstance(error, OUTAGES)
+        is_lasting = self._errors == FAILURES_BEFORE_WARNING and not isinstance(error, OUTAGES)
+        log.log(logging.WARNING if is_lasting else logging.DEBUG, "cannot %s: %s", activity, error)
+        await self.wait()
+
     def reset(self) -> None:
         """Start over after a success."""
-        self._failures = 0
+        self._failures = self._errors = 0
 
     async def until_success(
         self, attempt: Callable[[], Awaitable[T]], report: Callable[[CoveyError], object] = lambda error: None

@@ -8,7 +8,7 @@ from contextlib import redirect_stdout
 from functools import partial
 from typing import Any
 
-from ...components.dcm.plugins.inspector import run_on_daemon_thread
+from ...bus.threads import run_on_daemon_thread
 from ...components.dcm.plugins.loading import load_options_model, read_declaration
 from ...components.dcm.settings import INSPECT_TIMEOUT_SECONDS
 from ...config.loading.findings import Finding

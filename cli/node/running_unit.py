@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
-import subprocess
 from pathlib import Path
 
-from ...config.host.systemd import show_unit
-from ...errors import CoveyError, Refused
+from ...bus.threads import run_detached
+from ...config.host.systemd import show_unit, systemctl
+from ...errors import CoveyError, Failed, Refused
 from ..config.commands import load_or_fail
 from ..config.daemon_view import as_daemon, node_file_of
 
@@ -39,8 +38,8 @@ def check_unit(unit: str) -> Path:
 
 async def restart_unit(unit: str) -> None:
     """Restart a unit, and wait until its daemon runs."""
-    process = await asyncio.create_subprocess_exec("systemctl", "restart", "--", unit, stderr=subprocess.PIPE)
-    _, errors = await process.communicate()
-    if process.returncode:
+    try:
+        await run_detached(lambda: systemctl("restart", "--", unit), "restart")
+    except Failed as error:
         hint = f"see `journalctl -u {unit}`; services that were paused for the restart resume when the node is online"
-        raise CoveyError(f"{unit} did not restart: {' '.join(errors.decode(errors='replace').split())}", hint)
+        raise CoveyError(f"{unit} did not restart: {error.message}", hint) from None

@@ -14,7 +14,7 @@ import msgspec
 
 from ...bus.capture.record import Record
 from ...bus.server.interface import call_broker
-from ...components.dcm.plugins.inspector import run_on_daemon_thread
+from ...bus.threads import run_detached
 from ...components.diagnostics.doctor.probes import stopped_node_findings
 from ...components.diagnostics.support.node_report import NodeReport, describe_failure, read_node
 from ...components.diagnostics.support.settings import cluster_file_paths, node_file_paths, redact_settings
@@ -215,9 +215,7 @@ class Collector:
 
         try:
             # A thread that a hung disk has blocked must not keep the command from ending.
-            report = await asyncio.wait_for(
-                asyncio.wrap_future(run_on_daemon_thread(read, "files")), LOCAL_READ_SECONDS
-            )
+            report = await asyncio.wait_for(run_detached(read, "files"), LOCAL_READ_SECONDS)
         except Exception as error:
             report = NodeReport(missing={"": describe_failure(error)})
         self._add_report(directory, report)

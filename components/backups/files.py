@@ -6,7 +6,6 @@ schedules and clusters can therefore share a directory.
 
 from __future__ import annotations
 
-import asyncio
 import os
 import re
 import shutil
@@ -16,10 +15,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from ...bus.threads import thread_policy
+from ...bus.threads import run_detached, thread_policy
 from ...config.atomic_files import sync_directory
 from ...errors import BackupDamaged, CoveyError, Refused
-from ..dcm.plugins.inspector import run_on_daemon_thread
 from ..dcm.settings import FREE_SPACE_LIMITS_BYTES
 from ..registry import administration
 from .interface import BackupFile
@@ -40,7 +38,7 @@ _TEMPORARY_NAME = re.compile(rf"\.{_NAME}\.[0-9a-f]+\.new", re.ASCII)
 async def call_detached(function: Callable[..., Result], *arguments: object) -> Result:
     """Call a function on a thread of its own, so that a hung NFS mount blocks neither other work nor the exit."""
     with thread_policy.get().waiting():
-        return await asyncio.wrap_future(run_on_daemon_thread(lambda: function(*arguments), "backups"))
+        return await run_detached(lambda: function(*arguments), "backups")
 
 
 class Series(NamedTuple):

@@ -222,7 +222,7 @@ async def _online_nodes(local_node: LocalNode) -> list[int]:
 
 
 class ApplicationOwner(SectionOwner):
-    """The `Owner` of the section, and the method with which it waits for the other nodes."""
+    """Plans the section, and waits until the other nodes enforce it."""
 
     def __init__(self, local_node: LocalNode, plugins: PluginList, watcher: Watcher) -> None:
         super().__init__(ApplicationSection(local_node, plugins), local_node.bus)

@@ -26,49 +26,50 @@ from ..interfaces.cluster_file import Change, Effect
 from ..interfaces.dcm import call_dcm
 from ..resources.rpc.failover_rules import DEFINITIONS_PREFIX
 from ..sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
-from ..sections.service import read_stored, revision_of
+from ..sections.section import Section, SectionOwner
+from ..sections.service import read_stored
 from .controller_settings import SWITCH_WAIT_SECONDS, ControllerSettingsHandlers, NodeTrial, call_trials, digest_of
 from .declared_units import read_planned
 
 T = TypeVar("T")
 
-GUARD_KEY = GUARDS + SECTION
+
+class ControllerSection(Section):
+    """The controller settings that all nodes share."""
+
+    name = SECTION
+    prefix = CONTROLLERS_PREFIX
+    omit_if_empty = True
+
+    def encode(self, entry: Any) -> Any:
+        return as_entry(entry)
 
 
-class ControllerSection:
-    """The `Owner` of the controller settings that all nodes share."""
-
-    sections = (SECTION,)
+class ControllerOwner(SectionOwner):
+    """Plans the section with the options of the installed controllers as its model."""
 
     def __init__(self, local_node: LocalNode, plugins: PluginList, handlers: ControllerSettingsHandlers) -> None:
+        super().__init__(ControllerSection(), local_node.bus)
         self._local_node = local_node
-        self._bus = local_node.bus
         self._plugins = plugins
         self._handlers = handlers
 
     async def plan(self, file: ClusterFile) -> Plan:
-        # Read the guard before the entries, so that comparing it covers them.
-        guard_revision = await revision_of(self._bus, GUARD_KEY)
-        stored = await read_stored(self._bus, CONTROLLERS_PREFIX)
-        folder = self._local_node.settings.sections["folder"]
+        current = await self.read()
+        folder, stored = self._local_node.settings.sections["folder"], current.stored[SECTION].values
         parsed = await asyncio.to_thread(
-            lambda: read_section(file.text, file.name, folder, known_options(PluginManager()), stored.values)
+            lambda: read_section(file.text, file.name, folder, known_options(PluginManager()), stored)
         )
-        listed = parsed.written.get(SECTION)
-        desired = {name: as_entry(settings) for name, settings in parsed.entries[SECTION].items()}
-        after, plan = stored.updated(desired, listed, file.prune), Plan()
-        changes = plan.describe(SECTION, stored.values, after, listed)
-        plan.write(stored, after)
-        plan.guard(GUARD_KEY, guard_revision)
+        after, plan = current.updated(parsed, file.prune), Plan()
+        current.plan_changes(plan, parsed, after)
+        changes = plan.changes
         problems = list(self._uninstalled_controllers(changes))
-        if changes:
-            plan.role = Role.ADMIN
         if changes and not problems and not any(finding.severity == "error" for finding in parsed.findings(())):
             problems = await self._check_with_nodes(file, changes, plan)
         plan.findings += await asyncio.to_thread(parsed.findings, problems)
         is_valid = not any(finding.severity == "error" for finding in plan.findings)
         if changes and is_valid and file.role >= Role.ADMIN:  # The nodes read the files that the options name.
-            plan.effects = await self._find_pending_restarts(after)
+            plan.effects = await self._find_pending_restarts(after[SECTION])
         return plan
 
     async def applied(self, changes: list[Change]) -> list[str]:
@@ -87,11 +88,6 @@ class ControllerSection:
             for warning in warnings:
                 nodes_by_warning.setdefault(warning, []).append(node)
         return [f"on {format_some(nodes)}: {warning}" for warning, nodes in nodes_by_warning.items()]
-
-    async def dump(self) -> dict[str, dict[str, Any]]:
-        """Leave an empty section out, so that a node of an older release can apply the dump."""
-        entries = (await read_stored(self._bus, CONTROLLERS_PREFIX)).values
-        return {SECTION: entries} if entries else {}
 
     def _uninstalled_controllers(self, changes: list[Change]) -> Iterator[Problem]:
         """Only a node that has the controller can tell which of its options are secret."""

@@ -19,7 +19,10 @@ from ..sections.plan import ClusterFile, Plan
 
 
 class NetworkSections:
-    """The `Owner` of networks and subnets. `services` returns the services that may have a priority."""
+    """The `Owner` of networks and subnets. `services` returns the services that may have a priority.
+
+    They are no `Section`, because the registry has them as one table by id, which lets them be renamed.
+    """
 
     sections = ("networks", "subnets")
 

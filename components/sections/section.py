@@ -5,34 +5,42 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import msgspec
-from pydantic import BaseModel
 
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
 from ...bus.rpc.service import Request
-from ...config.cluster_file import Sections
-from ...config.declared_resources import DeclarationEntry
-from ...config.fields.field_types import ANY_HOST
-from ...config.fields.quantities import AS_WRITTEN
-from ...config.fields.setting_marks import needed_features
-from ...config.loading.error_locator import Problem
 from ...config.loading.findings import Finding
 from ...controllers.schema.key_notation import names_resource
 from ...errors import Refused
 from ..client.context import ComponentContext
 from ..client.features import require_feature
 from ..interfaces.cluster_file import Change, Effect, Origin
-from .plan import BUILT_IN_SECTIONS, FUNCTION, GUARDS, SERVICE, ClusterFile, Plan, PlannedClass, changes_in
-from .service import OwnerService, commit_settings, read_stored, revision_of
+from ..registry.client import read_prefix
+from .plan import BUILT_IN_SECTIONS, FUNCTION, GUARDS, SERVICE, ClusterFile, Plan, PlannedClass, Stored, changes_in
+from .service import OwnerService, commit_settings, revision_of
+
+# Owners import this module when they start. Most never read a file, so pydantic is imported where it is used.
+if TYPE_CHECKING:
+    from pydantic import BaseModel
+
+    from ...config.cluster_file import Sections
+    from ...config.declared_resources import DeclarationEntry
+    from ...config.loading.error_locator import Problem
+
+
+def _problem(path: Sequence[str | int], *details: Any, **options: Any) -> Problem:
+    from ...config.loading.error_locator import Problem
+
+    return Problem(tuple(path), *details, **options)
 
 
 def unverified(path: Sequence[str | int], subject: str, hint: str = "") -> Problem:
     """Return the warning about something that is unknown without a cluster."""
     message = f"{subject} is not known here, so the cluster must have it; what depends on it was not checked"
-    return Problem(tuple(path), "cluster.unverified", message, hint, "warning")
+    return _problem(path, "cluster.unverified", message, hint, "warning")
 
 
 class SectionDraft:
@@ -61,7 +69,7 @@ class SectionDraft:
 
     def error(self, path: Sequence[str | int], message: str, hint: str = "") -> None:
         """Refuse the file. `path` leads from the section to the value at fault, as in `("web", "nodes", 0)`."""
-        self._problems.append(Problem((self._section, *path), "refused", message, hint))
+        self._problems.append(_problem((self._section, *path), "refused", message, hint))
 
     def warn(self, message: str) -> None:
         """Add a warning to the command's output."""
@@ -95,6 +103,9 @@ class SectionDraft:
 
     async def declares(self, description: Mapping[str, Any], key: str) -> bool:
         """Return whether the same file declares a resource of this class, which may not exist yet."""
+        from ...config.cluster_file import Sections
+        from ...config.declared_resources import DeclarationEntry
+
         if self._declarations is None:
             models = {"resources": DeclarationEntry}
             parsed = await asyncio.to_thread(Sections, self._file.text, self._file.name, models)
@@ -151,6 +162,8 @@ class Section:
 
     def needed_features(self, entry: Any) -> Iterator[tuple[str, str]]:
         """Yield each feature that every node needs for an entry, and what needs it. By default, see `Setting`."""
+        from ...config.fields.setting_marks import needed_features
+
         return ((feature, f"`{setting}`") for feature, setting in needed_features(entry))
 
     async def require_feature(self, bus: Client, feature: str, subject: str) -> None:
@@ -159,6 +172,8 @@ class Section:
 
     def encode(self, entry: Any) -> Any:
         """Return the registry value of an entry. By default it is the entry as written, without default values."""
+        from ...config.fields.quantities import AS_WRITTEN
+
         return entry.model_dump(mode="json", by_alias=True, exclude_defaults=True, context=AS_WRITTEN)
 
     def decode(self, value: Any) -> Any:
@@ -196,59 +211,106 @@ class Section:
 
 async def _read_section(section: Section | type[Section], file: ClusterFile) -> Sections:
     """An entry may name files, such as secrets. They are opened only for a caller who may change the section."""
+    from ...config.cluster_file import Sections
+    from ...config.fields.field_types import ANY_HOST
+
     context = {ANY_HOST: file.role < section.role}
     return await asyncio.to_thread(Sections, file.text, file.name, {section.name: section.entry}, context=context)
 
 
 def check_without_cluster(section: type[Section], file: ClusterFile) -> list[Finding]:
     """Return the findings of a section's model and of its `check_file`."""
+    from ...config.cluster_file import Sections
+
     parsed = Sections(file.text, file.name, {section.name: section.entry})
     draft = SectionDraft(section.name, parsed.entries[section.name], {}, {})
     draft.classes, draft._file = file.classes, file
     section.check_file(draft)
-    warnings = [Problem((section.name,), "refused", each, "", "warning", at_key=True) for each in draft._plan.warnings]
+    warnings = [_problem((section.name,), "refused", each, "", "warning", at_key=True) for each in draft._plan.warnings]
     return parsed.findings([*draft._problems, *warnings])
 
 
-class SectionOwner:
-    """The `Owner` of a `Section`."""
+class StoredSections:
+    """Sections that share the guard key of the first one, as the registry has them. Every plan starts from these."""
 
-    def __init__(self, section: Section, bus: Client) -> None:
+    def __init__(self, sections: Sequence[Section], guard_revision: int, stored: dict[str, Stored]) -> None:
+        self._sections = sections
+        self._guard_revision = guard_revision
+        self.stored = stored
+
+    @classmethod
+    async def read(cls, bus: Client, *sections: Section) -> StoredSections:
+        guard_revision = await revision_of(bus, sections[0].guard)  # Read first, so that it covers the entries.
+        return cls(sections, guard_revision, await _read_entries(bus, sections))
+
+    def updated(self, parsed: Sections, prune: bool) -> dict[str, dict[str, Any]]:
+        """Return the registry values by section and name, as they would be with the entries of a file."""
+        after = {}
+        for section in self._sections:
+            desired = {name: section.encode(entry) for name, entry in parsed.entries[section.name].items()}
+            after[section.name] = self.stored[section.name].updated(desired, parsed.written.get(section.name), prune)
+        return after
+
+    def plan_changes(self, plan: Plan, parsed: Sections, after: Mapping[str, Mapping[str, Any]]) -> None:
+        """Add to a plan the changes that lead to `after`, their registry operations, and the role that they need."""
+        for section in self._sections:
+            stored, wanted = self.stored[section.name], after[section.name]
+            before, listed = _decode_all(section, stored.values), parsed.written.get(section.name)
+            if plan.describe(section.name, before, _decode_all(section, wanted), listed):
+                plan.role = max(plan.role, section.role)
+                plan.write(stored, wanted)
+        if not plan.changes:
+            plan.put, plan.delete = {}, []
+        plan.guard(self._sections[0].guard, self._guard_revision)
+
+
+async def _read_entries(bus: Client, sections: Sequence[Section]) -> dict[str, Stored]:
+    items = await read_prefix(bus, tuple(section.prefix for section in sections))
+    return {section.name: Stored(section.prefix, items) for section in sections}
+
+
+def _decode_all(section: Section, values: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: section.decode(value) for name, value in values.items()}
+
+
+class SectionOwner:
+    """The `Owner` of a `Section`. The core overrides `plan` where it plans more than entries, or several sections."""
+
+    def __init__(self, section: Section, bus: Client, *others: Section) -> None:
         self._section = section
+        self._all_sections = (section, *others)
         self._bus = bus
-        self.sections = (section.name,)
+        self.sections = tuple(each.name for each in self._all_sections)
+
+    async def read(self) -> StoredSections:
+        """Return the sections as they are stored."""
+        return await StoredSections.read(self._bus, *self._all_sections)
 
     async def plan(self, file: ClusterFile) -> Plan:
-        section, name = self._section, self._section.name
-        parsed = await _read_section(section, file)
-        guard_revision = await revision_of(self._bus, section.guard)
-        stored, listed = await read_stored(self._bus, section.prefix), parsed.written.get(name)
-        desired = {key: section.encode(entry) for key, entry in parsed.entries[name].items()}
-        after = stored.updated(desired, listed, file.prune)
-        draft = SectionDraft(name, parsed.entries[name], dict(stored.values), dict(after))
+        name = self._section.name
+        parsed = await _read_section(self._section, file)
+        current = await self.read()
+        after = current.updated(parsed, file.prune)
+        draft = SectionDraft(name, parsed.entries[name], dict(current.stored[name].values), dict(after[name]))
         draft.classes, draft.role, draft._file = file.classes, file.role, file
         await self._check_features(draft)
-        await section.check(draft)
-        plan = draft._plan
-        if plan.describe(name, self._decode_all(stored.values), self._decode_all(after), listed):
-            plan.role = section.role
-            plan.write(stored, after)
-        else:
-            plan.put, plan.delete = {}, []
-        plan.guard(section.guard, guard_revision)
-        plan.findings = await asyncio.to_thread(parsed.findings, draft._problems)
+        await self._section.check(draft)
+        current.plan_changes(draft._plan, parsed, after)
+        draft._plan.findings = await asyncio.to_thread(parsed.findings, draft._problems)
         # A plugin's values may be dates or bytes, which the registry stores as text.
-        return msgspec.convert(msgspec.to_builtins(plan), Plan)
+        return msgspec.convert(msgspec.to_builtins(draft._plan), Plan)
 
     async def applied(self, changes: list[Change]) -> list[str] | None:
         """Do nothing: the component's instances on all nodes learn of changes by watching the registry."""
         return None
 
     async def dump(self) -> dict[str, dict[str, Any]]:
-        stored = await read_stored(self._bus, self._section.prefix)
-        if self._section.omit_if_empty and not stored.values:
-            return {}
-        return {self._section.name: self._decode_all(stored.values)}
+        stored = await _read_entries(self._bus, self._all_sections)
+        return {
+            section.name: _decode_all(section, stored[section.name].values)
+            for section in self._all_sections
+            if stored[section.name].values or not section.omit_if_empty
+        }
 
     async def _check_features(self, draft: SectionDraft) -> None:
         """Refuse the changed entries that use a setting which some node does not know."""
@@ -262,6 +324,3 @@ class SectionOwner:
             except Refused as error:
                 for name in names:
                     draft.error((name,), error.message, error.hint)
-
-    def _decode_all(self, values: dict[str, Any]) -> dict[str, Any]:
-        return {name: self._section.decode(value) for name, value in values.items()}

@@ -14,10 +14,9 @@ from ....controllers.schema.classes import ClassDescription, from_wire
 from ....controllers.schema.selection import field_types
 from ....errors import Refused
 from ...interfaces.cluster_file import Change
-from ...registry.client import read_prefix
-from ...sections.plan import ClusterFile, Plan, Stored, changes_in
-from ...sections.service import revision_of
-from ..definitions import CONDITIONS_PREFIX, DEFINITIONS_GUARD_KEY, RESPONSES_PREFIX
+from ...sections.plan import ClusterFile, Plan, changes_in
+from ...sections.section import Section, SectionOwner
+from ..definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
 from .response_checks import destination_warnings, exposure_warnings, find_unusable_files, needs_admin, require_support
 
 if TYPE_CHECKING:
@@ -25,14 +24,32 @@ if TYPE_CHECKING:
     from .review import Describe
 
 
-class ConditionSections:
-    """The `Owner` of conditions and responses.
+class _DefinitionSection(Section):
+    role = Role.OPERATOR
+
+    def encode(self, entry: Any) -> Any:
+        from ....config.conditions import stored_form
+
+        return stored_form(entry)
+
+    def decode(self, value: Any) -> Any:
+        return written_form(value)
+
+
+class _Conditions(_DefinitionSection):
+    name, prefix = "conditions", CONDITIONS_PREFIX
+
+
+class _Responses(_DefinitionSection):
+    name, prefix = "responses", RESPONSES_PREFIX
+
+
+class ConditionSections(SectionOwner):
+    """Plans conditions and responses together, since the former name the latter.
 
     `class_attributes` and `describe` describe classes, `find_incompatibilities` warns of nodes that cannot evaluate
     conditions, and `delete_records` deletes the history of a deleted condition.
     """
-
-    sections = ("conditions", "responses")
 
     def __init__(
         self,
@@ -42,7 +59,7 @@ class ConditionSections:
         find_incompatibilities: Callable[[Mapping[str, Any]], Awaitable[list[str]]],
         delete_records: Callable[[str], Awaitable[None]],
     ) -> None:
-        self._bus = bus
+        super().__init__(_Conditions(), bus, _Responses())
         self._class_attributes = class_attributes
         self._describe = describe
         self._find_incompatibilities = find_incompatibilities
@@ -50,28 +67,15 @@ class ConditionSections:
 
     async def plan(self, file: ClusterFile) -> Plan:
         from ....config.cluster_file import Sections
-        from ....config.conditions import (
-            ConditionSection,
-            FileWithConditions,
-            ResponseSection,
-            condition_problems,
-            stored_form,
-        )
+        from ....config.conditions import ConditionSection, FileWithConditions, ResponseSection, condition_problems
         from ....config.loading.error_locator import Problem
         from .review import review_definitions
 
         models: dict[str, Any] = {"conditions": ConditionSection, "responses": ResponseSection}
         parsed = await asyncio.to_thread(Sections, file.text, file.name, models, "condition.", base=FileWithConditions)
-        guard_revision, stored = await revision_of(self._bus, DEFINITIONS_GUARD_KEY), await self._read_stored()
-        plan, after = Plan(), {}
-        for section, current in stored.items():
-            wanted = {name: stored_form(entry) for name, entry in parsed.entries[section].items()}
-            after[section] = current.updated(wanted, parsed.written.get(section), file.prune)
-            plan.describe(
-                section, _to_written_form(current.values), _to_written_form(after[section]), parsed.written.get(section)
-            )
-            plan.write(current, after[section])
-        plan.guard(DEFINITIONS_GUARD_KEY, guard_revision)
+        current = await self.read()
+        plan, stored, after = Plan(), current.stored, current.updated(parsed, file.prune)
+        current.plan_changes(plan, parsed, after)
 
         # An unchanged condition is not checked again, so a dump still applies while its class is unavailable.
         declared = parsed.written.get("conditions", {})
@@ -127,13 +131,6 @@ class ConditionSections:
             if (change.section, change.action) == ("conditions", "delete"):
                 await self._delete_records(change.name)
 
-    async def dump(self) -> dict[str, dict[str, Any]]:
-        return {section: _to_written_form(stored.values) for section, stored in (await self._read_stored()).items()}
-
-    async def _read_stored(self) -> dict[str, Stored]:
-        items = await read_prefix(self._bus, (CONDITIONS_PREFIX, RESPONSES_PREFIX))
-        return {"conditions": Stored(CONDITIONS_PREFIX, items), "responses": Stored(RESPONSES_PREFIX, items)}
-
 
 def definition_changes(operations: Sequence[Mapping[str, Any]]) -> list[Change]:
     """Return what registry operations do to the conditions and responses."""
@@ -154,7 +151,3 @@ def written_form(stored: Mapping[str, Any]) -> dict[str, Any]:
     if has_built_in_severity(stored):
         written.setdefault("severity", "warning")
     return written
-
-
-def _to_written_form(values: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: written_form(value) for name, value in values.items()}

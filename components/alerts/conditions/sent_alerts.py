@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ....bus.rpc.client import Client
+from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.wall_clock import current_timestamp
 from ....config.atomic_files import write_atomic
 from ....errors import CoveyError
@@ -95,13 +96,17 @@ class SentAlerts:
 
     async def end_lost_alerts(self, responder: Responder, local_records: Callable[[], Mapping[str, Record]]) -> None:
         """Work until cancelled. `local_records` returns the records that are not kept in the registry, by path."""
+        retry = RetryDelay(CHECK_SECONDS, CHECK_SECONDS)
+        await asyncio.sleep(CHECK_SECONDS)
         while True:
-            await asyncio.sleep(CHECK_SECONDS)
             try:
                 if self._starts and self.definitions.conditions:
                     await self._check(responder, local_records)
             except CoveyError as error:
-                log.debug("cannot compare the alerts that were sent with the registry: %s", error)
+                await retry.wait_after(error, log, "compare the alerts that were sent with the registry")
+            else:
+                retry.reset()
+                await asyncio.sleep(CHECK_SECONDS)
 
     async def _check(self, responder: Responder, local_records: Callable[[], Mapping[str, Record]]) -> None:
         starts = dict(self._starts)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.driver import Background
+from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import wait_for_event
 from ....controllers.api.base import Node
 from ....errors import CoveyError
@@ -211,6 +212,7 @@ class HealthMonitor:
                 return  # The connection has been closed.
 
     async def _follow_undefined_nodes(self) -> None:
+        retry = RetryDelay(MIN_INTERVAL_SECONDS, MIN_INTERVAL_SECONDS)
         while await self._nodes_changed.wait():
             self._nodes_changed.clear()
             assert self._definitions is not None
@@ -221,9 +223,9 @@ class HealthMonitor:
                 undefined = {(number, name) for number, name in self._node_names if number not in names}
                 await end_own_alerts(self._bus, sorted(undefined), self._definitions)
                 self._node_names = (self._node_names - undefined) | set(names.items())
+                retry.reset()
             except CoveyError as error:
-                log.debug("cannot end the alerts of undefined nodes: %s", error)
-                await asyncio.sleep(MIN_INTERVAL_SECONDS)
+                await retry.wait_after(error, log, "end the alerts of undefined nodes")
                 self._nodes_changed.set()
 
     async def _follow_assignment(self) -> None:

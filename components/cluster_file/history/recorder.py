@@ -180,8 +180,7 @@ class SettingsHistory:
                         await self.catch_up(PLUGIN_WAIT_SECONDS[1])
                         retry.reset()
             except CoveyError as error:
-                log.debug("cannot record the history of the settings: %s", error)
-                await retry.wait()
+                await retry.wait_after(error, log, "record the history of the settings")
 
     # --- reading ----------------------------------------------------------------------------------------------
 

@@ -59,8 +59,7 @@ class FeatureHandlers:
             try:
                 await advertise_features(self._local_node.bus, node.number, node.definition_id, features)
             except CoveyError as error:
-                log.debug("cannot advertise this node's features: %s", error)
-                await retry.wait()
+                await retry.wait_after(error, log, "advertise this node's features")
             else:
                 advertised = boot_id, features
                 retry.reset()

@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import Any
 
 from ....bus import loop
+from ....bus.threads import run_on_daemon_thread
 from ....errors import PluginError
-from ...dcm.plugins.inspector import run_on_daemon_thread
 
 
 class ComponentThreads:

@@ -16,7 +16,7 @@ from ....plugins.hookspecs import Component
 from ....plugins.manager import PluginManager
 from ...cluster_file.application_section import ApplicationOwner
 from ...cluster_file.apply import ClusterFileHandlers
-from ...cluster_file.controller_section import ControllerSection
+from ...cluster_file.controller_section import ControllerOwner
 from ...cluster_file.controller_settings import ControllerSettingsHandlers
 from ...cluster_file.drift.handlers import DriftHandlers
 from ...cluster_file.drift.local_report import LocalReporter
@@ -122,7 +122,7 @@ async def main(context: DcmContext) -> None:
     owners: SectionOwners = SectionOwners(
         rpc,
         host,
-        ControllerSection(local_node, plugins, controller_settings),
+        ControllerOwner(local_node, plugins, controller_settings),
         NetworkSections(local_node, watcher, networks.services),
         applications,
     )

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from ....bus.threads import run_detached
 from ....config.cluster import ClusterSection, Server
 from ....config.host.host_addresses import interface_ips
 from ....errors import CoveyError
 from ...registry.administration import stored_clusters
 from ..membership.stored_clusters import advice, describe, was_served_by
-from ..network.resolver import lookup_host, run_detached
+from ..network.resolver import lookup_host
 from ..node.state import LocalNode
 from ..settings import BOOTSTRAP_LISTEN_SECONDS, HELLO_GRACE_SECONDS, MAX_HELLO_ADDRESSES
 from .datagrams import Contact, HelloListener, contact_server
@@ -113,7 +114,9 @@ class Surveyor:
         """
         local_node = self._local_node
         try:
-            clusters = await run_detached(lambda: stored_clusters(local_node.settings.sections.get("registry")))
+            clusters = await run_detached(
+                lambda: stored_clusters(local_node.settings.sections.get("registry")), "survey"
+            )
         except CoveyError as error:
             return str(error), False
         original = await asyncio.to_thread(local_node.host.read_original_id) if clusters else None

@@ -7,10 +7,10 @@ import logging
 from collections.abc import Callable, Mapping
 
 from ....bus.server.interface import call_broker
+from ....bus.threads import run_detached
 from ....config.host.adapter_selection import Selection, is_fixed
 from ....config.host.host_addresses import non_loopback
 from ....errors import CoveyError
-from ..network.resolver import run_detached
 from ..node.state import LocalNode
 
 log = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ class AdapterMonitor:
         while not (bound and is_fixed(self._adapters) and not local_node.host.selection.missing):
             await asyncio.sleep(SCAN_INTERVALS_SECONDS[bound and not local_node.host.selection.missing])
             try:
-                selection = await run_detached(lambda: local_node.host.scan_adapters(local_node.replica))
+                selection = await run_detached(lambda: local_node.host.scan_adapters(local_node.replica), "adapters")
             except OSError as error:
                 self._warn_once(f"cannot list this host's addresses: {error}")
                 continue

@@ -45,7 +45,7 @@ def find_crash_loops(directory: Path) -> tuple[str, ...]:
     now = wall_clock.now()
     recent: dict[str, list[_Crash]] = {}
     for file in sorted(directory.glob("*.json")):
-        with suppress(CoveyError):
+        with suppress(CoveyError):  # A damaged record is one crash less, and a loop soon writes more.
             crash = read_document(file, "crash", _Crash)
             if crash is not None and 0 <= (now - crash.at).total_seconds() < LOOP_WINDOW_SECONDS:
                 recent.setdefault(crash.name, []).append(crash)

@@ -56,8 +56,7 @@ class Watcher:
             try:
                 await self._watch_cluster(self._local_node.cluster_id, retry)
             except CoveyError as error:
-                log.debug("cannot watch the global configuration: %s", error)
-                await retry.wait()
+                await retry.wait_after(error, log, "watch the global configuration")
 
     async def _watch_cluster(self, cluster_id: str, retry: RetryDelay) -> None:
         """Apply the changes of one cluster's configuration until the node leaves that cluster."""

@@ -9,7 +9,6 @@ import asyncio
 import os
 import signal
 import sys
-import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
@@ -18,7 +17,7 @@ from typing import TypeVar, get_type_hints
 
 import msgspec
 
-from ....bus.threads import thread_policy
+from ....bus.threads import run_on_daemon_thread, thread_policy
 from ....errors import PluginError
 from ....plugins.manager import PluginManager
 from ...interfaces.cluster_file import Contributions
@@ -96,23 +95,6 @@ class ThreadInspector:
         with suppress(TimeoutError), thread_policy.get().waiting():
             return await asyncio.wait_for(asyncio.wrap_future(result), INSPECT_TIMEOUT_SECONDS)
         return _TIMED_OUT
-
-
-def run_on_daemon_thread(work: Callable[[], T], name: str) -> Future[T]:
-    """Run a function on a thread that does not keep the process from exiting."""
-    result: Future[T] = Future()
-    # A running future cannot be cancelled, so the thread can still set its result after the caller has timed out.
-    result.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            result.set_result(work())
-        except BaseException as error:
-            # A plugin's SystemExit or KeyboardInterrupt must not be raised again in the caller's event loop.
-            result.set_exception(error if isinstance(error, Exception) else RuntimeError(repr(error)))
-
-    threading.Thread(target=run, name=name, daemon=True).start()
-    return result
 
 
 def answer_request(moved_modules: Mapping[str, str]) -> None:

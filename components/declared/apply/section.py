@@ -25,7 +25,7 @@ from ...resources.change_roles import requires_admin
 from ...resources.messages import SERVICE
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan
-from ...sections.service import read_stored, revision_of
+from ...sections.section import Section, SectionOwner, unverified
 from ..model.declaration import (
     FEATURE,
     GUARD_KEY,
@@ -72,30 +72,34 @@ class _PeerMethods(Protocol):
 _call_peer = Interface(SERVICE, _PeerMethods)
 
 
-class DeclarationSection:
-    """The `Owner` of the declared resources."""
+class _Resources(Section):
+    name, prefix = SECTION, PREFIX
+    role = Role.OPERATOR
+    omit_if_empty = True
 
-    sections = (SECTION,)
+
+class DeclarationSection(SectionOwner):
+    """Plans the declared resources, together with their contents, removals and rollout."""
 
     def __init__(self, bus: Client, variants: ClassVariants, contents: ContentStore, rollouts: RolloutDriver) -> None:
+        super().__init__(_Resources(), bus)
         self._contents = contents
-        self._bus = bus
         self._rollouts = rollouts
         self._variants = variants
 
     async def plan(self, file: ClusterFile) -> Plan:
         parsed, wanted = await asyncio.to_thread(_parse, file)
-        guard_revision, stored = await revision_of(self._bus, GUARD_KEY), await read_stored(self._bus, PREFIX)
+        current = await self.read()
+        stored = current.stored[SECTION]
         resolved, content_plan = await self._contents.resolve(file, wanted, stored.values)
         await self._variants.wait_for_reports()
         review = await Review.load(self._bus, self._variants, file, stored.values, resolved.entries)
         wanted = await review.revise(self._bus, resolved.entries, stored.values)
         after = stored.updated(wanted, parsed.written.get(SECTION), file.prune)
         plan = Plan(follow_up=[SECTION] if after else [])
-        changes = plan.describe(SECTION, stored.values, after, parsed.written.get(SECTION))
-        plan.write(stored, after)
-        plan.compare.clear()  # Only an apply writes declarations, so the guard covers them all.
-        plan.guard(GUARD_KEY, guard_revision)
+        current.plan_changes(plan, parsed, {SECTION: after})
+        plan.compare = {GUARD_KEY: plan.compare[GUARD_KEY]}  # Only an apply writes declarations, so this covers all.
+        changes = list(plan.changes)
         plan.merge(content_plan)
         if any(needs_admin(change.before, change.after) for change in changes):
             plan.role = Role.ADMIN
@@ -146,8 +150,7 @@ class DeclarationSection:
                 await _call_peer(OneWay(self._bus), node=node).declared_start_over()
 
     async def dump(self) -> dict[str, dict[str, Any]]:
-        """Leave an empty section out, so that a node of an older release can apply the dump."""
-        entries = (await read_stored(self._bus, PREFIX)).values
+        entries = (await super().dump()).get(SECTION, {})
         return {SECTION: {name: without_approval(entry) for name, entry in entries.items()}} if entries else {}
 
     async def _check(
@@ -239,7 +242,6 @@ class DeclarationSection:
 
 def check_declarations(file: ClusterFile) -> list[Finding]:
     """Validate the section without a cluster. The nodes that it names are taken to exist."""
-    from ...sections.section import unverified
 
     parsed, wanted = _parse(file)
     descriptions = {cls: from_wire(planned.description) for cls, planned in file.classes.items()}
@@ -327,7 +329,6 @@ def _find_problems(
 
     With `is_local` there is no cluster, which may have further classes and declarations.
     """
-    from ...sections.section import unverified
 
     descriptions = {cls: [description for description, _ in variants] for cls, variants in classes.items()}
     for path, message, hint, unknown in find_mistakes(declarations, changed, descriptions, nodes):

@@ -202,8 +202,7 @@ class RolloutDriver:
                 await self._store_report()
                 await self._advance()
             except CoveyError as error:
-                log.debug("cannot advance the rollout: %s", error)
-                await retry.wait()
+                await retry.wait_after(error, log, "advance the rollout")
                 continue
             retry.reset()
             await wait_for_event(self._mirror.rollout_changed, TICK_SECONDS)

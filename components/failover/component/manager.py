@@ -224,8 +224,7 @@ class Manager:
                     await self._advertise_version()
                     advertised = True
             except covey.CoveyError as error:
-                log.debug("cannot publish this node's report: %s", error)
-                await retry.wait()
+                await retry.wait_after(error, log, "publish this node's report")
                 continue
             retry.reset()
             await self._wait("report", REFRESH_SECONDS)

@@ -228,12 +228,9 @@ class Changer:
     def _reload_units(self) -> None:
         if not self._unfinished.reload:
             return
-        from ...commands.subprocesses import run_command
+        from ...commands.systemctl import run_systemctl
 
-        command = ["systemctl", "--no-ask-password", "daemon-reload"]
-        result = run_command(command, env=self._environment(), timeout=COMMAND_TIMEOUT_SECONDS)
-        if result.code != 0:
-            raise Failed(f"systemctl daemon-reload: {result.reason}")
+        run_systemctl("daemon-reload", env=self._environment(), timeout=COMMAND_TIMEOUT_SECONDS)
         self._unfinished.reload = False
         with suppress(OSError):  # At worst, the next start reloads once more.
             self._store.dump(_OWED, self._unfinished)

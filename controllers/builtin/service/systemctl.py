@@ -22,14 +22,10 @@ class Systemctl:
 
     def run(self, verb: str, *arguments: str) -> str:
         """Run a command and return its output."""
-        from ...commands import subprocesses
+        from ...commands.systemctl import run_systemctl
 
-        command = ["systemctl", "--no-pager", "--no-ask-password", verb, *arguments]
         timeout = round(max(self._deadline - time.monotonic(), 0.0), 1)
-        result = subprocesses.run_command(command, env=self._environment, timeout=timeout, max_output=self._max_output)
-        if result.code != 0:
-            raise Failed(f"systemctl {verb}: {result.reason}")
-        return result.output
+        return run_systemctl(verb, *arguments, env=self._environment, timeout=timeout, max_output=self._max_output)
 
     def show(self, names: Iterable[str]) -> dict[str, Unit]:
         """Return the units with these names or patterns. Without `--all`, a pattern would skip inactive ones."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 
 from covey.bus.backoff import backoff
 from covey.bus.rpc.retry_delay import RetryDelay
 from covey.bus.virtual_clock import VirtualClockLoop
+from covey.errors import Malformed, NoQuorum
 
 
 def test_delays_double_up_to_the_limit_differ_and_start_over() -> None:
@@ -27,3 +29,13 @@ def test_delays_double_up_to_the_limit_differ_and_start_over() -> None:
 
 def test_backoff_stays_at_the_maximum_after_any_number_of_failures() -> None:
     assert [backoff(0.5, 3.0, failures) for failures in (0, 1, 2, 3, 100_000)] == [0.5, 1.0, 2.0, 3.0, 3.0]
+
+
+def test_a_lasting_error_gives_one_warning_unless_it_is_an_outage(caplog) -> None:
+    retry, log = RetryDelay(1.0, 8.0), logging.getLogger("test")
+    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
+        for error in [NoQuorum("no quorum")] * 10 + [Malformed("it is damaged"), NoQuorum("no quorum")] * 10:
+            runner.run(retry.wait_after(error, log, "read it"))
+    warnings = [record for record in caplog.records if record.levelno == logging.WARNING]
+    caplog.clear()
+    assert ["cannot read it: it is damaged" in record.getMessage() for record in warnings] == [True]
