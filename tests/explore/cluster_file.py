@@ -271,6 +271,14 @@ def break_page(file: Document, initial: Document) -> None:
     _declared("page", file, initial)["values"]["Content"] = BROKEN_CONTENT
 
 
+@_edit("files", good=False, broken=True)
+def move_page(is_broken: bool, file: Document, initial: Document) -> None:
+    page = file["resources"]["page"]
+    for values in (page["values"], *page["per_node"].values()):
+        values["Path"] = values["Path"].removesuffix(".moved") + ".moved" * values["Path"].endswith("page")
+    page["values"]["Content"] = BROKEN_CONTENT if is_broken else "the moved page\n"
+
+
 @_edit("files")
 def change_port(file: Document, initial: Document) -> None:
     _declared("upstreams", file, initial)["values"]["Variables"]["port"] += 1

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 import yaml
+from covey.bus.rpc.client import connect
+from covey.components.interfaces.hold import REMOVALS_KEY
 from covey.errors import InvalidFile
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package
@@ -121,9 +123,10 @@ def sites(cluster, tmp_path, monkeypatch):
     del sys.modules["web"]
 
 
-def test_a_rename_with_a_typo_is_undone_and_parked_until_its_correction(sites):
-    sites.apply(sites.file("shop", "good"))
-    sites.apply(sites.file("store", "typo"), prune=True, undefine=sites.removals("shop"))
+@pytest.mark.parametrize("keys", [GUARDED, RESTART], ids=["rollout", "plain"])
+def test_a_rename_with_a_typo_is_undone_and_parked_until_its_correction(sites, keys):
+    sites.apply(sites.file("shop", "good", keys))
+    sites.apply(sites.file("store", "typo", keys), prune=True, undefine=sites.removals("shop"))
     assert (sites.status["state"], sites.on_disk) == ("halted", [{"shop": "good"}] * 3)
     assert sites.web.restarts[3:] == [("n1", "typo"), ("n1", "good")]
 
@@ -210,12 +213,30 @@ def test_an_offline_node_removes_a_file_whose_absence_is_no_longer_declared(site
     assert (sites.on_disk, sites.cluster[1].call("resources", "declared")["items"]) == ([{}] * 3, [])
 
 
-def test_a_change_to_a_stopped_service_is_checked_by_its_next_start(sites):
+def define_stopped_service(sites):
     sites.apply(sites.file("shop", "good"))
     sites.web.running.clear()
     service = {"resources": [{"class": "Server", "key": "web", "running": "Up == true"}], "restarts": 0}
     sites.run("dcm", "cluster_apply", 8, text=yaml.safe_dump({"covey": 1, "failover": {"web": service}}), file="f")
     sites.run("failover", "stop", name="web")
+
+
+def test_an_unchecked_removal_stays_when_a_restore_forgets_it(sites):
+    define_stopped_service(sites)
+    sites.apply(sites.file("store", "better"), prune=True, undefine=sites.removals("shop"))
+    assert (sites.status["state"], sites.on_disk) == ("waiting", [{"store": "better"}] * 3)
+
+    async def forget():
+        async with connect(sites.node.state, component=True) as bus:
+            await bus.call("registry", "delete", key=REMOVALS_KEY)
+
+    sites.node.run(forget())
+    sites.node.clock.advance("10s")
+    assert sites.on_disk == [{"store": "better"}] * 3
+
+
+def test_a_change_to_a_stopped_service_is_checked_by_its_next_start(sites):
+    define_stopped_service(sites)
     sites.apply(sites.file("shop", "typo"))
     assert (sites.status["state"], sites.status["unchecked"]) == ("waiting", ["shop"])
     assert sites.on_disk == [{"shop": "typo"}] * 3

@@ -6,6 +6,7 @@
 import os
 
 import pytest
+from covey.components.declared.node import planner
 from covey.components.declared.node.convergence import Convergence
 from covey.components.declared.node.planner import ClassPlanner
 from covey.components.declared.rollouts import succession, turns
@@ -23,8 +24,8 @@ def test_each_promise_holds(block):
             pytest.fail(f"play({seed % 6}, {episode}) breaks {play(seed % 6, episode)}")
 
 
-def take_for_granted(planner, now, entry, assessment, *_):
-    planner.record_of(entry).is_unseen = False
+def take_for_granted(self, now, entry, assessment, *_):
+    self.record_of(entry).is_unseen = False
     return assessment
 
 
@@ -39,6 +40,7 @@ RULES = {
         [("rename", 1, 20)],
     ),
     "a removal awaits the check": (Convergence, "_postponement", lambda *_: None, 1, [("drop_database", 1, 20)]),
+    "an original is given back": (planner, "can_undo", lambda _: False, 1, [("adopt", 0, 20), ("roll_back", 0, 20)]),
     "a rollback is a turn": (succession, "_doubtful", lambda *_: (), 5, [("edit", 2, 20), ("roll_back", 0, 8)]),
     "a halt is parked": (succession, "_park", lambda *_: {}, 1, [("edit", 1, 20), ("other_team", 0, 8)]),
 }
@@ -56,6 +58,7 @@ def test_an_episode_breaks_without_each_rule(rule, monkeypatch):
     ("variant", "episode"),
     [
         (2, [("rename", 3, 2), ("other_team", 4, 20), ("other_team", 9, 1)]),
+        (0, [("rename", 4, 8), ("rename", 9, 20)]),
         (2, [("drop_database", 1, 2), ("stop_or_start", 8, 2)]),
         (0, [("power", 1, 20), ("edit", 2, 20), ("rename", 0, 4), ("stop_or_start", 7, 20)]),
         (1, [("rename", 4, 4), ("retry", 3, 2), ("rename", 2, 0)]),

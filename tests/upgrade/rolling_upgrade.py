@@ -452,6 +452,35 @@ def test_declarations_pending_webhooks_history_and_schedules_survive_a_rolling_u
         assert [row["version"] for row in nodes[0].covey("cluster", "history", "-o", "json").data] == [1, 2, 3]
 
 
+def test_a_cluster_is_upgraded_in_the_middle_of_a_halted_rollout(tmp_path: Path) -> None:
+    with nodes_of(*[V0_4] * 3, isolation="inline", hardware=True) as cluster:
+        nodes = form_with_three_servers(cluster)
+        paths = {node.name: tmp_path / f"{node.name}.conf" for node in nodes}
+        check = ["sh", "-c", f'! grep -q broken "{tmp_path}/$COVEY_NODE_NAME.conf"']
+
+        def write(text: str) -> str:
+            site = {"class": "File", "values": {"Content": text}, "rollout": {"check": check}}
+            site["per_node"] = {name: {"Path": str(path)} for name, path in paths.items()}
+            (tmp_path / "cluster.yaml").write_text(json.dumps({"covey": 1, "resources": {"site": site}}))
+            return str(tmp_path / "cluster.yaml")
+
+        def texts() -> set[str]:
+            return {path.read_text() for path in paths.values()}
+
+        for node in nodes:
+            node.wait_discovered()
+        assert run_released(V0_4, nodes[2], "cluster", "apply", write("good"), "--wait").returncode == 0
+        assert run_released(V0_4, nodes[2], "cluster", "apply", write("broken"), "--wait").returncode == 1
+        for node in nodes:
+            upgrade(node)
+            cluster.wait_voting(1, 2, 3)
+            node.wait_discovered()
+            assert {each.call("resources", "rollout_status")["state"] for each in nodes} == {"halted"}
+            assert texts() == {"good"}
+        assert nodes[2].covey("cluster", "apply", write("fixed"), "--wait", timeout=90).code == 0
+        assert texts() == {"fixed"}
+
+
 @contextmanager
 def released_service(*versions: str) -> Iterator[Flags]:
     """Yield a cluster whose only registry server is n1, with the service `web` running on n2."""

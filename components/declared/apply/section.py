@@ -28,6 +28,7 @@ from ...sections.plan import ClusterFile, Plan
 from ...sections.section import Section, SectionOwner, unverified
 from ..model.declaration import (
     FEATURE,
+    FILE_CLASS,
     GUARD_KEY,
     MAX_DECLARATIONS,
     MAX_SECTION_BYTES,
@@ -234,7 +235,9 @@ class DeclarationSection(SectionOwner):
                         f"the failed resources/{row.name} has defined {resource} on {node}, which stays in effect "
                         f"unless you use --undefine, or run `covey resource undefine {resource} --node {node}`"
                     )
-        for each in (each for each in grouped.values() if file.is_rollback and each.is_adopted and each.cls == "File"):
+        for each in (
+            each for each in grouped.values() if file.is_rollback and each.is_adopted and each.cls == FILE_CLASS
+        ):
             if (each.cls, each.key, each.nodes[0]) not in file.undefine:
                 warnings.append(f"File {each.key} stays as it is; with --undefine, covey gives back what it has found")
         return [grouped[identity] for identity in sorted(grouped)]

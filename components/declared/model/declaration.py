@@ -34,6 +34,7 @@ PREFIX = "/declared/"
 """A `Declaration` for each name."""
 
 GUARD_KEY = GUARDS + SECTION
+FILE_CLASS = "File"
 """Rewritten with every change of the declarations, so its revision identifies their state."""
 
 MAX_DECLARATIONS = 2000
@@ -153,7 +154,7 @@ def source_name(name: str) -> str:
 
 def can_undo(description: ClassDescription | None) -> bool:
     """Return whether creating and removing a resource can be undone. Only covey's own class `File` saves copies."""
-    if description is None or (description.name, description.controller) != ("File", "file"):
+    if description is None or (description.name, description.controller) != (FILE_CLASS, "file"):
         return False
     return getattr(description.attribute("Template"), "type", "") == "content"
 

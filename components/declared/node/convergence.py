@@ -13,7 +13,7 @@ from typing import NamedTuple
 from ....config.suggestions import format_some
 from ....controllers.schema.key_notation import names_resource, to_key_text
 from ..model.assignment import Assignment, Outcome, Turn
-from ..model.declaration import Declaration, RolloutPolicy, Trigger, can_undo, removal_group, source_name
+from ..model.declaration import FILE_CLASS, Declaration, RolloutPolicy, Trigger, can_undo, removal_group, source_name
 from ..model.order import stages
 from .entries import Entry, Observation, Wait, Work
 from .planner import ClassPlanner
@@ -114,8 +114,8 @@ class Convergence:
         self, now: float, node_name: str, assignment: Assignment, since: float, applied: Mapping[str, str]
     ) -> None:
         """Replace the declarations. A changed one needs a discovery that began at `since` or later."""
-        self.node_name, self._reserved = node_name, assignment.reserved
         self._keep_passed_changes(assignment)
+        self.node_name, self._reserved = node_name, assignment.reserved
         by_class: dict[str, dict[str, Declaration]] = {}
         for name, declaration in assignment.declarations.items():
             by_class.setdefault(declaration.cls, {})[name] = declaration
@@ -137,11 +137,17 @@ class Convergence:
         if not (state and state.reported and not state.reported.failed) or assignment.turn == state.turn:
             return
         removed = {source_name(name) for name, each in assignment.declarations.items() if each.tombstone}
-        for name in (state.turn.names & self.entries.keys()) - state.reported.absent - assignment.reserved:
+        for name in (state.turn.names & self.entries.keys()) - self._reserved - assignment.reserved:
             entry = self.entries[name]
             is_settled = assignment.turn is None and assignment.declarations.get(name) == entry.declaration
             if (is_settled or name in removed) and self.record_of(name).is_verified:
                 self.planners[entry.declaration.cls].close(entry.id)
+
+    def settle_removals(self) -> None:
+        """Keep the removals that were carried out. Otherwise the loss of a tombstone would bring its file back."""
+        for record in (record for records in self._records.values() for record in records.values()):
+            if record.phase == "open" and record.removed:
+                record.is_guarded, record.found = False, {}
 
     def start_over(self, now: float) -> None:
         """Compare everything with a new discovery, and retry what has failed and is not given up."""
@@ -431,10 +437,16 @@ class Convergence:
         if turn is not None:
             policies = [self.entries[name].declaration.rollout for name in turn.names & self.entries.keys()]
             timeout = max(each.timeout_seconds for each in [*filter(None, policies)] or [RolloutPolicy()])
-            self._turn = _TurnState(turn, now, timeout, any(policies))
+            self._turn = _TurnState(turn, now, timeout, any(policies) or self._replaces_file(turn))
             for planner in self.planners.values():
                 planner.start_over(since, turn.names, turn.id)
                 planner.forget_errors(turn.names)
+
+    def _replaces_file(self, turn: Turn) -> bool:
+        """A file is removed before its successor is tried, so a failure must bring it back even without `rollout:`."""
+        files = [self.entries[name].declaration for name in turn.names & self.entries.keys()]
+        files = [each for each in files if each.cls == FILE_CLASS]
+        return any(each.tombstone for each in files) and not all(each.tombstone for each in files)
 
     def _share_turn(self) -> None:
         """A turn with one `rollout` is guarded as a whole, because its check judges all its changes."""

@@ -99,11 +99,14 @@ class Entry:
     wait: Wait | None = None
     changed_at: float = -math.inf
     grace_until: float | None = None
+    _version: tuple[Declaration, str] | None = None
 
     @property
     def version(self) -> str:
         """Identifies the whole declaration. The order of a tombstone changes as others are carried out."""
-        return digest(self.declaration.tombstone or self.declaration)
+        if self._version is None or self._version[0] is not self.declaration:
+            self._version = self.declaration, digest(self.declaration.tombstone or self.declaration)
+        return self._version[1]
 
     @property
     def is_postponed(self) -> bool:

@@ -256,6 +256,8 @@ class DeclaredResources:
             assignment = assignment._replace(turn=None)
         self.view.update(assignment.declarations | self._mirror.tombstones)
         digests = self._mirror.applied.digests if is_first else {}
+        if self._mirror.has_lost_removals:
+            self._convergence.settle_removals()
         self._convergence.assign(now, self._node_name, assignment, since, digests)
         for cls in self._convergence.planners.keys() - self._reconcilers.keys():
             self._reconcilers[cls] = ClassReconciler(cls, self._convergence, self._surroundings)

@@ -67,6 +67,11 @@ class DeclarationMirror:
         return HOLD_KEY in self._fencing.values
 
     @property
+    def has_lost_removals(self) -> bool:
+        """Whether a restore may have deleted pending removals. Nothing else deletes their key."""
+        return REMOVALS_KEY not in self._fencing.values
+
+    @property
     def failover_items(self) -> list[RegistryEntry]:
         """The definitions and states of the failover services."""
         keys = [key for key in self._fencing.values if key.startswith((DEFINITIONS_PREFIX, STATES_PREFIX))]

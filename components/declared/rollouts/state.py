@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ..model.assignment import Assignment, Turn
-from ..model.declaration import Declaration
+from ..model.declaration import FILE_CLASS, Declaration
 
 RolloutState = Literal["none", "running", "stuck", "halted", "waiting", "complete"]
 TurnState = Literal["applying", "failing", "done", "failed", "lost", "offline"]
@@ -174,7 +174,7 @@ class Rollout:
         others = [name for name in self.pending(node) if not self.wanted[name].tombstone] if removals else []
         is_behind = not all(self.has_wanted(name, node) for name in others)
         is_unchecked = not self.progress.unchecked.keys().isdisjoint(others)
-        return [name for name in removals if is_behind or (is_unchecked and declarations[name].cls != "File")]
+        return [name for name in removals if is_behind or (is_unchecked and declarations[name].cls != FILE_CLASS)]
 
     def pending(self, node: Node) -> frozenset[str]:
         """Return the declarations for which a node needs a turn in this rollout, even if it has had it."""

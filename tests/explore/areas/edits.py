@@ -101,6 +101,14 @@ class Edits(Area):
     async def edit_files(self, edit: str, undefine: bool, wait: bool) -> None:
         await self._apply(edit, "--prune --undefine" if undefine else "--prune", options="--wait" * wait)
 
+    @step("files", weight=4, commands=_APPLY, edit=("move-page-good", "move-page-broken"), roll_back=(False, True))
+    async def rename_file(self, edit: str, roll_back: bool) -> None:
+        """`Files` checks that each host has the page under one of its paths throughout."""
+        await self._apply("change-page", "", options="--wait")
+        await self._apply(edit, "--prune --undefine", options="--wait")
+        if roll_back and (history := await self.world.query("dcm", "cluster_history")):
+            await self._change(f"cluster rollback {history[-1]['version'] - 1} --undefine", options="--wait")
+
     @step("alerts", weight=5, commands=_APPLY, edit=_edits_of("conditions", "responses", "backups", "networks"))
     async def edit_other_sections(self, edit: str) -> None:
         await self._apply(edit, "--prune")

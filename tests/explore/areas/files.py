@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import math
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from ..world import Area
 from .declared import Declared
 
 FILES = ("page", "upstreams")
+MAX_MISSING_SECONDS = 30.0
 
 
 class Files(Area):
@@ -59,12 +61,22 @@ class Files(Area):
             world.check_for_secrets("bundle", gzip.decompress(bundle.read_bytes()).decode(errors="replace"))
 
     async def _follow_pages(self) -> None:
-        """`Validate` checks a copy, so the broken page must not be in place even for a moment."""
+        """`Validate` checks a copy, so the broken page is never in place. A host keeps a page that is declared."""
+        world, seen_at = self.world, {}
         while True:
             await asyncio.sleep(0.5)
-            for name, host in self.world.hosts.items():
-                if BROKEN in (host.read(str(self._path(name, "page"))) or ""):
-                    self.world.report("invalid-file-in-place", f"{name} has the page that its validation rejects")
+            for name, host in world.hosts.items():
+                texts = [host.read(str(self._path(name, each))) for each in ("page", "page.moved")]
+                if BROKEN in "".join(filter(None, texts)):
+                    world.report("invalid-file-in-place", f"{name} has the page that its validation rejects")
+                if "page" not in world.settings.get("resources", {}):
+                    seen_at.clear()
+                elif any(texts):
+                    seen_at[name] = world.now()
+                elif world.now() > seen_at.get(name, math.inf) + MAX_MISSING_SECONDS:
+                    missing_since = seen_at.pop(name)
+                    if world.area(Declared).is_undisturbed_since(missing_since):
+                        world.report("renamed-file-lost", f"{name} has the page under neither of its paths")
 
     async def check(self) -> None:
         self.world.tags |= {"upstreams"} & self.world.settings.get("resources", {}).keys()

@@ -12,7 +12,7 @@ from covey.components.declared.node.planner import ClassPlanner, Observation
 from covey.components.declared.node.record import Records
 from covey.components.declared.rollouts.state import Node, Report
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
-from covey.controllers.schema.content import LAST_REMOVED
+from covey.controllers.schema.content import LAST_REMOVED, ORIGINAL
 
 
 class Text:
@@ -50,6 +50,7 @@ class Host:
         self.world, self.number, self.name = world, number, f"n{number}"
         self.resources = resources
         self.removed = {}
+        self.originals = {"config": resources["File"]["config"]}
         self.live = None
         self.is_online = True
         self.disk = msgspec.msgpack.encode({})
@@ -141,11 +142,14 @@ class Host:
     def _change(self, request):
         resources, path = self.resources[request.cls], request.values.get("Path") or self.paths[request.id]
         text = request.values.get("Content")
-        if request.what == "undefine" or request.values.get("Type") == "absent":
+        if text == ORIGINAL and path in self.originals:
+            self.removed[path] = resources.get(path)
+            resources[path] = text = self.originals[path]
+        elif request.what == "undefine" or request.values.get("Type") == "absent" or text == ORIGINAL:
             self.removed[path], text = resources.pop(path, None), None
             self.world.note_removal(self, request.cls)
         elif text == LAST_REMOVED:
-            if text := resources.get(path) or self.removed.get(path):
+            if text := self.removed.get(path) or resources.get(path):
                 resources[path] = text
         elif kind(text) != Text.IGNORED:
             resources[path] = text

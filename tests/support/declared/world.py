@@ -21,12 +21,14 @@ from support.declared.hosts import Host, Text, kind
 RESTART = Trigger(cls="Unit", key="web", action="Restart")
 POLICIES = [RolloutPolicy(check=("probe",), timeout="20s"), RolloutPolicy(at_once=1, check=("probe",), timeout="20s")]
 SETTLE_SECONDS = 90
+PACKAGED = "good as packaged"
 TEXTS = [Text.GOOD, Text.BAD, Text.FATAL, Text.IGNORED]
 OPERATIONS = {
     "edit": 4,
     "rename": 3,
     "drop_database": 1,
     "other_team": 2,
+    "adopt": 1,
     "roll_back": 2,
     "retry": 1,
     "stop_or_start": 2,
@@ -53,7 +55,8 @@ class World:
         self.history = [self.declarations]
         self.removals = Removals([], {str(number): f"id{number}" for number in (1, 2, 3)})
         self.rollout = Rollout(self.declarations, {}, Progress())
-        self.hosts = [Host(self, n, {"File": {"site0": "good 0"}, "Database": {"data": "good 0"}}) for n in (1, 2, 3)]
+        files = {"site0": "good 0", "config": PACKAGED}
+        self.hosts = [Host(self, n, {"File": dict(files), "Database": {"data": "good 0"}}) for n in (1, 2, 3)]
         for host in [] if self.failover.is_used else self.hosts:
             host.load()
         self.first_seen = {}
@@ -134,13 +137,14 @@ class World:
         text = TEXTS[choice % len(TEXTS)]
         return f"{Text.FATAL if text == Text.BAD and not self.policy else text} {self.serial}"
 
-    def apply(self, declarations, listed):
+    def apply(self, declarations, listed, is_rollback=False):
         """What the file no longer declares is removed, as with `--undefine`."""
         self.serial += 1
         kept = self.removals.without(lambda item, _: item.name in declarations).items
         for name in self.declarations.keys() - declarations.keys() - {"note"}:
             each = self.declarations[name]
             details = {"values": {"Path": name}, "token": self.serial, "nodes": [1, 2, 3], "role": Role.ADMIN}
+            details["restores"] = is_rollback and each.cls == "File"
             policy = each.rollout and replace(each.rollout, check=())
             kept.append(Removal(name=name, cls=each.cls, key=name, on_change=each.triggers, rollout=policy, **details))
         self.removals = Removals(kept, self.removals.definitions)
@@ -170,6 +174,12 @@ class World:
             others = {name: each for name, each in self.declarations.items() if name != "data"}
             self.apply(others | self._site(self.site[0], self.database_needs), None)
 
+    def adopt(self, _):
+        """Replace a package's file. Only a rollback ends this declaration."""
+        values = {"Path": "config", "Content": self._text(0)}
+        config = Declaration(cls="File", values=values, on_change=(RESTART,), rollout=self.policy)
+        self.apply(self.declarations | {"config": config}, ["config"])
+
     def other_team(self, _):
         is_halted = self.rollout.progress.state == "halted" and self.site[0] in self.status.unfinished
         self.run(3 * is_halted)
@@ -182,7 +192,7 @@ class World:
 
     def roll_back(self, choice):
         version = self.history[max(len(self.history) - 2 - choice % 2, 0)]
-        self.apply(version, [name for name, each in version.items() if each != self.declarations.get(name)])
+        self.apply(version, [name for name, each in version.items() if each != self.declarations.get(name)], True)
 
     def retry(self, _):
         self.apply(self.declarations, None)
@@ -257,7 +267,7 @@ class World:
         allowed = 0 if self.policy else 1 if all("site0" in each for each in self.history) else len(self.history)
         if len(rejected) > allowed and not self.was_down:
             raise Broken("protect", f"a rejected site is on {rejected}")
-        if self.policy and not self.was_down and (lost := [host.name for host in online if not host.sites]):
+        if not self.was_down and (lost := [host.name for host in online if not host.sites]):
             raise Broken("removal", f"{lost} have lost their site")
         if self.status.state == "running":
             raise Broken("progress", self.status.message)
@@ -275,6 +285,9 @@ class World:
             raise Broken("fix", f"{self.status.message}: {[(host.sites, host.live) for host in online]}")
         if self.status.state != "complete":
             raise Broken("fix", self.status.message)
+        config = self.declarations["config"].values["Content"] if "config" in self.declarations else PACKAGED
+        if (found := {host.resources["File"].get("config") for host in online}) != {config}:
+            raise Broken("give back", f"the package's file is {found}")
 
 
 def generate(seed):
