@@ -23,7 +23,11 @@ LIMIT_CLASS = {
         "Name": {"type": "string", "kind": "persistent"},
         "Value": {"type": "string", "kind": "persistent", "writable": True},
     },
-    "exec": {"get": ["echo", "Value=8"], "set": ["true"]},
+    # `exec` reads a value back after setting it. Only that one read shows it.
+    "exec": {
+        "get": ["sh", "-c", "cat /run/limit || echo Value=8; rm -f /run/limit"],
+        "set": ["sh", "-c", "echo Value=$COVEY_VALUE_Value > /run/limit"],
+    },
 }
 
 
@@ -179,9 +183,12 @@ def test_a_rollback_fails_for_as_long_as_the_restart_does(shop):
 
 def test_a_value_that_never_appears_fails_on_the_first_node(shop):
     version, started = shop.version, on_all(shop.hosts, "systemctl show -P InvocationID nginx")
-    limit = site("store", "")["store"] | {"class": "Limit", "values": {"Name": "workers", "Value": "20"}}
+    limit = site("store", "", rollout={"at_once": 1})["store"] | {
+        "class": "Limit",
+        "values": {"Name": "workers", "Value": "20"},
+    }
     code, output = shop.apply({"limit": limit}, controllers={"exec": {"options": {"classes": {"Limit": LIMIT_CLASS}}}})
-    assert code == 1 and 'Value is "8", not "20"' in output
+    assert code == 1 and "a discovery after the change shows that it differs: Value is" in output
     assert on_all(shop.hosts, "systemctl show -P InvocationID nginx")[1:] == started[1:]
     assert shop.covey(f"cluster rollback {version} --wait --yes")[0] == 0
 
@@ -190,6 +197,7 @@ def test_a_broken_file_for_a_stopped_service_is_taken_back_at_its_start(shop):
     on_all(shop.hosts, "systemctl disable --now nginx")
     service = {"web": {"resources": [{"class": "Service", "key": "nginx"}], "restarts": 0}}
     assert shop.apply(site("store", serves("third"), "Reload"), failover=service)[0] == 0
+    wait_for(lambda: "third" in shop.served, "the service")
     assert shop.apply(site("store", serves("fifth"), "Reload"))[0] == 0
     assert (sorted(shop.served), shop.state) == (["", "", "fifth"], "complete")
     assert shop.covey("failover stop web")[0] == 0
