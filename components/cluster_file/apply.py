@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -21,11 +22,14 @@ import msgspec
 from ...bus.messages import Role
 from ...bus.rpc.service import Request, verb
 from ...config.loading.findings import Finding, render_findings, sort_findings
-from ...errors import Busy, ChangedMeanwhile, CoveyError, Denied, InvalidFile, NoService, Refused, TooLarge
+from ...config.suggestions import format_some
+from ...errors import Busy, ChangedMeanwhile, CoveyError, Denied, InvalidFile, NoService, NotFound, Refused, TooLarge
 from ..dcm.compare_and_swap import compare_and_swap
 from ..dcm.lifecycle.rpc_context import RpcContext
 from ..dcm.node.cluster_queries import read_hold
 from ..dcm.node_transactions import Transaction
+from ..declared.model.declaration import FILE_CLASS
+from ..declared.store.removals import take_back_removals
 from ..interfaces.cluster_file import Applied, Change, ContentSource, Origin, Question, RolledBack
 from ..interfaces.hold import HELD
 from ..interfaces.resources import call_resources
@@ -47,6 +51,9 @@ RETRY_DELAY_SECONDS = 0.05
 
 MAX_KEYS = MAX_OPERATIONS - 1
 """Registry keys that a file may change or depend on. The transaction also has the head of the history."""
+
+MAX_SKIPPED_VERSIONS = 3
+"""The versions for whose files a rollback warns that it leaves them alone."""
 
 MAX_AUDITED_CHANGES = 100
 """Changes that an audit record names."""
@@ -127,14 +134,17 @@ class ClusterFileHandlers:
             message = f"version {version} changes the section '{missing[0]}', and no component of this node owns it"
             raise Refused(message, "see `covey plugin ls`, or use another node")
         text = versions.as_cluster_file(sections)
-        file = ClusterFile(text, f"version {version}", prune=True, is_rollback=True, undefine=undefine or [])
+        file = ClusterFile(text, f"version {version}", prune=True, rollback_to=version, undefine=undefine or [])
         conditions = _Conditions(if_version, ask or (), confirmed)
         try:
-            applied = await self.apply(request, file, conditions, plan=plan, rollback_to=version)
+            applied = await self.apply(request, file, conditions, plan=plan)
         except InvalidFile as error:
             advice = f"to apply a corrected copy, edit the output of `covey cluster dump --version {version}`"
             raise InvalidFile(error.message, "; ".join(filter(None, (error.hint, advice))), **error.details) from None
-        applied = msgspec.structs.replace(applied, warnings=[*warnings, *(applied.warnings or ())])
+        if "resources" not in sections:  # Equal declarations do not mean that nothing is pending.
+            warnings += await take_back_removals(self._bus, version, applied.plan)
+        skipped = await self._warn_of_skipped_files(version, _file_paths(wanted) | _file_paths(current))
+        applied = msgspec.structs.replace(applied, warnings=[*warnings, *(applied.warnings or ()), *skipped])
         return RolledBack(**msgspec.structs.asdict(applied), version=version)
 
     @verb(Role.OPERATOR)
@@ -166,9 +176,8 @@ class ClusterFileHandlers:
         *,
         plan: bool,
         sections: Sequence[str] | None = None,
-        rollback_to: int | None = None,
     ) -> Applied:
-        """Apply or plan a file, which may hold the version `rollback_to`."""
+        """Apply or plan a file."""
         binds_effects = "interruption" in conditions.ask or conditions.confirmed is not None
         file = msgspec.structs.replace(file, role=request.role, binds_effects=binds_effects)
         if plan:
@@ -179,12 +188,12 @@ class ClusterFileHandlers:
                 planned.warnings.append(f"applying these changes requires the role {planned.role.name.lower()}")
             result = _apply_result(planned, None, version, plan=True)
             return msgspec.structs.replace(result, changes=await show_contents(self._bus, result.changes))
-        if rollback_to is None:
+        if file.rollback_to is None:
             audited = self._rpc.audited(request, "cluster_apply", file=file.name or None, prune=file.prune or None)
             command = "failover define" if sections == ["failover"] else "cluster apply"
         else:
-            audited = self._rpc.audited(request, "cluster_rollback", version=rollback_to)
-            command = f"cluster rollback {rollback_to}"
+            audited = self._rpc.audited(request, "cluster_rollback", version=file.rollback_to)
+            command = f"cluster rollback {file.rollback_to}"
         async with audited as record:
             owners = await self._owners.find(sections, file.text)
             async with self._apply_lock:
@@ -195,6 +204,18 @@ class ClusterFileHandlers:
             return msgspec.structs.replace(result, changes=changes, warnings=planned.warnings)
 
     # --- the steps --------------------------------------------------------------------------------------------
+
+    async def _warn_of_skipped_files(self, version: int, known: set[str]) -> list[str]:
+        """Name the files that only the versions in between have declared, since a rollback does not see them."""
+        last_declared: dict[str, int] = {}
+        for number in range(version + 1, await self._history.newest()):
+            with suppress(NotFound):
+                last_declared |= dict.fromkeys(_file_paths(await self._history.content(number)) - known, number)
+        return [
+            f"this leaves {format_some(sorted(path for path, last in last_declared.items() if last == number))} alone; "
+            f"to get back an original that covey has found there, roll back to version {number} first"
+            for number in sorted(set(last_declared.values()))[-MAX_SKIPPED_VERSIONS:]
+        ]
 
     async def _read_version(self, conditions: _Conditions) -> int:
         """Return the version of the settings. Call this before planning, so that a plan is never older than that."""
@@ -268,7 +289,7 @@ class ClusterFileHandlers:
         async def plan_transaction() -> tuple[Transaction | None, Plan]:
             nonlocal version, must_ask
             version = await self._read_version(conditions)
-            plan = await self._plan_file(file, owners)
+            plan = await self._plan_file(msgspec.structs.replace(file, version=version), owners)
             changes[:] = plan.changes
             record["count"] = len(plan.changes)
             record["changes"] = [
@@ -321,6 +342,12 @@ class ClusterFileHandlers:
                 plan.warnings += await owner.applied(changes) or ()
             except CoveyError as error:
                 plan.warnings.append(f"the changes were committed, but cleaning up after them failed: {error.message}")
+
+
+def _file_paths(settings: versions.Settings) -> set[str]:
+    files = [each for each in (settings.get("resources") or {}).values() if each.get("class") == FILE_CLASS]
+    all_values = [values for each in files for values in (each["values"], *each.get("per_node", {}).values())]
+    return {str(values["Path"]) for values in all_values if "Path" in values}
 
 
 def _require_role(request: Request, plan: Plan) -> None:

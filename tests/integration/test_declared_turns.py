@@ -270,3 +270,50 @@ def test_a_failed_rename_of_a_directory_is_undone_in_order_and_a_rollback_cancel
     assert "unknown" not in {row["action"] for row in sites.apply(tree("new", "fixed"), 0, plan=True)["node_changes"]}
     assert "cancels the unfinished removal" in sites.run("dcm", "cluster_rollback", version=version)["warnings"][0]
     assert (sites.status["state"], sites.on_disk) == ("complete", [{"motd": "hello", "inner": "good"}] * 3)
+
+
+def test_a_returning_node_renames_in_order_and_goes_back_if_that_fails(sites):
+    sites.apply(sites.file("shop", "good"))
+    sites.cluster[2].call("dcm", "node_offline")
+    sites.node.clock.advance("5s")
+    version = sites.apply(sites.file("store", "better"), prune=True, undefine=sites.removals("shop"))["current_version"]
+    sites.apply(sites.file("store", "typo"))
+    assert not any("cancels" in each for each in sites.run("dcm", "cluster_rollback", version=version)["warnings"])
+    sites.web.restarts.clear()
+    sites.web.broken.add("n2")
+    sites.cluster[2].call("dcm", "node_online")
+    sites.node.clock.advance("10s")
+    assert (sites.web.restarts[:2], sites.on_disk[1]) == ([("n2", "better"), ("n2", "good")], {"shop": "good"})
+    sites.web.broken.clear()
+    sites.run("resources", "rollout_retry", 10)
+    assert (sites.status["state"], sites.on_disk) == ("complete", [{"store": "better"}] * 3)
+
+
+def test_a_rollback_to_equal_settings_cancels_the_removals_in_between(sites):
+    version = sites.apply(sites.file("motd", "hello", {}))["current_version"]
+    sites.apply(sites.file("shop", "good"))
+    sites.web.broken.add("n1")
+    sites.apply(sites.file("motd", "hello", {}), prune=True, undefine=sites.removals("shop"))
+    sites.web.broken.clear()
+    assert "cancels the unfinished removal" in sites.run("dcm", "cluster_rollback", 10, version=version)["warnings"][0]
+    assert (sites.status["state"], sites.on_disk) == ("complete", [{"motd": "hello", "shop": "good"}] * 3)
+
+
+def test_a_removal_reaches_one_node_first_although_each_has_its_own_path(sites):
+    sites.apply(sites.file("shop", "good", RESTART | {"rollout": {}}))
+    sites.web.broken.update(NODES)
+    sites.apply({}, prune=True, undefine=sites.removals("shop"))
+    assert ({each[0] for each in sites.web.restarts[3:]}, sites.on_disk) == ({"n1"}, [{"shop": "good"}] * 3)
+
+
+def test_an_original_that_was_removed_since_returns_in_two_steps(sites):
+    for node in NODES:
+        (sites.root / node / "shop").write_text("packaged")
+    version = sites.apply(sites.file("motd", "hello", {}))["current_version"]
+    sites.apply(sites.file("shop", "first"))
+    sites.apply(sites.file("motd", "hello", {}), prune=True, undefine=sites.removals("shop"))
+    (warning,) = sites.node.call("dcm", "cluster_rollback", version=version, plan=True)["warnings"]
+    assert f"roll back to version {version + 1} first" in warning
+    sites.run("dcm", "cluster_rollback", version=version + 1)
+    sites.run("dcm", "cluster_rollback", version=version, undefine=sites.removals("shop"))
+    assert sites.on_disk == [{"shop": "packaged", "motd": "hello"}] * 3

@@ -59,6 +59,11 @@ def test_an_episode_breaks_without_each_rule(rule, monkeypatch):
     [
         (2, [("rename", 3, 2), ("other_team", 4, 20), ("other_team", 9, 1)]),
         (0, [("rename", 4, 8), ("rename", 9, 20)]),
+        (1, [("power", 2, 2), ("rename", 0, 20), ("power", 2, 20)]),
+        (0, [("stop_or_start", 0, 2), ("edit", 1, 8), ("other_team", 0, 8), ("stop_or_start", 0, 20)]),
+        (3, [("rename", 0, 8), ("edit", 4, 1)]),
+        (3, [("rename", 8, 8), ("rename", 7, 8)]),
+        (2, [("rename", 0, 8), ("move", 11, 2), ("drop_database", 5, 2)]),
         (2, [("drop_database", 1, 2), ("stop_or_start", 8, 2)]),
         (0, [("power", 1, 20), ("edit", 2, 20), ("rename", 0, 4), ("stop_or_start", 7, 20)]),
         (1, [("rename", 4, 4), ("retry", 3, 2), ("rename", 2, 0)]),

@@ -48,7 +48,7 @@ async def plan_removals(
 ) -> tuple[Removals, Removals]:
     """Add the confirmed removals to a plan, and cancel those of resources that it declares again.
 
-    A rollback also cancels those that a rollout has left `unfinished`, since it takes their apply back.
+    A rollback also cancels those that a rollout has left `unfinished`, if it takes their apply back.
     Return the pending removals before and after the apply.
     """
     stored, revision = await read_removals(bus)
@@ -65,10 +65,9 @@ async def plan_removals(
     kept = current.without(lambda item, node: item.resource in declared[node])
     for cls, key in sorted({item.resource for item in current.items if item not in kept.items}):
         plan.warnings.append(f"{cls} {key} is declared again, which cancels its pending removal")
-    if file.is_rollback:
-        for cls, key in sorted({item.resource for item in kept.items if item.name in unfinished}):
-            plan.warnings.append(f"this cancels the unfinished removal of {cls} {key}, which stays as it is")
-        kept = kept.without(lambda item, _: item.name in unfinished)
+    if (version := file.rollback_to) is not None:
+        plan.warnings += kept.describe_taken_back(version, unfinished)
+        kept = kept.without(lambda item, _: item.is_taken_back(version, unfinished))
 
     added: dict[tuple[str, tuple[str, str]], Removal] = {}
     settings = (await read_stored(bus, CONTROLLERS_PREFIX)).revisions
@@ -95,6 +94,7 @@ async def plan_removals(
                 on_change=before[name].triggers,
                 rollout=policy and msgspec.structs.replace(policy, check=()),  # The check needs the resource.
                 restores=file.is_rollback and can_undo(description),
+                follows=file.version,
             )
             added.setdefault((name, resource), removal).nodes.append(number)
             if number not in online:

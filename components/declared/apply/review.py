@@ -19,7 +19,7 @@ from ...resources.change_roles import requires_admin
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan, Stored
 from ...sections.service import read_stored
-from ..model.declaration import FEATURE, SECTION, Declaration, declared_key
+from ..model.declaration import FEATURE, FILE_CLASS, SECTION, Declaration, declared_key
 from ..model.units import UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
 
 if TYPE_CHECKING:
@@ -171,7 +171,13 @@ class Review:
             declared = set(map(description.current_name, later))
             replaced = {each.name for each in description.attributes if declared.intersection(each.replaced_by)}
             gone = set(map(description.current_name, earlier)) - declared - replaced
-            if gone and (key := declared_key(description, later)) and key == declared_key(description, earlier):
+            is_removed = old.cls == FILE_CLASS and later.get("Type") == "absent"
+            if (
+                gone
+                and not is_removed
+                and (key := declared_key(description, later))
+                and key == declared_key(description, earlier)
+            ):
                 for attribute in gone:
                     dropped.setdefault(attribute, {})[node] = key_text(key)
         for attribute, places in sorted(dropped.items()):

@@ -83,7 +83,7 @@ async def plan_rollout(
             plan.effects += [each for each in action_effects(node.name, wanted[name]) if each not in plan.effects]
     state = describe_rollout(present, cluster.members, 0).state
     unchanged = (rollout.changes.keys() & present.wanted.keys()) - changed.keys() - rollout.parked.keys()
-    if state in FAILED_STATES and (retried := sorted(map(source_name, unchanged))):
+    if state in FAILED_STATES and (retried := sorted(set(map(source_name, unchanged)))):
         others = f" and {len(retried) - 1} more" if retried[1:] else ""
         plan.warnings.append(f"this also retries resources/{retried[0]}{others} of the {state} rollout")
     if obstacle:

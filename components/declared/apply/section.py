@@ -133,9 +133,9 @@ class DeclarationSection(SectionOwner):
         return plan
 
     async def _find_unfinished(self) -> tuple[bool, set[str]]:
-        """Return whether the present rollout has failed, and the declarations that it has not finished."""
+        """Return whether the rollout has failed and no end of a hold retries it, and what it has not finished."""
         status = await self._rollouts.status()
-        return status.state in FAILED_STATES, set(status.unfinished or ())
+        return status.state in FAILED_STATES and not self._rollouts.is_held, set(status.unfinished or ())
 
     async def applied(self, changes: list[Change]) -> list[str]:
         """Retry what the file lists and has failed. An apply with changes has done that in its own transaction."""

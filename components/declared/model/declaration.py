@@ -78,7 +78,6 @@ class RolloutPolicy(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=Tru
 class Tombstone(msgspec.Struct, frozen=True):
     """Marks a declaration that stands for a pending removal. The fields are those of `removals.Removal`."""
 
-    key: str
     token: int
     role: Role
     settings: int
@@ -99,7 +98,7 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     approval: str = ""
     """Set if an admin has applied it: `required` if its class required that at the time, and otherwise `given`."""
     tombstone: Tombstone | None = None
-    """No file has this. With it, `values` are the key, and a rollout has definition ids in `nodes`."""
+    """No file has this. With it, `values` are the key, and a rollout has definition ids in `nodes` and `per_node`."""
 
     @property
     def group(self) -> str:

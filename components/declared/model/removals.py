@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import msgspec
@@ -38,11 +38,17 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     on_change: tuple[Trigger, ...] = ()
     rollout: RolloutPolicy | None = None
     restores: bool = False
+    follows: int | None = None
+    """The version of the settings before the apply that confirmed it. 0.4.0 does not record that."""
+
+    def is_taken_back(self, version: int, unfinished: Collection[str]) -> bool:
+        """Return whether a rollback to `version` cancels it. `unfinished` names what the rollout has yet to do."""
+        return self.name in unfinished and (self.follows is None or self.follows >= version)
 
     @property
     def tombstone_name(self) -> str:
-        """The name under which it is rolled out, which no declaration can have."""
-        return f"{self.name} (removal {self.token} of {self.cls} {self.key})"
+        """The name under which it is rolled out, which no declaration can have. Each node may have another key."""
+        return f"{self.name} (removal {self.token})"
 
     @property
     def resource(self) -> tuple[str, str]:
@@ -64,21 +70,30 @@ class Removals(msgspec.Struct, frozen=True):
         ]
         return Removals([item for item in items if item.nodes], self.definitions)
 
+    def describe_taken_back(self, version: int, unfinished: Collection[str]) -> list[str]:
+        """Return a warning for each resource whose removal a rollback to `version` cancels."""
+        resources = sorted({item.resource for item in self.items if item.is_taken_back(version, unfinished)})
+        return [f"this cancels the unfinished removal of {cls} {key}, which stays as it is" for cls, key in resources]
+
     def tombstones(self) -> dict[str, Declaration]:
         """Return a declaration for each removal, so that it takes turns as any change does. `after` is reversed."""
         dependants: dict[str, list[str]] = {}
         for item in self.items:
             for name in item.after:
                 dependants.setdefault(name, []).append(item.tombstone_name)
+        keys: dict[str, dict[str, dict[str, Any]]] = {}
+        for item in self.items:
+            keys.setdefault(item.tombstone_name, {}).update({self.definitions[str(n)]: item.values for n in item.nodes})
         return {
-            item.tombstone_name: Declaration(
+            name: Declaration(
                 cls=item.cls,
-                nodes=tuple(self.definitions[str(node)] for node in item.nodes),
+                nodes=tuple(keys[name]),
                 values=item.values,
-                after=tuple(dependants.get(item.name, ())),
+                per_node={node: values for node, values in keys[name].items() if values != item.values},
+                after=tuple(dict.fromkeys(dependants.get(item.name, ()))),
                 on_change=item.on_change,
                 rollout=item.rollout,
-                tombstone=Tombstone(item.key, item.token, item.role, item.settings, item.restores),
+                tombstone=Tombstone(item.token, item.role, item.settings, item.restores),
             )
-            for item in self.items
+            for name, item in {item.tombstone_name: item for item in self.items}.items()
         }

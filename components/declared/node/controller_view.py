@@ -15,7 +15,7 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.wakeups import wait_for_event
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.conformance import checked_key
-from ....controllers.schema.key_notation import ID_PATTERN, to_key_text
+from ....controllers.schema.key_notation import ID_PATTERN, key_text, to_key_text
 from ....controllers.schema.queries import AssignedResource, AssignedResources, ClusterMember
 from ....controllers.schema.values import from_text
 from ....errors import CoveyError, NoQuorum, Retry
@@ -86,7 +86,7 @@ class ControllerView:
         declarations = [declaration for _, declaration in sorted(self._declarations.items())]
         named = [(each, trigger.key) for each in declarations for trigger in each.on_change if trigger.cls == cls]
         keys = {key for each, key in named if each.approval or (each.tombstone and each.tombstone.role >= Role.ADMIN)}
-        keys |= {each.tombstone.key for each in declarations if each.tombstone and each.cls == cls}
+        keys |= {key_text(each.values) for each in declarations if each.tombstone and each.cls == cls}
         declarations = [each for each in declarations if not each.tombstone]
         operator_keys = {key for _, key in named} - keys
         return _Inputs([each for each in declarations if each.cls == cls], sorted(keys | operator_keys), operator_keys)

@@ -209,6 +209,7 @@ class Convergence:
         step, self._stopped = Step(), {}
         if (state := self._turn) and not state.is_over:
             self._advance_turn(now, state)
+        self._undo_late_removals(now)
         self._follow_order()
         self._start_jobs(now, step)
         self._request_discoveries(now)
@@ -286,25 +287,43 @@ class Convergence:
                 removing[cls] = Wait(name, "busy")
 
     def _postponement(self, name: str, unsettled: Wait | None) -> Wait | None:
-        """Return what a removal waits for. Only a turn can undo one, and only that of a file."""
+        """Return what a removal waits for. Only that of a file can be undone."""
         state, entry = self._turn, self.entries[name]
         if entry.standing == "ok":
             return None
-        if state is None or name not in state.turn.names:
-            return Wait("this node's turn", "postponed") if state and not state.is_over else unsettled
-        is_due = state.has_passed or can_undo(self._observe(entry.declaration.cls).description)
-        return None if is_due else Wait("the other changes and their checks", "postponed")
+        is_file = can_undo(self._observe(entry.declaration.cls).description)
+        if state and name in state.turn.names:
+            return None if is_file or state.has_passed else Wait("the other changes and their checks", "postponed")
+        if state and not state.is_over:
+            return Wait("this node's turn", "postponed")
+        # A node that catches up outside a turn keeps the same order, and `_undo_late_removals` takes the file back.
+        return None if is_file and entry.declaration.rollout and not _has_failed(unsettled) else unsettled
+
+    def _undo_late_removals(self, now: float) -> None:
+        """Bring back the files that were removed outside a turn, if a change that followed has failed."""
+        if not self._removals or not _has_failed(unsettled := self._unsettled_change()):
+            return
+        assert unsettled is not None
+        for planner, _, record in self._active_records():
+            if record.phase == "open" and record.found and record.name in self._removals and self._is_late(record.name):
+                record.fail(now, _blame(unsettled.name), "")
+                planner.needs_plan = True
+
+    def _is_late(self, name: str) -> bool:
+        """Return whether a removal has begun outside a turn, and is not in reserve for an unchecked change."""
+        return not (self._turn and name in self._turn.turn.names) and name not in self._reserved
 
     def _unsettled_change(self) -> Wait | None:
         """Return a guarded change that may yet be set back, or has been."""
+        waits = []
         for name, entry in self.entries.items():
             if entry.declaration.rollout and not entry.declaration.tombstone:
                 record = self.record_of(name)
                 if record.has_failed:
                     return Wait(name, "failed")
                 if entry.standing == "busy" or not (record.phase == "idle" or record.is_verified):
-                    return Wait(name, "postponed")
-        return None
+                    waits.append(Wait(name, "postponed"))
+        return next(iter(waits), None)
 
     def _request_discoveries(self, now: float) -> None:
         """Have each change observed after its last step. Those of a turn share one discovery for each class."""
@@ -324,10 +343,11 @@ class Convergence:
 
     def _close_records(self) -> None:
         """Those of a guarded turn stay open while it lasts. Until its success is stored, the rollout may halt."""
+        undoable = self._removals if self._removals and self._unsettled_change() else ()
         for planner, resource_id, record in list(self._active_records()):
             is_replaced = record.is_guarded and planner.is_outdated(resource_id)
             is_needed = record.name in planner.guarded or (record.is_guarded and record.name in self._reserved)
-            if record.is_verified and not is_needed and not is_replaced:
+            if record.is_verified and not (is_needed or is_replaced or (record.found and record.name in undoable)):
                 planner.close(resource_id)
 
     def _start_jobs(self, now: float, step: Step) -> None:
@@ -567,6 +587,10 @@ class _Unfinished(NamedTuple):
 
 def _is_stuck(wait: Wait) -> bool:
     return wait.standing != "busy"
+
+
+def _has_failed(wait: Wait | None) -> bool:
+    return wait is not None and wait.standing == "failed"
 
 
 def _blame(name: str) -> str:

@@ -19,7 +19,7 @@ from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import wait_for_event
 from ....controllers.api.base import Node
-from ....controllers.schema.key_notation import UNIT_CLASS, to_key_text
+from ....controllers.schema.key_notation import UNIT_CLASS, key_text, to_key_text
 from ....controllers.schema.queries import Row
 from ....errors import CoveyError, Timeout
 from ...interfaces.cluster_file import NOT_REMOVABLE
@@ -355,8 +355,8 @@ class DeclaredResources:
         definitions = [item.value for item in await read_prefix(self._context.bus, NODES_PREFIX)]
         offline = {each["definition_id"]: each["name"] for each in definitions if each["number"] not in versions.nodes}
         for name, each in self._mirror.rollout.wanted.items():
-            if each.tombstone and (names := [offline[node] for node in each.nodes if node in offline]):
-                message = f"{each.cls} '{each.tombstone.key}' is still on {', '.join(names)}"
+            for node in (node for node in each.nodes if each.tombstone and node in offline):
+                message = f"{each.cls} '{key_text(each.for_node(node).values)}' is still on {offline[node]}"
                 hint = "an offline node removes it when it returns"
                 yield DeclaredDifference(source_name(name), each.cls, "", "different", [], message, hint, True)
         nodes = {each["name"] for each in definitions}

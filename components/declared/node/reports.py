@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from ....config.known_secrets import scrub
 from ....config.secret_text import hide_private_keys
 from ....config.text_diff import is_long_text, unified_diff
+from ....controllers.schema.key_notation import key_text
 from ....controllers.schema.queries import Row
 from ....controllers.schema.values import format_value
 from ...interfaces.resources import (
@@ -103,8 +104,7 @@ def removal_item(
     name: str, tombstone: Declaration, entry: Entry | None, record: Record | None, obstacle: str
 ) -> DeclaredDifference:
     """Describe a pending removal. `obstacle` says why the rollout does not go on, if it does not."""
-    assert tombstone.tombstone is not None
-    cls, key, summary, error = tombstone.cls, tombstone.tombstone.key, "is not removed yet", obstacle
+    cls, key, summary, error = tombstone.cls, key_text(tombstone.values), "is not removed yet", obstacle
     if entry and record and record.has_failed:
         error = record.describe_failure() if record.error or (record.phase == "given_up" and not record.owed) else ""
     elif entry and record and record.removed == entry.version and record.error:

@@ -98,6 +98,11 @@ class RolloutDriver:
                     following.cancel()
                 self._entries, self._vacant_since = {}, {}
 
+    @property
+    def is_held(self) -> bool:
+        """Whether the cluster is held after a restore."""
+        return self._mirror.held
+
     async def status(self) -> RolloutStatus:
         """Describe the last rollout. Raises CoveyError unless that is known to be current."""
         return self._describe((await self._fetch_cluster()).members)

@@ -156,7 +156,8 @@ class DeclarationMirror:
         keys = {change.key for change in batch.changes}
         if batch.is_listing or not keys.isdisjoint((GUARD_KEY, CHANGES_KEY, REMOVALS_KEY)):
             tombstones = msgspec.convert(self._fencing.values.get(REMOVALS_KEY, {}), Removals).tombstones()
-            self.tombstones = {name: each for name, each in tombstones.items() if self._definition_id in each.nodes}
+            own = self._definition_id
+            self.tombstones = {name: each.for_node(own) for name, each in tombstones.items() if own in each.nodes}
             self.rollout = Rollout(
                 self.declarations | tombstones, decode_changes(self._changes.values.get("")), progress
             )

@@ -68,6 +68,10 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the version to which a node returns if its turn fails."""
         return next((each.declaration for each in self.received if node.id in each.nodes), self.previous)
 
+    def has_reached(self, node: Node) -> bool:
+        """Return whether an earlier rollout has given the wanted version to a node."""
+        return node.id in self.done or node.id in self.begun
+
     def needs_turn(self, wanted: Declaration, node: Node) -> bool:
         """A change of `nodes`, or of another node's values, is no change for a node that had the declaration."""
         if not concerns(wanted, node) or node.id in self.done:
@@ -80,7 +84,7 @@ class TurnRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """A node's last turn. An `offline` node gets another one if it returns in time.
 
     `run` identifies the failover services that ran on the node when the turn began. If others run there later, the node
-    can check more, and gets a turn that `is_further`.
+    can check more, and gets a turn that `is_further`. It has finished the `kept` changes, whatever becomes of the rest.
     """
 
     id: str
@@ -89,6 +93,7 @@ class TurnRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     message: str = ""
     run: str = ""
     is_further: bool = False
+    kept: tuple[str, ...] = ()
 
 
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -171,6 +176,8 @@ class Rollout:
     def _premature_removals(self, declarations: Mapping[str, Declaration], node: Node) -> list[str]:
         """A removal must not overtake the changes that replace its resource, nor their check unless it is of a file."""
         removals = [name for name, each in declarations.items() if each.tombstone and name in self.changes]
+        # One that an earlier rollout has given to the node belongs to changes that the node keeps too.
+        removals = [name for name in removals if name in self.unproved or not self.changes[name].has_reached(node)]
         others = [name for name in self.pending(node) if not self.wanted[name].tombstone] if removals else []
         is_behind = not all(self.has_wanted(name, node) for name in others)
         is_unchecked = not self.progress.unchecked.keys().isdisjoint(others)
@@ -183,7 +190,13 @@ class Rollout:
             self._pending[node.id, node.name] = frozenset(
                 name for name in names if self.changes[name].needs_turn(self.wanted[name], node)
             )
-        return self._pending[node.id, node.name]
+        pending = self._pending[node.id, node.name]
+        return pending.difference(kept) if (kept := self.kept(node)) else pending
+
+    def kept(self, node: Node) -> tuple[str, ...]:
+        """Return the changes that a node has finished before a failover service's check reopened its turn."""
+        record = self.progress.turns.get(node.id)
+        return record.kept if record else ()
 
     def turn_names(self, node: Node) -> frozenset[str]:
         """Return the declarations of a node's last turn. An unchecked one that it has already needs only a check."""
@@ -217,7 +230,7 @@ class Rollout:
         """Return whether a node enforces the newest version of a declaration."""
         change = self.changes.get(name)
         state = None if name in self.parked else self.turn_state(node)
-        if change is None or node.id in change.done or state in ACTIVE:
+        if change is None or node.id in change.done or state in ACTIVE or name in self.kept(node):
             return True
         if name not in self.progress.unchecked and (name in self.unproved or state in HALTING):
             return False
@@ -238,4 +251,6 @@ def own_version(declaration: Declaration | None, node: Node) -> Declaration | No
     """Return a declaration as a node enforces it."""
     if declaration is None or not concerns(declaration, node):
         return None
-    return replace(declaration, nodes=(node.name,)) if declaration.tombstone else declaration.for_node(node.name)
+    if declaration.tombstone:
+        return replace(declaration.for_node(node.id), nodes=(node.name,))
+    return declaration.for_node(node.name)

@@ -39,12 +39,12 @@ def successor(
     names = wanted.keys() & changed.union(present.changes, *(node.given_up for node in nodes))
     names = {name for name in names if is_upgraded or not wanted[name].tombstone}
     inherited = {node.id: _inherited(present, wanted, names, node, identify) for node in (*nodes, _FUTURE_NODE)}
+    undoing = {node.id for node in nodes if _undoes_rename(present, wanted, node)}
     changes, unproved, unchecked = {}, [], {}
     for name in sorted(names):
         doubtful = _doubtful(present, name, nodes, name in changed or name in parked) if is_upgraded else ()
-        change = _change(
-            present, name, wanted[name], nodes, inherited, Change(doubtful=doubtful, parked=parked.get(name))
-        )
+        marks = Change(doubtful=doubtful, parked=parked.get(name))
+        change = _change(present, name, wanted[name], nodes, inherited, marks, undoing)
         is_proved = wanted[name] in (change.previous, *(each.declaration for each in change.received))
         is_proved |= name not in changed and name not in present.unproved
         awaited = [node for node in nodes if node.is_online or not is_proved]
@@ -114,8 +114,9 @@ def _change(
     nodes: Sequence[Node],
     inherited: Mapping[str, dict[str, Declaration]],
     marks: Change,
+    undoing: Collection[str],
 ) -> Change:
-    """Return `marks` with the versions that the nodes have."""
+    """Return `marks` with the versions that the nodes have. The `undoing` nodes take an unfinished rename back."""
     old = present.changes.get(name) or Change(present.wanted.get(name))
     previous = old.previous or inherited[_FUTURE_NODE.id].get(name)
     is_unchanged = wanted == present.wanted.get(name)
@@ -127,8 +128,11 @@ def _change(
             version = None  # The node needs a turn, and must not try that version before it, or after a failure.
         elif is_unchanged and name in present.progress.unchecked:
             begun += [node.id] if present.has_wanted(name, node) else []
+        elif node.id in undoing and name in present.pending(node) and old.earlier(node) is None:
+            version = None
         elif is_unchanged and version is present.wanted[name]:
-            if node.id in old.done or (present.turn_state(node) == "done" and not old.parked):
+            has_finished = present.turn_state(node) == "done" and not old.parked
+            if has_finished or node.id in old.done or name in present.kept(node):
                 done.append(node.id)
                 continue
             begun.append(node.id)
@@ -140,6 +144,18 @@ def _change(
         else:
             received.append(Received(version, [node.id]))
     return Change(previous, tuple(received), tuple(done), tuple(begun), marks.doubtful, marks.parked)
+
+
+def _undoes_rename(present: Rollout, wanted: Mapping[str, Declaration], node: Node) -> bool:
+    """Return whether a node has begun removals together with a new declaration that it cannot go on with.
+
+    It then takes both back, since it would otherwise be left with the old and the new resource, or with neither.
+    """
+    begun = [name for name in present.pending(node) if present.version(name, node)]
+    if present.turn_state(node) == "done" or not any(present.wanted[name].tombstone for name in begun):
+        return False
+    new = [name for name in begun if not (present.wanted[name].tombstone or present.changes[name].earlier(node))]
+    return any(wanted.get(name) != present.wanted[name] or name in present.unproved for name in new)
 
 
 def _proved_version(present: Rollout, name: str, node: Node) -> Declaration | None:

@@ -85,9 +85,10 @@ class _Step:
             return replace(outcome, state="failed" if report.failed else "done")
         policies = [policy for name in self.rollout.pending(node) if (policy := self.rollout.wanted[name].rollout)]
         if not node.is_online and policies:
-            return TurnRecord(record.id, "lost", message="it went offline during its turn, so the result is unknown")
+            message = "it went offline during its turn, so the result is unknown"
+            return TurnRecord(record.id, "lost", message=message, kept=record.kept)
         if not node.is_online:
-            return TurnRecord(record.id, "offline")
+            return TurnRecord(record.id, "offline", kept=record.kept)
         if report:
             return replace(record, state="failing", declaration=report.failed, message=report.message)
         limits = [(parse_seconds(each) or 0) + REPORT_GRACE_SECONDS for each in {each.timeout for each in policies}]
@@ -110,7 +111,7 @@ class _Step:
                     has_failed_start = self.unchecked.get(name) and service.state == "failed"
                     if has_failed_start or (record.run and name not in self.unchecked):
                         message = f"the failover service {service.name} has failed: {service.failures[node.name]}"
-                        self.turns[node.id] = TurnRecord(record.id, "failed", name, message)
+                        self.turns[node.id] = TurnRecord(record.id, "failed", name, message, kept=self._finished(node))
 
     def take_back_unchecked(self) -> None:
         """After a halt, let the nodes go back from the unchecked changes, except for earlier ones that have no part."""
@@ -152,9 +153,21 @@ class _Step:
                 self.issued += 1
                 is_further = node.id in self.turns and self.turns[node.id].state == "done"
                 turn_id = f"{self.rollout.progress.id}-{self.issued}"
-                self.turns[node.id] = TurnRecord(turn_id, "applying", run=self._run_on(node), is_further=is_further)
+                details = self._run_on(node), is_further, self._finished(node)
+                self.turns[node.id] = TurnRecord(turn_id, "applying", "", "", *details)
                 active.append(node)
                 trying.update(names)
+
+    def _finished(self, node: Node) -> tuple[str, ...]:
+        """Return the changes of a node's successful turn that share no failover service with an unproved change."""
+        record, pending = self.turns.get(node.id), self.rollout.pending(node)
+        if record is None or record.state != "done":
+            return self.rollout.kept(node)
+        doubted = [service for name in pending & self.unproved for service in self.services.get(name, ())]
+        names = (
+            name for name in pending - self.unproved if not any(each in doubted for each in self.services.get(name, ()))
+        )
+        return tuple(sorted({*record.kept, *names}))
 
     def _waits_for_services(self, node: Node) -> bool:
         """Return whether a service is about to run, or whether another node must check a change first."""
@@ -228,7 +241,7 @@ class _Step:
             return self.progress("waiting")
         if untried or any(node.is_online for node in unfinished):
             return self.progress("running")
-        # With `per_node` keys, each node has a removal of its own, and the one where the service runs is the check.
+        # If the service runs on a node that has nothing to remove, no start will ever check the removal.
         down = {name for name, services in self.services.items() if any(each.state != "running" for each in services)}
         if any(name in down or not rollout.wanted[name].tombstone for name in awaited & self.unchecked.keys()):
             return self.progress("waiting")

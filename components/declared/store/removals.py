@@ -12,7 +12,7 @@ from ....controllers.schema.key_notation import names_resource
 from ....errors import ResourceNotFound
 from ...interfaces.hold import REMOVALS_KEY
 from ...interfaces.registry import Comparison, Operation, call_registry
-from ...interfaces.resources import KeptResource
+from ...interfaces.resources import KeptResource, call_resources
 from ...sections.service import read_stored
 from ..model.removals import Removal, Removals
 
@@ -47,3 +47,16 @@ async def give_up_removal(bus: Client, cls: str, key: str, of_node: int | None) 
         raise ResourceNotFound(f"no removal of {cls} '{key}' is pending", "`covey cluster drift` lists those that are")
     await drop_removals(bus, is_meant)
     return KeptResource(cls, key, nodes)
+
+
+async def take_back_removals(bus: Client, version: int, plan: bool) -> list[str]:
+    """Cancel the removals that a rollback takes back although it changes no declaration. Return the warnings."""
+    if not (stored := (await read_removals(bus))[0]).items:
+        return []
+    unfinished = set((await call_resources(bus).rollout_status()).unfinished or ())
+    warnings = stored.describe_taken_back(version, unfinished)
+    if warnings and not plan:
+        await drop_removals(bus, lambda item, _: item.is_taken_back(version, unfinished))
+        if unfinished <= {item.name for item in stored.items if item.is_taken_back(version, unfinished)}:
+            await call_resources(bus).rollout_retry()  # This ends the halt, since nothing is left to try.
+    return warnings

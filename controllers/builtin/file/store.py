@@ -99,7 +99,7 @@ class Store:
         `reported_id` is what the caller believes to be there. It finds the copy too, in case of an edit in between.
         """
         old_id = self.identify(path, old.kind, old.data) if old else ""
-        history, reported_copy = self._current_history(path, old, old_id), None
+        history, reported_copy = self._current_history(path, old, old_id, new_id), None
         if history.original is None:
             history.original = old_id
         if old is not None:
@@ -137,10 +137,13 @@ class Store:
                 history.release = ("", "")
         self._save_history(path, history, sync=False)
 
-    def _current_history(self, path: str, old: Snapshot | None, old_id: str) -> History:
-        """Return the history of a path that is about to change. It begins anew after a release that has happened."""
+    def _current_history(self, path: str, old: Snapshot | None, old_id: str, new_id: str = "") -> History:
+        """Return the history of a path that is about to change. It begins anew after a release that has happened.
+
+        A removal is taken back if the removed content is written again, as by a rollback, so the original stays.
+        """
         history = self.history(path)
-        if history.release and not (old_id and old_id == history.release[0]):
+        if history.release and not (history.release[0] and history.release[0] == (old_id or new_id)):
             history = History(copies=history.copies, format=2)
         if old and history.original is None and history.permissions is None:
             history.permissions = msgspec.structs.replace(old, data=None)

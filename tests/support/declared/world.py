@@ -60,7 +60,7 @@ class World:
         for host in [] if self.failover.is_used else self.hosts:
             host.load()
         self.first_seen = {}
-        self.was_down = False
+        self.was_down, self.noted = False, []
         self.rejected, self.database_needs = set(), None
         self._distribute()
         self.run(5)
@@ -185,12 +185,21 @@ class World:
         self.run(3 * is_halted)
         note = Declaration(cls="File", values={"Path": "note", "Content": self._text(0)})
         self.apply(self.declarations | {"note": note}, ["note"])
+        self.noted = []
+        if (
+            self.failover.is_used
+            and self.failover.is_stopped
+            and self.run(SETTLE_SECONDS)
+            and self.status.state == "waiting"
+        ):
+            self.noted = [host for host in self.hosts if host.resources["File"].get("note") == note.values["Content"]]
         if is_halted and kind(self.site[1]) != Text.GOOD and not self.was_down and not self.is_held:
             self.rejected = {self.site[1]}
             if self.run(SETTLE_SECONDS):
                 self._check_other_team(note.values["Content"])
 
     def roll_back(self, choice):
+        self.noted = []
         version = self.history[max(len(self.history) - 2 - choice % 2, 0)]
         self.apply(version, [name for name, each in version.items() if each != self.declarations.get(name)], True)
 
@@ -231,6 +240,8 @@ class World:
     def note_restart(self, host):
         if self.rejected.intersection(host.sites.values()):
             raise Broken("parked", f"another team's apply has made a rejected site live on {host.name}")
+        if self.policy and len(host.sites) > 1 and not (self.was_down or self.rollout.parked):
+            raise Broken("order", f"{host.name} has restarted with a renamed site under both names")
 
     def note_removal(self, host, cls):
         is_first_version = cls == "Database" and self.site[1] == self.database_needs
@@ -269,6 +280,10 @@ class World:
             raise Broken("protect", f"a rejected site is on {rejected}")
         if not self.was_down and (lost := [host.name for host in online if not host.sites]):
             raise Broken("removal", f"{lost} have lost their site")
+        if any(
+            host.resources["File"].get("note") != self.declarations["note"].values["Content"] for host in self.noted
+        ):
+            raise Broken("parked", "the other team's finished change was taken back")
         if self.status.state == "running":
             raise Broken("progress", self.status.message)
 
