@@ -11,7 +11,18 @@ from pathlib import Path
 from typing import TypeVar
 
 from ...bus.rpc.retry_delay import RetryDelay
-from ...errors import Busy, CompareFailed, NoQuorum, NotOnline, Overloaded, Preflight, ReadOnly, Timeout, Unreachable
+from ...errors import (
+    Busy,
+    CompareFailed,
+    NodeOnline,
+    NoQuorum,
+    NotOnline,
+    Overloaded,
+    Preflight,
+    ReadOnly,
+    Timeout,
+    Unreachable,
+)
 from ..core.session import Session
 from .layout import Lab, Node
 from .progress import Progress
@@ -101,6 +112,10 @@ async def _define_with_retries(member: Session, node: Node, address: str, token_
             token = (await token_issuer.dcm().node_prepare()).token if token_issuer else None
             # An earlier attempt may have succeeded.
             await (define(token=token, if_absent=True) if attempt > 1 else define(token=token))
+        except NodeOnline:
+            if attempt == 1:
+                raise
+            return  # The node has joined after an attempt that seemed to fail.
         except _TRANSIENT_ERRORS:
             if attempt == MAX_DEFINE_ATTEMPTS or member.remaining_seconds < RETRY_DELAY_SECONDS[1]:
                 raise

@@ -29,6 +29,9 @@ STOP_TIMEOUT_SECONDS = 25.0
 MAX_CONCURRENT_STARTS = 8
 """Daemons that start at a time."""
 
+NODES_PER_STOP = 32
+"""Nodes that stop together. With many more, the host is too busy for the primary to record that they leave."""
+
 MAX_NAMED_NODES = 8
 """The maximum number of nodes that a status line names."""
 
@@ -215,7 +218,8 @@ async def bring_down(lab: Lab, report: Report, only: set[int] | None = None) -> 
     daemons = [daemon for node in nodes if (daemon := find_daemon(node)) is not None]
     results = []
     servers = range(lab.servers, 0, -1)
-    batches = [[daemon for daemon in daemons if daemon.node.number not in servers]]
+    others = [daemon for daemon in daemons if daemon.node.number not in servers]
+    batches = [others[start : start + NODES_PER_STOP] for start in range(0, len(others), NODES_PER_STOP)]
     batches += [[daemon for daemon in daemons if daemon.node.number == number] for number in servers]
     for batch in batches:
         results += await asyncio.to_thread(_stop_daemons, batch, report, STOP_TIMEOUT_SECONDS)

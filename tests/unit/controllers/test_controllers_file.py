@@ -309,7 +309,7 @@ def test_a_crash_during_validation_is_undone_at_the_next_start(host: Host, monke
 def test_a_changed_unit_is_reloaded_until_that_succeeds(
     host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    script = f'#!/bin/sh\n[ -e {tmp_path}/up ] && echo "$2" >> {tmp_path}/calls\n'
+    script = f'#!/bin/sh\n[ -e {tmp_path}/up ] && echo "$3" >> {tmp_path}/calls\n'
     covey.write_atomic(tmp_path / "systemctl", script.encode(), mode=0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(changes, "SYSTEMD_MARKER", tmp_path)
