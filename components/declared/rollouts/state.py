@@ -55,6 +55,7 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
 
     An earlier rollout has given the wanted version to the nodes in `done`, and to those in `begun` without an outcome.
     The `doubtful` nodes have tried some version without success, so they need a turn whatever they enforce.
+    The `companions` of a removal are the declarations that its apply has changed, one of which may replace it.
     """
 
     previous: Declaration | None = None
@@ -63,6 +64,7 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     begun: tuple[str, ...] = ()
     doubtful: tuple[str, ...] = ()
     parked: Failure | None = None
+    companions: tuple[str, ...] = ()
 
     def earlier(self, node: Node) -> Declaration | None:
         """Return the version to which a node returns if its turn fails."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from ..model.declaration import Declaration, source_name
 from .services import Service, services_of
 from .state import ACTIVE, HALTING, Change, Failure, Node, Progress, Received, Rollout, concerns, own_version
@@ -11,6 +13,9 @@ from .turns import advance
 
 Identify = Callable[[Declaration], Hashable]
 """Returns what identifies the resource of a declaration, or None if that is unknown."""
+
+MAX_COMPANIONS = 32
+"""A removal from a larger apply records none, and so stays parked while any declaration does."""
 
 _FUTURE_NODE = Node("", "")
 
@@ -40,10 +45,13 @@ def successor(
     names = {name for name in names if is_upgraded or not wanted[name].tombstone}
     inherited = {node.id: _inherited(present, wanted, names, node, identify) for node in (*nodes, _FUTURE_NODE)}
     undoing = {node.id for node in nodes if _undoes_rename(present, wanted, node)}
+    declared = {name for name in changed & wanted.keys() if not wanted[name].tombstone}
     changes, unproved, unchecked = {}, [], {}
     for name in sorted(names):
         doubtful = _doubtful(present, name, nodes, name in changed or name in parked) if is_upgraded else ()
         marks = Change(doubtful=doubtful, parked=parked.get(name))
+        if wanted[name].tombstone:
+            marks = replace(marks, companions=_companions(present, name, declared, wanted))
         change = _change(present, name, wanted[name], nodes, inherited, marks, undoing)
         is_proved = wanted[name] in (change.previous, *(each.declaration for each in change.received))
         is_proved |= name not in changed and name not in present.unproved
@@ -76,16 +84,25 @@ def _failed_changes(rollout: Rollout, nodes: Sequence[Node]) -> dict[str, Failur
 
 
 def _park(present: Rollout, nodes: Sequence[Node], retried: Collection[str]) -> dict[str, Failure]:
-    """A file does not list a removal, so it follows the declarations that have failed together with it.
-
-    It stays parked while any declaration does, since that may be the one that replaces its resource.
-    """
+    """A file does not list a removal, so it is retried with its companions, or else with what has failed beside it."""
     failures = _failed_changes(present, nodes)
     parked = {name: failure for name, failure in failures.items() if name not in retried}
-    if not all(present.wanted[name].tombstone for name in parked):
-        return parked
     revived = {failure for name, failure in failures.items() if name in retried}
-    return {name: failure for name, failure in parked.items() if failure not in revived}
+    declarations = {name for name in parked if not present.wanted[name].tombstone}
+    for name in parked.keys() - declarations:
+        companions = present.changes[name].companions
+        if parked[name] in revived and declarations.isdisjoint(companions or declarations):
+            del parked[name]
+    return parked
+
+
+def _companions(present: Rollout, name: str, changed: Collection[str], wanted: Collection[str]) -> tuple[str, ...]:
+    """If an apply drops a companion, what it changes may be the next replacement."""
+    earlier = present.changes[name].companions if name in present.changes else ()
+    if name in present.wanted and all(each in wanted for each in earlier):
+        return earlier
+    names = {*changed, *(each for each in earlier if each in wanted)}
+    return tuple(sorted(names)) if len(names) <= MAX_COMPANIONS else ()
 
 
 def _with_its_removals(node: Node, wanted: Mapping[str, Declaration]) -> Node:
@@ -143,7 +160,7 @@ def _change(
             group.nodes.append(node.id)
         else:
             received.append(Received(version, [node.id]))
-    return Change(previous, tuple(received), tuple(done), tuple(begun), marks.doubtful, marks.parked)
+    return replace(marks, previous=previous, received=tuple(received), done=tuple(done), begun=tuple(begun))
 
 
 def _undoes_rename(present: Rollout, wanted: Mapping[str, Declaration], node: Node) -> bool:

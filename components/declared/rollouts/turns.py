@@ -75,7 +75,9 @@ class _Step:
             node, report = by_id.get(node_id, Node(node_id, "", is_online=False)), reports.get(record.id)
             self.turns[node_id] = self._judge_turn(node, record, report)
             if report and not report.failed:
-                proved = self.rollout.pending(node).difference(report.absent, () if record.run else self.unchecked)
+                proved = set(self.rollout.pending(node)).difference(report.absent, () if record.run else self.unchecked)
+                if record.run != self._run_on(node):  # An action on a service that has just stopped shows nothing.
+                    proved -= self.services.keys()
                 self.unproved -= proved
                 self.unchecked = {name: each for name, each in self.unchecked.items() if name not in proved}
 

@@ -240,7 +240,7 @@ class World:
     def note_restart(self, host):
         if self.rejected.intersection(host.sites.values()):
             raise Broken("parked", f"another team's apply has made a rejected site live on {host.name}")
-        if self.policy and len(host.sites) > 1 and not (self.was_down or self.rollout.parked):
+        if self.policy and len(host.sites) > 1 and not self.was_down:
             raise Broken("order", f"{host.name} has restarted with a renamed site under both names")
 
     def note_removal(self, host, cls):
