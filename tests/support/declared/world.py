@@ -194,7 +194,8 @@ class World:
         ):
             self.noted = [host for host in self.hosts if host.resources["File"].get("note") == note.values["Content"]]
         if is_halted and kind(self.site[1]) != Text.GOOD and not self.was_down and not self.is_held:
-            self.rejected = {self.site[1]}
+            # Without `rollout:`, a host that still has the site keeps retrying its restart by itself.
+            self.rejected = {(host, self.site[1]) for host in self.hosts if self.site[1] not in host.sites.values()}
             if self.run(SETTLE_SECONDS):
                 self._check_other_team(note.values["Content"])
 
@@ -238,7 +239,7 @@ class World:
     # --- promises ---
 
     def note_restart(self, host):
-        if self.rejected.intersection(host.sites.values()):
+        if any((host, text) in self.rejected for text in host.sites.values()):
             raise Broken("parked", f"another team's apply has made a rejected site live on {host.name}")
         if self.policy and len(host.sites) > 1 and not self.was_down:
             raise Broken("order", f"{host.name} has restarted with a renamed site under both names")
