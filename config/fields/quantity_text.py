@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from fractions import Fraction
+from functools import lru_cache
 
 MAX_QUANTITY_LENGTH = 40
 """Characters in a duration or size."""
@@ -34,6 +35,7 @@ SIZE_UNITS = dict.fromkeys(("b", "byte", "bytes"), 1) | {
 _TERM = re.compile(rf"({NUMBER})\s*([^\W\d_]+)\s*")
 
 
+@lru_cache(maxsize=256)
 def parse_seconds(text: str) -> float | None:
     """Parse `30s`, `30 s`, `5min` or `1h30m`, whose units must get smaller. Return None for anything else."""
     terms = _split_terms(text)

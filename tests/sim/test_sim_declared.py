@@ -66,6 +66,8 @@ def test_an_episode_breaks_without_each_rule(rule, monkeypatch):
         (2, [("rename", 0, 8), ("move", 11, 2), ("drop_database", 5, 2)]),
         (1, [("adopt", 2, 1), ("rename", 6, 4), ("edit", 6, 2)]),
         (4, [("power", 0, 2), ("rename", 8, 2), ("edit", 10, 8), ("edit", 6, 0), ("move", 4, 0)]),
+        (2, [("rename", 8, 8), ("power", 7, 0), ("rename", 9, 2), ("power", 4, 0)]),
+        (3, [("power", 1, 20), ("rename", 0, 20), ("rename", 2, 0), ("power", 1, 8)]),
         (2, [("drop_database", 1, 2), ("stop_or_start", 8, 2)]),
         (0, [("power", 1, 20), ("edit", 2, 20), ("rename", 0, 4), ("stop_or_start", 7, 20)]),
         (1, [("rename", 4, 4), ("retry", 3, 2), ("rename", 2, 0)]),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from .declaration import Declaration
@@ -25,11 +26,14 @@ class Assignment(NamedTuple):
 
     Until its turn, a node has the previous version of each declaration that a rollout changes, and lacks the new ones.
     It must remember what the `reserved` declarations have replaced, because they are not checked yet.
+    It gets the `lacking` ones with a later turn, and has no version of them now. No node has checked the `unproved`.
     """
 
     declarations: dict[str, Declaration]
     turn: Turn | None = None
     reserved: frozenset[str] = frozenset()
+    lacking: Mapping[str, Declaration] = {}
+    unproved: frozenset[str] = frozenset()
 
 
 class Outcome(NamedTuple):

@@ -6,7 +6,7 @@ The caller makes the records durable before it carries out anything that is retu
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -109,19 +109,22 @@ class Convergence:
         self._stopped: dict[str, list[str]] = {}
         self._reserved = frozenset[str]()
         self._removals: list[str] = []
+        self._unproved = frozenset[str]()
+        self._awaits_rename = False
 
     def assign(
         self, now: float, node_name: str, assignment: Assignment, since: float, applied: Mapping[str, str]
     ) -> None:
         """Replace the declarations. A changed one needs a discovery that began at `since` or later."""
-        self._keep_passed_changes(assignment)
         self.node_name, self._reserved = node_name, assignment.reserved
+        self._unproved, self._awaits_rename = assignment.unproved, _renames_file(assignment.lacking.values())
         by_class: dict[str, dict[str, Declaration]] = {}
         for name, declaration in assignment.declarations.items():
             by_class.setdefault(declaration.cls, {})[name] = declaration
         for cls in sorted((by_class.keys() | self._records.keys()) - self.planners.keys()):
             self.planners[cls] = self._new_planner()
             self.planners[cls].records = self._records.setdefault(cls, {})
+        self._keep_passed_changes(assignment)
         for cls, planner in self.planners.items():
             planner.node_name = node_name
             planner.declare(since, by_class.get(cls, {}), applied)
@@ -133,15 +136,16 @@ class Convergence:
 
     def _keep_passed_changes(self, assignment: Assignment) -> None:
         """Forget what a turn has replaced once it has succeeded, or else a removal that follows would undo it."""
-        state = self._turn
-        if not (state and state.reported and not state.reported.failed) or assignment.turn == state.turn:
-            return
         removed = {source_name(name) for name, each in assignment.declarations.items() if each.tombstone}
-        for name in (state.turn.names & self.entries.keys()) - self._reserved - assignment.reserved:
-            entry = self.entries[name]
-            is_settled = assignment.turn is None and assignment.declarations.get(name) == entry.declaration
-            if (is_settled or name in removed) and self.record_of(name).is_verified:
-                self.planners[entry.declaration.cls].close(entry.id)
+        for planner, resource_id, record in list(self._active_records()):
+            name, entry = record.name, self.entries.get(record.name)
+            if not (record.has_passed and record.is_verified) or name in assignment.reserved:
+                continue
+            declared = assignment.declarations.get(name)
+            is_settled = assignment.turn is None and entry is not None and declared == entry.declaration
+            is_dropped = declared is None and name not in assignment.lacking
+            if is_settled or is_dropped or (name in removed and assignment.turn != (self._turn and self._turn.turn)):
+                planner.close(resource_id)
 
     def settle_removals(self) -> None:
         """Keep the removals that were carried out. Otherwise the loss of a tombstone would bring its file back."""
@@ -294,10 +298,12 @@ class Convergence:
         is_file = can_undo(self._observe(entry.declaration.cls).description)
         if state and name in state.turn.names:
             return None if is_file or state.has_passed else Wait("the other changes and their checks", "postponed")
-        if state and not state.is_over:
-            return Wait("this node's turn", "postponed")
+        if is_file and self._awaits_rename:  # That may be of the file that was to replace this one.
+            return Wait("the rollout of a rename", "postponed")
         # A node that catches up outside a turn keeps the same order, and `_undo_late_removals` takes the file back.
-        return None if is_file and entry.declaration.rollout and not _has_failed(unsettled) else unsettled
+        if is_file and entry.declaration.rollout and not _has_failed(unsettled):
+            return None
+        return Wait("this node's turn", "postponed") if state and not state.is_over else unsettled
 
     def _undo_late_removals(self, now: float) -> None:
         """Bring back the files that were removed outside a turn, if a change that followed has failed."""
@@ -457,16 +463,12 @@ class Convergence:
         if turn is not None:
             policies = [self.entries[name].declaration.rollout for name in turn.names & self.entries.keys()]
             timeout = max(each.timeout_seconds for each in [*filter(None, policies)] or [RolloutPolicy()])
-            self._turn = _TurnState(turn, now, timeout, any(policies) or self._replaces_file(turn))
+            # A file is removed before its successor is tried, so a failure must bring it back in any case.
+            renames = _renames_file(self.entries[name].declaration for name in turn.names & self.entries.keys())
+            self._turn = _TurnState(turn, now, timeout, any(policies) or renames)
             for planner in self.planners.values():
                 planner.start_over(since, turn.names, turn.id)
                 planner.forget_errors(turn.names)
-
-    def _replaces_file(self, turn: Turn) -> bool:
-        """A file is removed before its successor is tried, so a failure must bring it back even without `rollout:`."""
-        files = [self.entries[name].declaration for name in turn.names & self.entries.keys()]
-        files = [each for each in files if each.cls == FILE_CLASS]
-        return any(each.tombstone for each in files) and not all(each.tombstone for each in files)
 
     def _share_turn(self) -> None:
         """A turn with one `rollout` is guarded as a whole, because its check judges all its changes."""
@@ -574,6 +576,9 @@ class Convergence:
         if outcome != state.reported:
             state.reported, step.report = outcome, (state.turn, outcome)
         state.is_over = outcome.is_final or not outcome.failed
+        passed = frozenset() if outcome.failed else state.turn.names - self._reserved - (absent & self._unproved)
+        for _, _, record in self._active_records():
+            record.has_passed |= record.name in passed
 
 
 class _Unfinished(NamedTuple):
@@ -587,6 +592,11 @@ class _Unfinished(NamedTuple):
 
 def _is_stuck(wait: Wait) -> bool:
     return wait.standing != "busy"
+
+
+def _renames_file(declarations: Iterable[Declaration]) -> bool:
+    """Return whether some declarations both remove and change files."""
+    return len({each.tombstone is None for each in declarations if each.cls == FILE_CLASS}) == 2
 
 
 def _has_failed(wait: Wait | None) -> bool:

@@ -73,6 +73,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """Whether a discovery has yet to show the change."""
     missed: str = ""
     """What a discovery has shown instead of the change. `on_change` does not run again until the change appears."""
+    has_passed: bool = False
+    """Whether its turn has succeeded here. It stays open until the rollout has stored that."""
     is_created: bool = False
     """Whether covey has created the resource, as opposed to having found it."""
     removed: str = ""
@@ -101,7 +103,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     def open(self, now: float, declaration: Declaration, version: str, is_guarded: bool) -> None:
         """Begin to apply a declaration, or continue with a further change. Its check is owed."""
         self.missed = self.missed if version == self.version else ""
-        self.phase, self.version, self.on_change = "open", version, declaration.triggers
+        self.phase, self.version, self.on_change, self.has_passed = "open", version, declaration.triggers, False
         self.is_guarded |= is_guarded
         self.check = declaration.rollout if declaration.rollout and declaration.rollout.check else None
         self.attempts = Attempts(now)
@@ -135,7 +137,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
 
     def release(self) -> None:
         """Allow changes again. The actions that are owed remain so."""
-        self.phase, self.is_guarded, self.is_pending = "open", False, False
+        self.phase, self.is_guarded, self.is_pending, self.has_passed = "open", False, False, False
         self.found, self.units, self.staying, self.unconfirmed = {}, {}, [], []
         self.failure = self.turn = self.left = self.error = self.removed = ""
 

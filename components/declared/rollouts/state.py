@@ -164,8 +164,9 @@ class Rollout:
         for name in self._premature_removals(declarations, node):
             del declarations[name]
         reserved = frozenset(name for name, goes_back in self.progress.unchecked.items() if goes_back)
+        lacking = {name: self.wanted[name] for name in self._changes_for(node) if name not in declarations}
         if not (turn_id := self.progress.active_turn(node.id)):
-            return Assignment(declarations, None, reserved)
+            return Assignment(declarations, None, reserved, lacking)
         names = self.turn_names(node)
         for name in names & declarations.keys():
             # A node that is named waits for the class, instead of reporting it absent before its controller starts.
@@ -173,7 +174,7 @@ class Rollout:
                 declarations[name] = replace(declarations[name], nodes=(node.name,))
         is_further = self.progress.turns[node.id].is_further
         repeated = frozenset(name for name in names if node.id in self.changes[name].doubtful and not is_further)
-        return Assignment(declarations, Turn(turn_id, names, repeated), reserved)
+        return Assignment(declarations, Turn(turn_id, names, repeated), reserved, lacking, self.unproved)
 
     def _premature_removals(self, declarations: Mapping[str, Declaration], node: Node) -> list[str]:
         """A removal must not overtake the changes that replace its resource, nor their check unless it is of a file."""

@@ -68,7 +68,7 @@ class Host:
 
     def boot(self):
         self.records = msgspec.msgpack.decode(self.disk, type=Records)
-        self.seen, self.listed_at, self.paths = {}, {}, {}
+        self.seen, self.listed_at, self.paths, self.plan_at = {}, {}, {}, {}
         for cls in CLASSES:
             self.discover(cls)
         self.convergence = Convergence(self.records, lambda: ClassPlanner(1, self.name, lambda n: n * 2), self.observe)
@@ -99,7 +99,7 @@ class Host:
     def assign(self, assignment: Assignment):
         if assignment != self.assignment:
             since = -math.inf if self.assignment is None else self.world.now
-            self.assignment, self.wake_at = assignment, -math.inf
+            self.assignment, self.wake_at, self.plan_at = assignment, -math.inf, {}
             self.convergence.assign(self.world.now, self.name, assignment, since, {})
 
     def run(self):
@@ -120,6 +120,10 @@ class Host:
         self.disk, self.given_up = msgspec.msgpack.encode(self.records), self.convergence.given_up()
 
     def _reconcile(self, cls, planner):
+        """Plan only if the real reconciler would have been woken."""
+        if not planner.needs_plan and self.plan_at.get(cls, -math.inf) > self.world.now:
+            self.wake_at = min(self.wake_at, self.plan_at[cls])
+            return False
         self.world.now += 1e-4
         planner.describe(CLASSES[cls])
         now, observation = self.world.now, self.observe(cls)
@@ -137,7 +141,9 @@ class Host:
         if work.discover_since is not None:
             self.world.now += 1e-4
             self.discover(cls)
-        return bool(work.due or work.returns or work.discover_since is not None)
+        is_busy = bool(work.due or work.returns or work.discover_since is not None)
+        self.plan_at[cls] = -math.inf if is_busy else work.next_at or math.inf
+        return is_busy
 
     def _change(self, request):
         resources, path = self.resources[request.cls], request.values.get("Path") or self.paths[request.id]

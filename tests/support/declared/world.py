@@ -76,6 +76,7 @@ class World:
             self.was_down |= self.failover.is_used and self.failover.services[0].state in ("stopped", "failed")
             for host in self.hosts:
                 if host.is_online and not self.is_held and (has_moved or host.wake_at <= self.now):
+                    host.plan_at = {} if has_moved else host.plan_at
                     host.run()
                     self._drop_removals(host)
                     is_active = True
@@ -151,6 +152,7 @@ class World:
         if declarations != self.declarations:
             self.history.append(declarations)
         self.declarations, start = declarations, Progress(f"r{self.serial}")
+        self.database_needs = self.database_needs if self.database_needs == self.site[1] else None
         wanted = declarations | self.removals.tombstones()
         self.rollout = succession.successor(
             self.rollout, wanted, self._nodes(), start, services=self.failover.services, listed=listed
