@@ -16,7 +16,7 @@ MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py
 
-.PHONY: scale-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test ha-test deb deb-test nginx-test monitoring-test check docs screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: scale-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test deb deb-test nginx-test monitoring-test check docs screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -46,6 +46,7 @@ help:
 	@echo "make upgrade-test  upgrade clusters under load from the releases $(RELEASES), and run their manuals (needs the git history)"
 	@echo "make minimum-test  run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
 	@echo "make ansible-test  run the example playbook against four hosts in namespaces (needs root; minutes)"
+	@echo "make template-test render templates with ansible-core and with covey, and compare the bytes (minutes)"
 	@echo "make ha-test       put PostgreSQL on three hosts with systemd through seeded faults and admins' mistakes (root; ROUNDS=, SEED=, SERIES=, FAULTS=, CASES=, WORKERS=; hours)"
 	@echo "make monitoring-test  check that faults reach a receiver through Prometheus and the webhook (root; 15 minutes)"
 	@echo "make sim           simulate random registry faults, one minute per seed (SEEDS=, FIRST=)"
@@ -162,6 +163,9 @@ $(ANSIBLE)/.installed: | $(INSTALLED)
 
 ansible-test: $(INSTALLED) $(ANSIBLE)/.installed
 	ANSIBLE_PLAYBOOK="$(abspath $(ANSIBLE))/bin/ansible-playbook" $(BIN)/pytest -qs tests/netns/ansible_playbook.py
+
+template-test: $(INSTALLED) $(ANSIBLE)/.installed
+	ANSIBLE_PLAYBOOK="$(abspath $(ANSIBLE))/bin/ansible-playbook" $(BIN)/pytest -q tests/templates/beside_ansible.py
 
 deb: $(INSTALLED)
 	$(BIN)/python examples/debian/build.py dist --revision $(REVISION)

@@ -30,7 +30,8 @@ def check(file: str, strict: bool) -> int:
     from .sources import Sources
 
     text, name = read_text(file), input_name(file)
-    result = OfflineCheck(text, name, Sources(text, file).read({}))
+    sources = Sources(text, file)
+    result = OfflineCheck(text, name, sources.read({}), sources.contents)
     with redirect_stdout(sys.stderr):  # A plugin may print when it is imported.
         result.run()
     is_valid = not any(strict or finding.severity == "error" for finding in result.findings)

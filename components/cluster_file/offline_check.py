@@ -1,12 +1,12 @@
 """Validates a cluster file without a cluster, with the checks of the sections' owners that need none.
 
-It imports the installed plugins, but runs nothing that the file names, and no discovery. A name that the file does not
-define may exist in the cluster, so it is only a warning.
+It imports the installed plugins and calls their validators, but runs nothing that the file names, and no discovery. A
+name that the file does not define may exist in the cluster, so it is only a warning.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pkgutil import resolve_name
 from typing import Any
 
@@ -20,8 +20,9 @@ from ...config.loading.error_messages import suggestion_hint
 from ...config.loading.findings import Finding
 from ...controllers.api.base import GROUP, Node
 from ...controllers.runtime.options import known_options
-from ...controllers.runtime.trial import TrialRequest, inspect_controller, read_section
+from ...controllers.runtime.trial import TrialRequest, inspect_controller, read_section, validate_without_node
 from ...controllers.schema.classes import ClassDescription, from_wire
+from ...controllers.schema.queries import AssignedResource
 from ...controllers.schema.selection import field_types
 from ...errors import PluginError
 from ...plugins.manager import PluginManager
@@ -55,13 +56,17 @@ LEFT_TO_THE_CLUSTER = {
 class OfflineCheck:
     """Collects the `findings` of a file, and by section what remains `unchecked`."""
 
-    def __init__(self, text: str, name: str, sources: dict[str, ContentSource] | None = None) -> None:
+    def __init__(
+        self, text: str, name: str, sources: dict[str, ContentSource] | None = None, contents: Mapping[str, bytes] = {}
+    ) -> None:
         self.findings: list[Finding] = []
         self.unchecked: dict[str, list[str]] = {}
         self.classes: dict[str, ClassDescription] = {}
         self._file = ClusterFile(text, name, sources=sources or {})
         self._plugins = PluginManager()
         self._components: list[str] = []
+        self._contents = contents
+        self._configured: set[str] = set()
 
     def run(self) -> None:
         """Check the file."""
@@ -72,7 +77,7 @@ class OfflineCheck:
             self._check_controllers()
             self._check_networks()
             self._check_conditions()
-            self.findings += check_declarations(self._file)
+            self.findings += check_declarations(self._file, self._contents, self._validate)
         for name in sorted(set(present) - set(BUILT_IN_SECTIONS)):
             if (section := plugin_sections[name]) is None:
                 self.unchecked[name] = ["its entries, since its plugin does not describe them"]
@@ -108,6 +113,7 @@ class OfflineCheck:
         planned = {}
         for controller in installed:
             options = entries[controller].options if controller in entries else {}
+            self._configured.update([controller] if options else [])
             source = (text, name) if controller in written else ("", "")
             trial = inspect_controller(TrialRequest(controller, dict(options), "", Node(), *source))
             self.findings += trial.findings
@@ -124,6 +130,16 @@ class OfflineCheck:
                 for each in sorted(written.keys() - set(installed))
             ]
         )
+
+    def _validate(
+        self, cls: ClassDescription, items: list[AssignedResource], contents: Mapping[str, bytes]
+    ) -> list[str]:
+        """Run the validator of a class. Options may name a command, so a controller that has some is not created."""
+        try:
+            return validate_without_node(cls, items, contents, has_options=cls.controller in self._configured)
+        except Exception as error:
+            self.unchecked["resources"].append(f"what the validator of {cls.name} would reject: {format_error(error)}")
+            return [""] * len(items)
 
     def _check_networks(self) -> None:
         parsed = read_networks(self._file.text, self._file.name)

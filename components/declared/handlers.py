@@ -32,9 +32,11 @@ from ..resources.messages import (
 from ..resources.rpc.change_router import audit
 from ..resources.rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
 from ..sections.plan import ClusterFile
+from .apply.ansible_variables import without_key_order
 from .apply.review import Review
 from .apply.section import DeclarationSection
-from .model.declaration import Declaration
+from .model.declaration import FILE_CLASS, Declaration
+from .node.controller_checks import preview_template
 from .node.controller_view import list_members
 from .node.manager import DeclaredResources
 from .store.content_store import ContentStore, read_content
@@ -96,6 +98,13 @@ class DeclaredHandlers:
         return await self._declared.preview(before, after)
 
     @verb(Role.COMPONENT)
+    async def declared_diffs(self, *, after: dict[str, Declaration], contents: list[bytes]) -> list[DeclaredChange]:
+        """Return what the templates `contents` of these declarations would change here, or why they would fail."""
+        self._contents.stage(contents)
+        description = await self._runner.request(DescribeClass(FILE_CLASS))
+        return [await preview_template(self._bus, description, name, each) for name, each in after.items()]
+
+    @verb(Role.COMPONENT)
     async def declared_start_over(self) -> None:
         """Compare this node's declared resources with a new discovery, and retry failed changes now."""
         self._declared.start_over()
@@ -150,4 +159,4 @@ class DeclaredHandlers:
     async def spell_out_units(self, *, entries: dict[str, Any]) -> dict[str, Any]:
         """Return declarations with the unit of each number that its class would take for another by now."""
         review = await Review.load(self._bus, self._cluster.variants, ClusterFile(""), entries)
-        return {name: review.spell_out_units(entry) for name, entry in entries.items()}
+        return {name: without_key_order(review.spell_out_units(entry)) for name, entry in entries.items()}

@@ -59,7 +59,8 @@ class Inventory:
         known = self._set_values.get(resource_key, {}) | self._known.get(resource_key, _ResourceState()).attributes
         # A stored record lacks its sensitive fields, so the local value is preferred if it is otherwise the same.
         redacted = redact_attributes(cls, known)
-        newer = {name: value for name, value in (stored or {}).items() if name not in known or value != redacted[name]}
+        hidden = {name: value for name, value in redacted.items() if value != known[name]}
+        newer = {name: value for name, value in (stored or {}).items() if name not in hidden or value != hidden[name]}
         values = {name: value for name, value in defaults.items() if name not in valid_key} | known | newer
         attributes = attributes_for_code(cls, _persistent_values(cls, values))
         poll = cls.poll_every if self._poll is None else self._poll

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from typing import Any, TypeVar
 
 from ...errors import CoveyError, PluginError
@@ -23,6 +23,9 @@ ControllerClass = TypeVar("ControllerClass", bound=type[Controller])
 
 TEARDOWN_TIMEOUT_SECONDS = 5.0
 """The timeout of each tear-down hook."""
+
+WARNING_PREFIX = "warning: "
+"""Begins a line of a validator's message that rejects nothing."""
 
 _HOOK_ATTRIBUTE = "__covey_hook__"
 _SINGLE_THREADED_ATTRIBUTE = "__covey_one_thread__"
@@ -60,7 +63,9 @@ def validator(method: Method) -> Method:
     """Mark a method that checks new declarations before they are stored, on the node that applies the cluster file.
 
     It takes a list of resources of one class, as from `Node.declared`, and returns a message for each: why it would be
-    rejected on any host, or "". It must change nothing.
+    rejected on any host, or "". A line that begins with `warning: ` rejects nothing. It must change nothing.
+
+    `covey cluster check` calls it too, with default options and without the set-up hooks.
     """
     return _mark_hook(method, "validator")
 
@@ -111,6 +116,18 @@ def _mark_hook(method: Method, hook: str) -> Method:
         raise TypeError(f"@covey.{hook} takes no arguments and marks a method that does not yield")
     setattr(method, _HOOK_ATTRIBUTE, hook)
     return method
+
+
+def find_validator(controller: type[Controller]) -> str:
+    """Return the name of a controller's validator, or ""."""
+    return "".join(_find_hook_names(controller, "validator")[-1:])
+
+
+def checked_messages(messages: object, method: Callable[..., Any], resources: Sized) -> list[str]:
+    """Return what a validator has returned as texts. Raises PluginError."""
+    if not isinstance(messages, list) or len(messages) != len(resources):
+        raise PluginError(f"{method.__name__}: it must return one message for each resource")
+    return [str(message or "") for message in messages]
 
 
 def _find_hooks(controller: Controller, hook: str) -> list[Callable[..., Any]]:
@@ -171,10 +188,7 @@ class Lifecycle:
         """Return why the controller rejects each declared resource, or "". Raises CoveyError."""
         for method in _find_hooks(self._controller, "validator")[-1:]:
             await self.set_up(deadline)
-            messages = await self._executor.call(method, resources, deadline=deadline)
-            if not isinstance(messages, list) or len(messages) != len(resources):
-                raise PluginError(f"{method.__name__}: it must return one message for each resource")
-            return [str(message or "") for message in messages]
+            return checked_messages(await self._executor.call(method, resources, deadline=deadline), method, resources)
         return [""] * len(resources)
 
     async def set_up(self, deadline: float) -> None:

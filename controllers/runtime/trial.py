@@ -6,13 +6,18 @@ options name, such as an OCF agent's `meta-data`, so only an admin may request o
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from inspect import iscoroutinefunction
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import msgspec
 from pydantic import BaseModel
 
+from ...bus.threads import run_on_daemon_thread
 from ...config.cluster_file import Sections
 from ...config.fields.field_types import ANY_HOST
 from ...config.known_secrets import scrub
@@ -21,12 +26,17 @@ from ...config.node import AnyOptions, ControllerSettings, OptionsOf, option_che
 from ...errors import CoveyError, PluginError
 from ...plugins.manager import PluginManager
 from ...plugins.tracebacks import format_error
-from ..api.base import GROUP, Node
-from ..schema.classes import to_wire
+from ..api.base import GROUP, Member, Node, Resource
+from ..schema.classes import ClassDescription, to_wire
+from ..schema.code_values import attributes_for_code
+from ..schema.queries import AssignedResource
 from .binding import BoundController, add_described_classes, bind
+from .inventory import Inventory
+from .lifecycle import checked_messages, find_validator
 from .options import create_controller, options_model, validate_options
 
 SECTION = "controllers"
+VALIDATION_SECONDS = 60.0
 
 
 class TrialRequest(msgspec.Struct, frozen=True):
@@ -110,6 +120,45 @@ def inspect_controller(request: TrialRequest) -> Trial:
     except Exception as error:
         reason = error.message if isinstance(error, CoveyError) else format_error(error)
         return Trial(problems=[OptionProblem((), f"its classes, which cannot be loaded here: {scrub(reason)}")])
+
+
+def validate_without_node(
+    cls: ClassDescription, items: Sequence[AssignedResource], contents: Mapping[str, bytes], has_options: bool
+) -> list[str]:
+    """Run the validator of a class in this process, if it has one. Blocks, and raises what the controller raises."""
+    bound = _load(cls.controller)
+    if not (name := find_validator(controller := bound.controller)):
+        return [""] * len(items)
+    if has_options:
+        raise PluginError("it needs the options of its controller")
+    inventory, reader = Inventory(bound.description, lambda: 1), _Contents(contents)
+    resources = [
+        replace(inventory.resource(cls, each.key), attributes=attributes_for_code(cls, each.values)) for each in items
+    ]
+
+    def validate(state: str) -> list[str]:
+        method = getattr(create_controller(controller, node=Node(state=state, cluster_reader=reader)), name)
+        result = asyncio.run(method(resources)) if iscoroutinefunction(method) else method(resources)
+        return checked_messages(result, method, resources)
+
+    with TemporaryDirectory() as state:
+        return run_on_daemon_thread(lambda: validate(state), "validator").result(VALIDATION_SECONDS)
+
+
+class _Contents:
+    """A cluster that has nothing but the contents of one file."""
+
+    def __init__(self, contents: Mapping[str, bytes]) -> None:
+        self._contents = contents
+
+    def content(self, reference: str) -> bytes:
+        return self._contents[reference]
+
+    def declared(self, class_name: str) -> list[Resource]:
+        return []
+
+    def members(self) -> list[Member]:
+        return Node().members()
 
 
 def _load(name: str) -> BoundController:

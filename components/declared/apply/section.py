@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -13,9 +13,11 @@ from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.interface import Interface, OneWay
 from ....config.suggestions import closest_match
+from ....controllers.runtime.lifecycle import WARNING_PREFIX
 from ....controllers.schema.classes import ClassDescription, from_wire, resource_id
+from ....controllers.schema.queries import AssignedResource
 from ....controllers.schema.values import octal_warnings
-from ....errors import BadAttribute, CoveyError, Refused
+from ....errors import BadAttribute, CoveyError, NoVerb, Refused, Timeout
 from ...client.features import require_feature
 from ...interfaces.cluster_file import NODE_IS_OFFLINE, Change, NodeChange
 from ...interfaces.resources import DeclaredChange
@@ -27,6 +29,7 @@ from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan
 from ...sections.section import Section, SectionOwner, unverified
 from ..model.declaration import (
+    CHECKS_FEATURE,
     FEATURE,
     FILE_CLASS,
     GUARD_KEY,
@@ -38,10 +41,11 @@ from ..model.declaration import (
     interpret,
     split_by_node,
 )
-from ..node.controller_checks import find_rejections
+from ..node.controller_checks import find_rejections, list_candidates
 from ..rollouts.driver import RolloutDriver
 from ..store.content_store import ContentStore
 from ..store.content_values import list_places, resolve_contents, warn_about_secrets
+from .ansible_variables import has_syntax, read_as_ansible
 from .effects import declared_effects
 from .removal_plan import Classes, declared_resources, plan_removals
 from .review import Review, without_approval
@@ -59,6 +63,12 @@ PREVIEW_TIMEOUT_SECONDS = 10.0
 CONFIGURED_RESOURCES = {"exec": "`exec.resources` in its class", "ocf": "`controllers.ocf.options.agents`"}
 """Where these controllers list their resources. Only their classes that require an admin have `define` or `set`."""
 
+MAX_RENDERED_DIFFS = 20
+"""The templates of each node for which a plan shows the difference."""
+
+Validate = Callable[[ClassDescription, list[AssignedResource], Mapping[str, bytes]], list[str]]
+"""Returns a validator's message for each resource, given the contents by reference."""
+
 Variants = list[tuple[ClassDescription, set[str]]]
 """The descriptions of a class, each with the names of the nodes that use it."""
 
@@ -67,6 +77,7 @@ class _PeerMethods(Protocol):
     async def declared_preview(
         self, *, before: dict[str, Declaration], after: dict[str, Declaration]
     ) -> list[DeclaredChange]: ...
+    async def declared_diffs(self, *, after: dict[str, Declaration], contents: list[bytes]) -> list[DeclaredChange]: ...
     async def declared_start_over(self) -> None: ...
 
 
@@ -166,11 +177,20 @@ class DeclarationSection(SectionOwner):
         except Refused as error:
             return [_problem((), error.message, error.hint)]
         declarations = _declarations(after)
-        if needing := next((name for name in changed if declarations[name].needs_rollouts), None):
-            try:
-                await require_feature(self._bus, FEATURE, "using `rollout`, `per_node`, `after` or `on_change`")
-            except Refused as error:
-                return [_problem((needing,), error.message, error.hint)]
+        needs = [
+            (
+                FEATURE,
+                "using `rollout`, `per_node`, `after` or `on_change`",
+                lambda name: declarations[name].needs_rollouts,
+            ),
+            (CHECKS_FEATURE, "`Syntax`", lambda name: has_syntax(after[name])),
+        ]
+        for feature, subject, is_needed in needs:
+            if needing := next(filter(is_needed, changed), None):
+                try:
+                    await require_feature(self._bus, feature, subject)
+                except Refused as error:
+                    return [_problem((needing,), error.message, error.hint)]
         names = {number: name for name, number in nodes.items()}
         classes: dict[str, Variants] = {}
         for cls in classes_to_know(declarations, changed):
@@ -188,8 +208,7 @@ class DeclarationSection(SectionOwner):
             may_define = file.role >= Role.ADMIN or not any(requires_admin(each) for each, _ in classes[cls])
             if classes[cls] and may_define and not any(problem.severity == "error" for problem in found):
                 candidates = {name: declarations[name] for name in changed if declarations[name].cls == cls}
-                rejections = await find_rejections(self._bus, classes[cls][0][0], candidates)
-                found += [_problem((name, "values"), message) for name, message in rejections.items()]
+                found += _as_problems(await find_rejections(self._bus, classes[cls][0][0], candidates), declarations)
         return found
 
     async def _preview(
@@ -215,6 +234,8 @@ class DeclarationSection(SectionOwner):
             try:
                 peer = _call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
                 rows = await peer.declared_preview(before=_declarations(old), after=_declarations(new))
+                if file.role >= Role.ADMIN:  # Only an admin may see what is on a host.
+                    rows = await self._with_diffs(number, node, _declarations(new), rows)
                 return _with_changed_controllers(file, node, new, rows)
             except CoveyError as error:
                 reason = f"the node did not respond: {error.message}"
@@ -242,10 +263,29 @@ class DeclarationSection(SectionOwner):
                 warnings.append(f"File {each.key} stays as it is; with --undefine, covey gives back what it has found")
         return [grouped[identity] for identity in sorted(grouped)]
 
+    async def _with_diffs(
+        self, number: int, node: str, declarations: Mapping[str, Declaration], rows: list[DeclaredChange]
+    ) -> list[DeclaredChange]:
+        """Add to a node's rows what its templates would change. The node lacks a template that is not stored yet."""
+        names = [row.name for row in rows if row.cls == FILE_CLASS and row.action in ("define", "set", "unknown")]
+        own = [(name, declarations[name].for_node(node)) for name in names if name in declarations]
+        templates = dict([(name, each) for name, each in own if each.values.get("Template")][:MAX_RENDERED_DIFFS])
+        found: dict[str, DeclaredChange] = {}
+        with suppress(NoVerb, Timeout):  # An older or a slow node's rows stay as they are.
+            contents = [await self._contents.read(each.values["Template"]) for each in templates.values()]
+            peer = _call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+            diffs = await peer.declared_diffs(after=templates, contents=contents) if templates else []
+            found = {each.name: each for each in diffs}
+        return [
+            msgspec.structs.replace(row, note=found[row.name].note or row.note, diffs=found[row.name].diffs)
+            if row.name in found and row.action != "release"
+            else row
+            for row in rows
+        ]
 
-def check_declarations(file: ClusterFile) -> list[Finding]:
+
+def check_declarations(file: ClusterFile, contents: Mapping[str, bytes], validate: Validate) -> list[Finding]:
     """Validate the section without a cluster. The nodes that it names are taken to exist."""
-
     parsed, wanted = _parse(file)
     descriptions = {cls: from_wire(planned.description) for cls, planned in file.classes.items()}
     resolved = resolve_contents(wanted, descriptions, file.sources, {})
@@ -263,7 +303,26 @@ def check_declarations(file: ClusterFile) -> list[Finding]:
     for place in (each for each in list_places(wanted) if each.cls in descriptions):
         field = descriptions[place.cls].attribute(descriptions[place.cls].current_name(place.attribute))
         problems += [place.problem(warning, severity="warning") for warning in octal_warnings(place.value, field)]
+    invalid = {each.path[1] for each in (*resolved.problems, *problems) if each.severity == "error" and each.path[1:]}
+    for cls, description in descriptions.items():
+        valid = {name: each for name, each in declarations.items() if each.cls == cls and name not in invalid}
+        if candidates := list_candidates(description, valid):
+            messages = validate(description, [item for _, item in candidates], {**contents, **resolved.texts})
+            problems += _as_problems(zip((name for name, _ in candidates), messages, strict=True), declarations)
     return parsed.findings([*resolved.problems, *secret_warnings, *problems])
+
+
+def _as_problems(messages: Iterable[tuple[str, str]], declarations: Mapping[str, Declaration]) -> list[Problem]:
+    """Turn a validator's messages into problems. One that begins with a declared attribute is placed there."""
+    problems = []
+    for name, message in dict.fromkeys(messages):
+        warnings = [line for line in message.splitlines() if line.startswith(WARNING_PREFIX)]
+        error = "\n".join(line for line in message.splitlines() if line not in warnings)
+        for text in filter(None, [error, *(line.removeprefix(WARNING_PREFIX) for line in warnings)]):
+            attribute = text.split(" ")[0].removesuffix(":")
+            problem = _problem((name, "values", *{attribute} & declarations[name].values.keys()), text)
+            problems.append(problem if text is error else problem._replace(severity="warning"))
+    return problems
 
 
 def _parse(file: ClusterFile) -> tuple[Sections, dict[str, Any]]:
@@ -273,7 +332,9 @@ def _parse(file: ClusterFile) -> tuple[Sections, dict[str, Any]]:
 
     parsed = Sections(file.text, file.name, {SECTION: DeclarationEntry})
     entries = parsed.entries[SECTION]
-    return parsed, {name: entry.model_dump(by_alias=True, exclude_defaults=True) for name, entry in entries.items()}
+    wanted = {name: entry.model_dump(by_alias=True, exclude_defaults=True) for name, entry in entries.items()}
+    read_as_ansible(file.text, wanted)
+    return parsed, wanted
 
 
 def _declarations(entries: Mapping[str, Any]) -> dict[str, Declaration]:

@@ -7,13 +7,17 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from msgspec.structs import replace
+
 from ....bus.rpc.client import Client
 from ....controllers.runtime.interface import call_controller
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.key_notation import UNIT_CLASS
 from ....controllers.schema.queries import AssignedResource
-from ....errors import CoveyError, Gone
+from ....errors import CoveyError, Failed, Gone
+from ...interfaces.resources import DeclaredChange
 from ..model.declaration import Declaration, Target, interpret, split_by_node
+from .reports import MAX_NODE_DIFF_LINES
 
 TIMEOUT_SECONDS = 10.0
 READ_SECONDS = 3.0
@@ -28,14 +32,12 @@ async def read_unlisted(bus: Client, cls: ClassDescription | None, targets: Mapp
         return {}
     controller = call_controller(bus, service=f"controller.{cls.controller}")
     found: dict[str, Any] = {name: {} for name in targets}
-    # The controller remembers what was last set, such as `Type: absent`, which must not mix with a target's values.
-    unset = {attribute.name: None for attribute in cls.attributes if attribute.writable and attribute.optional}
     with suppress(TimeoutError):
         async with asyncio.timeout(READ_SECONDS):
             for name, target in targets.items():
                 try:
                     found[name] = (
-                        await controller.read(cls=cls.name, key=target.key, stored=unset | target.values)
+                        await controller.read(cls=cls.name, key=target.key, stored=_unset(cls) | target.values)
                     ).attributes
                 except CoveyError as error:
                     found[name] = None if isinstance(error, Gone) else {}
@@ -54,19 +56,39 @@ async def is_unremovable(bus: Client, description: ClassDescription | None) -> b
 
 async def find_rejections(
     bus: Client, description: ClassDescription, declarations: Mapping[str, Declaration]
-) -> dict[str, str]:
-    """Return a message by name. A controller that does not respond rejects nothing; its nodes report failures later."""
+) -> list[tuple[str, str]]:
+    """Return names with a validator's messages. A controller that does not respond rejects nothing yet."""
     with suppress(CoveyError):
-        candidates = await asyncio.to_thread(_list_candidates, description, declarations)
+        candidates = await asyncio.to_thread(list_candidates, description, declarations)
         controller = call_controller(bus, service=f"controller.{description.controller}", timeout=TIMEOUT_SECONDS)
         messages = await controller.validate(cls=description.name, items=[item for _, item in candidates])
-        return {name: message for (name, _), message in zip(candidates, messages, strict=True) if message}
-    return {}
+        return [(name, message) for (name, _), message in zip(candidates, messages, strict=True)]
+    return []
 
 
-def _list_candidates(
+async def preview_template(bus: Client, cls: ClassDescription, name: str, declaration: Declaration) -> DeclaredChange:
+    """Return a row with the diff from this host's file to what a template renders, or with why that fails."""
+    controller = call_controller(bus, service=f"controller.{cls.controller}", timeout=TIMEOUT_SECONDS)
+    target, row = interpret(cls, declaration.values), DeclaredChange(name, cls.name, "", "set", "")
+    try:
+        diff = await controller.action(cls=cls.name, key=target.key, name="Diff", stored=_unset(cls) | target.values)
+    except CoveyError as error:
+        return replace(row, note=f"will fail: {error.message}") if isinstance(error, Failed) else row
+    lines = diff.result["Diff"].removesuffix("\n").split("\n")
+    lines = lines[2:] or lines  # The first two name the file, unless there is only a note.
+    shown = lines[:MAX_NODE_DIFF_LINES] + ["…"] * (len(lines) > MAX_NODE_DIFF_LINES)
+    return replace(row, diffs={"Template": shown}) if any(shown) else row
+
+
+def _unset(cls: ClassDescription) -> dict[str, Any]:
+    """The controller remembers what was last set, such as `Type: absent`, which must not mix with a target's values."""
+    return {attribute.name: None for attribute in cls.attributes if attribute.writable and attribute.optional}
+
+
+def list_candidates(
     description: ClassDescription, declarations: Mapping[str, Declaration]
 ) -> list[tuple[str, AssignedResource]]:
+    """Return what a validator gets for some declarations, each with the declaration's name."""
     candidates = []
     for name, declaration in declarations.items():
         # The common values alone may be incomplete if there are overrides, so they count only on a listed node.

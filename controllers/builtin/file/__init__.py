@@ -11,6 +11,7 @@ import grp
 import logging
 import os
 import pwd
+import re
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -24,7 +25,14 @@ from ...api.base import Controller, Failed, Found, Resource, Retry, action
 from ...api.progress import cancelled
 from ...api.reporter import Reporter
 from ...runtime.lifecycle import discovery_deadline, setup, task, validator
-from ...schema.content import FOUND_PREFIX, LAST_REMOVED, ORIGINAL, OUTDATED_PREFIX, content_reference
+from ...schema.content import (
+    FOUND_PREFIX,
+    LAST_REMOVED,
+    ORIGINAL,
+    OUTDATED_PREFIX,
+    content_reference,
+    is_content_reference,
+)
 from .changes import Changer, find_id
 from .diff import format_diff
 from .location import Signature, Snapshot, locate, read_signature
@@ -45,6 +53,8 @@ MAX_RELEASED_PATHS = 2000
 """Paths that stay listed without a declaration, so that they can still be undefined."""
 
 _PERMISSIONS = ("Owner", "Group", "Mode")
+_TEMPLATE_INPUTS = ("Variables", "Syntax", "KeyOrder")
+_TOKEN_PATTERN = re.compile(f"(?:{FOUND_PREFIX}|{OUTDATED_PREFIX})[0-9a-f]{{20}}-[0-9a-f]{{8}}")
 _PATHS = "paths.json"
 
 
@@ -134,9 +144,7 @@ class File(Controller):
                 specs[index] = parse_spec(resource.key["Path"], resource.attributes)
             except Failed as error:
                 messages[index] = "; ".join(filter(None, (error.message, error.hint)))
-        messages |= self._templates.find_errors(
-            {index: spec for index, spec in specs.items() if spec.body == "Template"}
-        )
+        messages |= self._templates.check({index: spec for index, spec in specs.items() if spec.body == "Template"})
         return [messages.get(index, "") for index in range(len(resources))]
 
     def read(self, resource: Resource) -> dict[str, Any]:
@@ -164,17 +172,18 @@ class File(Controller):
 
     @action("File", "Diff")
     def diff(self, resource: Resource) -> dict[str, str]:
-        """Compare the host's content with the declared one."""
-        path = resource.key["Path"]
+        """Compare the host's content with the declared one. A plan passes its own values, with a real `Template`."""
+        path, is_given = resource.key["Path"], is_content_reference(resource.attributes.get("Template"))
         with self._lock:
-            spec = self._entries.get(path, _Entry()).spec
+            spec = parse_spec(path, resource.attributes) if is_given else self._entries.get(path, _Entry()).spec
         if spec is None or not spec.body:
             hint = "a node keeps the previous declarations until its turn succeeds; see `covey cluster rollout status`"
             raise Failed(f"this node enforces no Content, Template or Target for {path} at present", hint)
         wanted = self._wanted_data(spec)
-        with locate(path, self._state) as location:
-            found = location.read()
-        public = None
+        found = public = None
+        if os.path.lexists(path):
+            with locate(path, self._state) as location:
+                found = location.read()
         if spec.secret_files():
             with self._lock:
                 rendering = self._templates.render_without_secrets(spec)
@@ -204,7 +213,7 @@ class File(Controller):
                 spec = parse_spec(path, {**entry.declared, **replaced, **values})
                 self._refuse_alias(path)
                 self._record_path(spec)
-                writes_body = spec.body and (is_new or bodies or "Variables" in values)
+                writes_body = spec.body and (is_new or bodies or not values.keys().isdisjoint(_TEMPLATE_INPUTS))
                 if not (writes_body or is_new or was_absent or os.path.lexists(path)):
                     raise Failed(f"{path} no longer exists")
                 data = self._wanted_data(spec) if writes_body else None
@@ -347,8 +356,7 @@ class File(Controller):
             "Owner": _format_owner("Owner", found.uid, spec, lambda number: pwd.getpwuid(number).pw_name),
             "Group": _format_owner("Group", found.gid, spec, lambda number: grp.getgrgid(number).gr_name),
             "Mode": None if found.kind == "link" else mode,
-            "Variables": spec.values.get("Variables"),
-            "Validate": spec.values.get("Validate"),
+            **{name: spec.values.get(name) for name in (*_TEMPLATE_INPUTS, "Validate")},
         }
 
     def _describe_body(self, spec: Spec, found: Snapshot, rendering: Rendering | None) -> dict[str, Any]:
@@ -379,9 +387,10 @@ def _found(path: str, attributes: Mapping[str, Any]) -> Found:
 
 
 def _parse_found_id(values: Mapping[str, Any]) -> str:
-    """Return the id of the found content that some values name, or ""."""
+    """Return the id of the found content that some values name, or "". A link may point to a name like `found:a`."""
     for name in BODY_ATTRIBUTES:
-        if (value := str(values.get(name))).startswith(FOUND_PREFIX):
+        value = str(values.get(name))
+        if _TOKEN_PATTERN.fullmatch(value) if name == "Target" else value.startswith(FOUND_PREFIX):
             return value.rpartition(":")[2].partition("-")[0] or value
     return ""
 

@@ -2,7 +2,7 @@ covey: 4
 controller: file
 classes:
   File:
-    version: 1
+    version: 2
     summary: A declared file, directory or symbolic link.
     key: [Path]
     change_role: admin
@@ -13,6 +13,8 @@ classes:
       Content:   {type: content, kind: persistent, writable: true, optional: true, replaced_by: [Template, Target], summary: The content of a file.}
       Template:  {type: content, kind: persistent, writable: true, optional: true, replaced_by: [Content, Target], summary: A Jinja2 template for the content.}
       Variables: {type: map, values: any, kind: persistent, writable: true, optional: true, replaced_by: [Content, Template, Target], summary: 'Values for the template; {file: PATH} is a secret on the node.'}
+      Syntax:    {type: string, kind: persistent, writable: true, optional: true, enum: [ansible], replaced_by: [Content, Template, Target], summary: Render the template as Ansible does.}
+      KeyOrder:  {type: string, kind: persistent, writable: true, optional: true, replaced_by: [Content, Template, Target], summary: 'With Syntax, an apply sets this to a digest of the order of the keys in Variables.'}
       Target:    {type: string, kind: persistent, writable: true, optional: true, replaced_by: [Content, Template], summary: Where a link points.}
       Owner:     {type: string, kind: persistent, writable: true, optional: true, summary: User name or number.}
       Group:     {type: string, kind: persistent, writable: true, optional: true, summary: Group name or number.}

@@ -1,65 +1,279 @@
 """The program that renders templates, in a process that a runaway template can end without harm.
 
-It reads a JSON line `[source, context]` for each template, and prints a line `[text, error]`. Without a context, it
-only compiles the template. It runs as a script and imports nothing of covey, so that it starts quickly.
+It reads a JSON line with a `Job` for each template, and prints a line `[text, error, warnings]`. It runs as a script
+and imports nothing of covey, so that it starts quickly.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import resource
+import runpy
 import signal
 import sys
+import time
 import traceback
-from collections.abc import Iterator
-from functools import lru_cache
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cache, lru_cache, wraps
+from pathlib import Path
+from typing import Any, NamedTuple
 
-from jinja2 import StrictUndefined, Template, TemplateSyntaxError, Undefined
+from jinja2 import ChainableUndefined, StrictUndefined, Template, TemplateSyntaxError, Undefined, meta, nodes
 from jinja2.sandbox import SandboxedEnvironment
 
+ANSIBLE_HINT = "`Syntax: ansible` renders it as Ansible does"
+FALSE_WORDS = ("no", "off", "false")
+HEADER = "#jinja2:"
+"""Begins a first line in which a template for Ansible sets options of Jinja2."""
 
-def _check_printable(value: Any) -> Any:
+MAX_WARNING_SECONDS = 0.3
+"""The CPU time after which the search for warnings ends."""
+
+
+class Job(NamedTuple):
+    """`stand_ins` is None for a real rendering. For a check, it names the variables whose values are made up."""
+
+    source: str
+    context: dict[str, Any]
+    is_ansible: bool
+    stand_ins: list[str] | None
+
+
+class _SortedSet(set[Any]):
+    """A set whose order does not depend on the hashes of strings, which differ in each process."""
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(sorted(super().__iter__(), key=repr))
+
+    def __repr__(self) -> str:
+        return "{" + repr(list(self))[1:-1] + "}"
+
+
+def _stable(value: Any) -> Any:
+    is_unstable = type(value) is set and not all(isinstance(item, int | float) for item in value)
+    return _SortedSet(value) if is_unstable else value
+
+
+class _Sandbox(SandboxedEnvironment):
+    """Only a subtraction or a method can give a template a set."""
+
+    intercepted_binops = frozenset("-")
+
+    def call_binop(self, *arguments: Any) -> Any:
+        return _stable(super().call_binop(*arguments))
+
+    def call(self, /, *arguments: Any, **keywords: Any) -> Any:
+        return _stable(super().call(*arguments, **keywords))
+
+
+class _ChainableStrictUndefined(StrictUndefined):
+    """Lets `a.b.c | default(1)` work if `a` is undefined."""
+
+    __getattr__ = ChainableUndefined.__getattr__
+    __getitem__ = ChainableUndefined.__getitem__  # type: ignore[assignment]
+
+
+class _Value(str):
+    """The text of something that is not a string."""
+
+    __slots__ = ()
+
+    def __str__(self) -> str:
+        return self
+
+
+class _FalseWord(str):
+    __slots__ = ()
+
+    def __bool__(self) -> bool:
+        return False
+
+
+def _check_printable(value: Any, allows_mappings: bool = False) -> Any:
     """Refuse what would be printed as a memory address, as the word Undefined, or as a Python dict."""
     if isinstance(value, Undefined):
         return str(value)
-    if isinstance(value, dict):
+    if isinstance(value, dict) and not allows_mappings:
         raise TypeError("a mapping cannot be printed; add `| tojson`, or write {file: PATH} for a secret")
-    if isinstance(value, list | tuple):
-        for item in value:
-            _check_printable(item)
+    if isinstance(value, list | tuple | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            _check_printable(item, allows_mappings)
     elif isinstance(value, Iterator) or callable(value):
         raise TypeError("a function or an iterator cannot be printed; call it, or add `| join` or `| list`")
     return value
 
 
-@lru_cache(maxsize=16)
-def _compile(source: str) -> Template:
-    environment = SandboxedEnvironment(
-        undefined=StrictUndefined,
-        keep_trailing_newline=True,
-        newline_sequence="\r\n" if "\r\n" in source else "\n",
-        finalize=_check_printable,
+def _print_as_ansible(value: Any) -> str:
+    return value if isinstance(value, str) else _Value("" if value is None else _check_printable(value, True))
+
+
+@cache
+def _ansible_additions() -> dict[str, Any]:
+    return runpy.run_path(str(Path(__file__).with_name("ansible_filters.py")))
+
+
+def _as_in_ansible(function: Callable[..., Any], takes_undefined: bool) -> Callable[..., Any]:
+    """Make a filter return a list instead of an iterator, and name an undefined input instead of misreading it."""
+
+    @wraps(function)
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        for value in (each for each in arguments[:1] if isinstance(each, Undefined) and not takes_undefined):
+            str(value)
+        result = function(*arguments, **keywords)
+        return list(result) if isinstance(result, Iterator) else result
+
+    return call
+
+
+def _ansible_environment(header: str) -> _Sandbox:
+    options = {"trim_blocks": True, "lstrip_blocks": False}
+    for name, _, value in (each.replace(" ", "").partition(":") for each in header.split(",") if each.strip()):
+        if name not in options or value.strip() not in ("True", "False"):
+            raise TemplateSyntaxError(f"`{HEADER}` can only set {' and '.join(options)} to True or False", 1)
+        options[name] = value.strip() == "True"
+    environment = _Sandbox(
+        undefined=_ChainableStrictUndefined,
+        finalize=_print_as_ansible,
+        trim_blocks=options["trim_blocks"],
+        lstrip_blocks=options["lstrip_blocks"],
     )
+    tables: dict[str, dict[str, Any]] = {"FILTERS": environment.filters, "TESTS": environment.tests}
+    for added, table in tables.items():
+        own = {name: _as_in_ansible(each, name == "mandatory") for name, each in _ansible_additions()[added].items()}
+        listing = {name: _as_in_ansible(each, True) for name, each in table.items() if added == "FILTERS"}
+        table.update(listing | own | {f"ansible.builtin.{name}": each for name, each in own.items()})
+    environment.globals["ansible_managed"] = "Ansible managed"
+    return environment
+
+
+@lru_cache(maxsize=16)
+def _compile(source: str, is_ansible: bool) -> Template:
+    if not is_ansible:
+        environment = _Sandbox(
+            undefined=StrictUndefined,
+            keep_trailing_newline=True,
+            newline_sequence="\r\n" if "\r\n" in source else "\n",
+            finalize=_check_printable,
+        )
+    elif source.startswith(HEADER):
+        header, _, rest = source.removeprefix(HEADER).partition("\n")
+        environment, source = _ansible_environment(header), "{#\n#}{{ '' }}" + rest  # This keeps the line numbers.
+    else:
+        environment = _ansible_environment("")
     del environment.filters["random"], environment.globals["lipsum"]  # The same inputs must give the same file.
     return environment.from_string(source)
 
 
-def _render(source: str, context: dict[str, Any] | None, max_bytes: int) -> str:
-    template, output = _compile(source), bytearray()
-    for part in () if context is None else template.generate(context):
+def _render(job: Job, context: dict[str, Any], max_bytes: int) -> str:
+    output, is_one_value = bytearray(), False
+    for index, part in enumerate(_compile(job.source, job.is_ansible).generate(context)):
+        is_one_value = index == 0 and isinstance(part, _Value)
         output += part.encode()
         if len(output) > max_bytes:
             raise ValueError(f"the output is larger than {max_bytes} bytes")
-    return output.decode()
+    text = output.decode()
+    if job.is_ansible and not is_one_value:  # The output ends with as many newlines as the template, or more.
+        text += "\n" * (_final_newlines(job.source) - _final_newlines(text))
+    return text
 
 
-def _describe(error: Exception) -> str:
+def _final_newlines(text: str) -> int:
+    return len(text) - len(text.rstrip("\n"))
+
+
+def _sorted(value: Any) -> Any:
+    return json.loads(json.dumps(value, sort_keys=True))
+
+
+def _variations(written: Any, path: str = "") -> Iterator[tuple[str, str, Any]]:
+    """Yield each value that Ansible treats differently, with its kind, its path, and what then replaces `written`."""
+    if written is None:
+        yield "empty", path, ""
+    elif isinstance(written, str) and written.lower() in FALSE_WORDS:
+        yield "word", path, _FalseWord(written)
+    elif isinstance(written, list | dict):
+        base = _sorted(written)
+        if isinstance(written, dict) and path and list(written) != list(base):
+            yield "order", path, {key: base[key] for key in written}
+        for key, item in written.items() if isinstance(written, dict) else enumerate(written):
+            for kind, place, replacement in _variations(item, f"{path}.{key}".removeprefix(".")):
+                varied = base.copy()
+                varied[key] = replacement
+                yield kind, place, varied
+
+
+def _find_warnings(job: Job, text: str, max_bytes: int) -> Iterator[str]:
+    """Yield what the author of a template may not have meant. Each suspect value is tried as Ansible would see it."""
+    if job.is_ansible:
+        for name, value in job.context.items():
+            if any(each in text for each in re.findall(r"{{.*?}}", json.dumps(value))):
+                yield f"the variable {name} is not rendered as a template, unlike in Ansible; write its value"
+        return
+    broken_command = re.compile(r"\\\r?\n[ \t\r]*\n")
+    if len(broken_command.findall(text)) > len(broken_command.findall(job.source)):
+        tag = re.search(r"\\(\s*{%.*%})?\r?\n(?=.*{%)", job.source)
+        line = job.source.count("\n", 0, tag.end() if tag else 0) + 1
+        yield f"line {line}: a block leaves a blank line after a backslash, which ends the command; {ANSIBLE_HINT}"
+    deadline = time.process_time() + MAX_WARNING_SECONDS
+    for kind, path, context in _variations(job.context):
+        if time.process_time() > deadline:
+            return
+        with suppress(Exception):  # A value with which the template fails is not what it means.
+            varied = _render(job, context, max_bytes)
+            if kind == "order" and varied != text:
+                yield f"the keys of {path} are used in sorted order, not as written; {ANSIBLE_HINT}"
+            elif kind == "word" and varied != text:
+                yield f"{path} is a word, and so counts as true; write true or false, or {ANSIBLE_HINT}"
+            elif kind == "empty" and varied.count("None") < text.count("None"):
+                yield f"{path} is empty, and is printed as None; write '', or {ANSIBLE_HINT}"
+
+
+def _describe(error: Exception, job: Job) -> str:
+    line, message = _line_of(error), str(error)[:300]
     if isinstance(error, TemplateSyntaxError):
-        return f"line {error.lineno}: {error.message}"
+        message = str(error.message)
+    elif isinstance(error, MemoryError):
+        message = "it needs too much memory"
+    if not job.is_ansible and (unknown := re.match(r"No (?:filter|test) named '(.+)'|'(\w+)' is undefined", message)):
+        known = {*_ansible_additions()["FILTERS"], *_ansible_additions()["TESTS"]} if unknown[1] else set()
+        name = (unknown[1] or unknown[2]).removeprefix("ansible.builtin.")
+        if name in (known or ("ansible_managed", "inventory_hostname")):
+            message = f"{message.rstrip('.')}; `Syntax: ansible` has it"
+    return f"line {line}: {message}" if line else message
+
+
+def _line_of(error: Exception) -> int | None:
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename == "<template>"]
-    message = "it needs too much memory" if isinstance(error, MemoryError) else str(error)[:300]
-    return f"line {frames[-1].lineno}: {message}" if frames else message
+    return error.lineno if isinstance(error, TemplateSyntaxError) else (frames[-1].lineno if frames else None)
+
+
+def _may_be_due_to_stand_ins(error: Exception, job: Job) -> bool:
+    """With stand-ins, only a syntax error is certain, and a name that is undefined in every branch."""
+    if not job.stand_ins or isinstance(error, TemplateSyntaxError):
+        return False
+    tree = _compile(job.source, job.is_ansible).environment.parse(job.source)
+    if meta.find_undeclared_variables(tree).isdisjoint(job.stand_ins):
+        return False
+    undefined = re.fullmatch(r"'(\w+)' is undefined", str(error))
+    branches = [*tree.find_all((nodes.If, nodes.CondExpr, nodes.Or, nodes.And))]
+    branches += [loop for loop in tree.find_all(nodes.For) if loop.test]
+    conditional = {(name.name, name.lineno) for branch in branches for name in branch.find_all(nodes.Name)}
+    return undefined is None or (undefined[1], _line_of(error)) in conditional
+
+
+def _run(job: Job, cpu_seconds: float, max_bytes: int) -> tuple[str | None, str | None, list[str]]:
+    try:
+        text = _render(job, job.context if job.is_ansible else _sorted(job.context), max_bytes)
+    except Exception as error:
+        if _may_be_due_to_stand_ins(error, job):
+            return "", None, []  # The plan renders it with each node's real values.
+        return None, _describe(error, job), []
+    if job.stand_ins is None:
+        return text, None, []
+    signal.setitimer(signal.ITIMER_PROF, 2 * cpu_seconds)  # The search renders it again, which must not fail it.
+    return "", None, list(_find_warnings(job, text, max_bytes))
 
 
 def main(cpu_seconds: float, memory_bytes: int, output_bytes: int) -> None:
@@ -67,12 +281,7 @@ def main(cpu_seconds: float, memory_bytes: int, output_bytes: int) -> None:
     resource.setrlimit(resource.RLIMIT_AS, (memory_bytes, memory_bytes))
     for line in sys.stdin:
         signal.setitimer(signal.ITIMER_PROF, cpu_seconds)  # The signal is not handled, so it also ends a loop in C.
-        source, context = json.loads(line)
-        try:
-            response = [_render(source, context, output_bytes), None]
-        except Exception as error:
-            response = [None, _describe(error)]
-        print(json.dumps(response), flush=True)
+        print(json.dumps(_run(Job(*json.loads(line)), cpu_seconds, output_bytes)), flush=True)
 
 
 if __name__ == "__main__":

@@ -33,6 +33,11 @@ class Spec:
         return command
 
     @property
+    def is_ansible(self) -> bool:
+        """Whether the template is rendered as Ansible would."""
+        return self.values.get("Syntax") == "ansible"
+
+    @property
     def validates_copy(self) -> bool:
         """Whether that command takes a copy, instead of needing the file in place."""
         return any(PATH_PLACEHOLDER in word for word in self.validate)
@@ -106,7 +111,9 @@ def _check_variables(spec: Spec) -> None:
     variables = spec.values.get("Variables", {})
     if variables and spec.body != "Template":
         raise Failed("Variables need a Template")
-    if reserved := sorted({"node", "nodes"} & variables.keys()):
+    if "Syntax" in spec.values and spec.body != "Template":
+        raise Failed("Syntax needs a Template")
+    if reserved := sorted({"node", "nodes", *["inventory_hostname"] * spec.is_ansible} & variables.keys()):
         raise Failed(f"a variable cannot be named {reserved[0]}, which every template already has")
     for secret in spec.secret_files():
         if not secret.startswith("/") or not secret.isprintable():

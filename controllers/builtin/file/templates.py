@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from ....config.fields.field_types import read_secret_file
-from ...api.base import Failed, Node, Retry
+from ...api.base import Failed, Member, Node, Retry
+from ...runtime.lifecycle import WARNING_PREFIX
 from .location import Signature, read_signature
 from .spec import Spec
 
@@ -33,6 +34,8 @@ PLACEHOLDER = "<redacted>"
 
 _MEMBERS = "members"
 """The name of the input that lists the cluster's nodes. The others are named by the paths of secret files."""
+
+_STAND_IN_MEMBERS = [Member(f"node{number}", f"192.0.2.{number}", number=number) for number in (1, 2, 3)]
 
 Rendering = bytes | Failed
 
@@ -118,7 +121,7 @@ class Templates:
                 continue
             if spec.path not in self._renderings or self._renderings[spec.path][0] != hash(job):
                 jobs[spec.path] = spec, job
-        for (spec, job), rendering in zip(jobs.values(), _render_jobs([job for _, job in jobs.values()]), strict=True):
+        for (spec, job), rendering in zip(jobs.values(), _render_all([job for _, job in jobs.values()]), strict=True):
             if isinstance(rendering, Failed) and spec.secret_files():  # The error may quote a secret in any form.
                 rendering = self.render_without_secrets(spec)
                 if not isinstance(rendering, Failed):
@@ -128,20 +131,25 @@ class Templates:
 
     def render_without_secrets(self, spec: Spec) -> Rendering:
         """Render a template with a placeholder for each secret."""
-        return next(_render_jobs([self._encode_job(spec, spec.variables(lambda _: PLACEHOLDER))]))
+        return _render_all([self._encode_job(spec, spec.variables(lambda _: PLACEHOLDER))])[0]
 
-    def find_errors(self, specs: Mapping[int, Spec]) -> dict[int, str]:
-        """Render the templates that do not depend on a node, and compile the others. Any thread may call this."""
-        read, errors, jobs = cache(self._node.content), {}, {}
+    def check(self, specs: Mapping[int, Spec]) -> dict[int, str]:
+        """Render templates with stand-ins for nodes and secrets, and return a validator's messages. Thread-safe."""
+        read, messages, jobs = cache(self._node.content), {}, {}
         for index, spec in specs.items():
             try:
                 source = _decode(read(spec.values["Template"]))
-                depends_on_node = "node" in source or spec.secret_files()
-                jobs[index] = json.dumps([source, None if depends_on_node else spec.variables(str)], sort_keys=True)
             except Failed as error:
-                errors[index] = error.message
-        results = zip(jobs, _render_jobs(list(jobs.values())), strict=True)
-        return errors | {index: result.message for index, result in results if isinstance(result, Failed)}
+                messages[index] = error.message
+                continue
+            context = spec.variables(lambda _: PLACEHOLDER)
+            secrets = [name for name, value in context.items() if value != spec.values["Variables"][name]]
+            made_up = _node_variables(spec, _STAND_IN_MEMBERS[0], _STAND_IN_MEMBERS)
+            jobs[index] = json.dumps([source, context | made_up, spec.is_ansible, [*secrets, *made_up]])
+        for index, (result, warnings) in zip(jobs, _render_jobs(list(jobs.values())), strict=True):
+            lines = [f"{WARNING_PREFIX}Template: {each}" for each in warnings]
+            messages[index] = result.message if isinstance(result, Failed) else "\n".join(lines)
+        return messages
 
     def retain(self, specs: Collection[Spec]) -> None:
         """Forget what these templates do not need."""
@@ -149,7 +157,7 @@ class Templates:
         self._sources = {name: source for name, source in self._sources.items() if name in references}
         self._renderings = {path: rendering for path, rendering in self._renderings.items() if path in paths}
         names = {path for spec in specs for path in spec.secret_files()}
-        if any("node" in source for source in self._sources.values()):
+        if any(map(_may_use_nodes, self._sources.values())):
             names.add(_MEMBERS)
         self.inputs.retain(names)
 
@@ -158,15 +166,25 @@ class Templates:
         if reference not in self._sources:
             self._sources[reference] = _decode(self._node.content(reference))
         source = self._sources[reference]
-        if "node" in source:  # A template can reach a variable only by its name.
+        if _may_use_nodes(source):
             members = self.inputs.get(_MEMBERS)
             own = next((member for member in members if member.number == self._node.number), None)
             if own is None:
                 raise Retry("this node is not yet among the cluster's nodes")
-            context["node"] = {"name": own.name, "address": own.address}
-            if "nodes" in source:
-                context["nodes"] = [{"name": m.name, "address": m.address, "online": m.online} for m in members]
-        return json.dumps([source, context], sort_keys=True)
+            context |= _node_variables(spec, own, members if "nodes" in source else [])
+        return json.dumps([source, context, spec.is_ansible, None])
+
+
+def _may_use_nodes(source: str) -> bool:
+    """A template can reach a variable only by its name."""
+    return "node" in source or "inventory_hostname" in source
+
+
+def _node_variables(spec: Spec, own: Member, members: Sequence[Member]) -> dict[str, Any]:
+    """The keys are sorted, so that no template is warned about their order."""
+    nodes = [{"address": each.address, "name": each.name, "online": each.online} for each in members]
+    variables: dict[str, Any] = {"node": {"address": own.address, "name": own.name}, "nodes": nodes}
+    return variables | ({"inventory_hostname": own.name} if spec.is_ansible else {})
 
 
 def _decode(source: bytes) -> str:
@@ -176,8 +194,12 @@ def _decode(source: bytes) -> str:
         raise Failed("Template is not UTF-8 text", "use Content for a binary file") from None
 
 
-def _render_jobs(jobs: Sequence[str]) -> Iterator[Rendering]:
-    """Yield the result of each job. Raises Retry if the renderer fails for a reason other than a template."""
+def _render_all(jobs: Sequence[str]) -> list[Rendering]:
+    return [rendering for rendering, _ in _render_jobs(jobs)]
+
+
+def _render_jobs(jobs: Sequence[str]) -> Iterator[tuple[Rendering, list[str]]]:
+    """Yield the result and the warnings of each job. Raises Retry if the renderer fails by itself."""
     from ...commands.subprocesses import run_command
 
     limits = map(str, (MAX_CPU_SECONDS, MAX_MEMORY_BYTES, MAX_RENDERED_BYTES))
@@ -190,11 +212,11 @@ def _render_jobs(jobs: Sequence[str]) -> Iterator[Rendering]:
         except Failed as error:
             raise Retry(f"cannot render templates: {error.message}") from None
         lines = result.output.split("\n")[:-1]
-        for text, message in map(json.loads, lines):
-            yield text.encode() if message is None else Failed(f"Template: {message}")
+        for text, message, warnings in map(json.loads, lines):
+            yield text.encode() if message is None else Failed(f"Template: {message}"), warnings
         jobs = jobs[len(lines) :]
         if len(lines) < len(batch):
             is_timeout = result.code == -signal.SIGPROF
             reason = f"it takes more than {MAX_CPU_SECONDS} s" if is_timeout else f"the renderer ended: {result.reason}"
-            yield Failed(f"Template: {reason}")
+            yield Failed(f"Template: {reason}"), []
             jobs = jobs[1:]

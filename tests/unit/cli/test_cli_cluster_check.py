@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from covey.components.cluster_file.offline_check import OfflineCheck
 from support.nodes.pages_plugin import install_pages
 
 FILE = """\
@@ -103,3 +104,21 @@ def test_the_sources_of_contents_are_read(check: Any, tmp_path: Path, monkeypatc
         assert (code, ["private key" in each["message"] for each in data["findings"]]) == (0, [True])
     finally:
         sys.modules.pop("pages", None)
+
+
+def test_validators_and_templates_report_at_their_lines(tmp_path: Path) -> None:
+    values = [
+        "Path: relative",
+        "Path: /a,\n Mode: '0999'",
+        "Path: /b, Template: b,\n Content: a",
+        "Path: /c,\n Template: '{{ a | unknown }}'",
+        "Path: /d,\n Template: '{% if %}'",
+        f"Path: /e, Content: a, Validate: [touch, {tmp_path}/ran]",
+        "Path: /f, Variables: {a: no},\n Template: '{{ 1 if a else 0 }}'",
+    ]
+    entries = [f"  f{index}: {{class: File, values: {{{each}}}}}" for index, each in enumerate(values)]
+    check = OfflineCheck("\n".join(["covey: 1", "resources:", *entries]).replace("\n ", "\n   "), "cluster.yaml")
+    check.run()
+    errors = [(line, "error") for line in (3, 5, 7, 9, 11)]
+    assert [(each.line, each.severity) for each in check.findings] == [*errors, (14, "warning")]
+    assert not (tmp_path / "ran").exists()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
+import re
 import stat
 import struct
 from pathlib import Path
@@ -487,3 +488,38 @@ def test_what_is_written_between_two_declarations_is_the_original(host: Host, fi
     assert (host.path.read_text() if host.path.exists() else None) == (by_hand or first)
     host.set({"Content": "found:removed"})
     assert host.path.read_text() == "two"
+
+
+@pytest.mark.parametrize(
+    ("template", "variables", "message"),
+    [
+        ("{% for k in a.rules %}{{ k }}{% endfor %}", {"a": {"rules": {"z": 1, "b": 2}}}, "warning: .*keys of a.rules"),
+        ("{{ rules | dictsort }} {{ rules | tojson }}", {"rules": {"z": 1, "b": 2}}, "$"),
+        ("{{ 'yes' if passwords else 'no' }}", {"passwords": "no"}, "warning: .*passwords is a word.*Syntax: ansible"),
+        ("Passwords {{ passwords }}", {"passwords": "no"}, "$"),
+        ("a\nrun \\\n{% if x %}\n-x \\\n{% endif %}\n-y", {"x": True}, "warning: Template: line 3: a block leaves"),
+        ("run \\\n{% if x -%}\n-x \\\n{% endif -%}\n-y", {"x": True}, "$"),
+        ("{{ 'a' ~ banner }}", {"banner": None}, "warning: .*banner is empty"),
+        ("{{ 'None' if banner is none }}{{ banner or '' }}", {"banner": "a"}, "$"),
+        ("tcp_nodelay {{ typo }}", {}, "Template: line 1: 'typo' is undefined"),
+        ("{{ node.name }}\n{{ typo }}", {}, "Template: line 2: 'typo' is undefined"),
+        ("{{ ports[node.name] }}", {"ports": {"db1": 1}}, "$"),
+        ("{% if node.name == 'db1' %}{{ a }}{% else %}{{ b }}{% endif %}", {"a": 1}, "$"),
+        ("{{ secret.split(':')[1] }}", {"secret": {"file": "/etc/secret"}}, "$"),
+        ("{{ 1 | bool }}", {}, "Template: line 1: No filter named 'bool'; `Syntax: ansible` has it"),
+        ("{{ ansible_managed }}", {}, ".*`Syntax: ansible` has it"),
+    ],
+)
+def test_a_check_names_what_the_author_did_not_mean(host: Host, template: str, variables: Any, message: str) -> None:
+    host.declare(Template=template, Variables=variables)
+    assert re.match(message, host.controller.check_declarations(host.node.declared("File"))[0])
+
+
+def test_a_set_difference_is_sorted_and_a_target_may_look_like_a_token(host: Host) -> None:
+    names = dict.fromkeys("hgfedcba")
+    host.apply(
+        Template="{{ (a.keys() - ['c']) | join }} {{ (a.keys() - []).union('z') | join }}", Variables={"a": names}
+    )
+    assert host.path.read_text() == "abdefgh abcdefghz"
+    host.apply(host.path.with_name("link"), Target="found:abc")
+    assert host.path.with_name("link").readlink() == Path("found:abc")

@@ -1,0 +1,85 @@
+"""Reads the variables of a template with `Syntax: ansible` as Ansible would: with its scalars, and in their order."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ..model.declaration import FILE_CLASS, SECTION, Declaration
+
+if TYPE_CHECKING:
+    from ....config.loading.yaml_tree import Tree
+
+KEY_ORDER = "KeyOrder"
+"""Declarations are compared as mappings, without their order. This attribute makes a reordering a change."""
+
+
+def read_as_ansible(text: str, entries: dict[str, Any]) -> None:
+    """Complete the entries of a cluster file that have `Syntax: ansible`, in place."""
+    from ....config.loading.findings import Source
+    from ....config.loading.yaml_tree import CLUSTER_FILE_LIMITS, parse, subtree
+
+    root = None
+    for name, entry in entries.items():
+        if not has_syntax(entry):
+            continue
+        root = root or parse(text.encode(), Source(""), None, CLUSTER_FILE_LIMITS)[0]
+        places: list[tuple[tuple[str, ...], dict[str, Any]]] = [(("values",), entry["values"])]
+        places += [(("per_node", node), values) for node, values in entry.get("per_node", {}).items()]
+        for path, values in places:
+            values.pop(KEY_ORDER, None)
+            if isinstance(values.get("Variables"), dict) and root:
+                written = subtree(root, (SECTION, name, *path, "Variables"))
+                values["Variables"] = _with_yaml_1_1_scalars(values["Variables"], written)
+        declaration = msgspec.convert(entry, Declaration)
+        for path, values in places:
+            variables = declaration.for_node(path[-1] if path[1:] else "").values.get("Variables")
+            if (
+                isinstance(variables, dict)
+                and "Variables" in values
+                and (order := _key_order(sorted(variables.items())))
+            ):
+                values[KEY_ORDER] = hashlib.sha256(msgspec.json.encode(order)).hexdigest()[:8]
+
+
+def has_syntax(entry: Mapping[str, Any]) -> bool:
+    """Return whether a declaration's template is rendered as Ansible would on any node."""
+    all_values = (entry["values"], *entry.get("per_node", {}).values())
+    return entry["class"] == FILE_CLASS and any(values.get("Syntax") for values in all_values)
+
+
+def without_key_order(entry: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a declaration as its author has written it."""
+    result: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(entry))
+    for values in (result["values"], *result.get("per_node", {}).values()) if has_syntax(entry) else ():
+        values.pop(KEY_ORDER, None)
+    return result
+
+
+def _with_yaml_1_1_scalars(value: Any, written: Tree | None) -> Any:
+    """Ansible reads YAML 1.1, in which `no` is false and `0644` is 420, unless they are in quotes."""
+    import yaml
+
+    from ....config.loading.yaml_tree import Scalar, child_of
+
+    if isinstance(value, dict):
+        return {key: _with_yaml_1_1_scalars(item, child_of(written, key)) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_with_yaml_1_1_scalars(item, child_of(written, index)) for index, item in enumerate(value)]
+    if isinstance(written, Scalar) and not written.quoted and not isinstance(value, float):
+        with suppress(yaml.YAMLError, ValueError):
+            read = yaml.safe_load(written.written)
+            return read if isinstance(read, int | float) and math.isfinite(read) else value
+    return value
+
+
+def _key_order(value: Any) -> list[list[str]]:
+    """Return the keys of each mapping in a value that has several."""
+    items = list(value.values()) if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()
+    own = [list(value)] if isinstance(value, dict) and len(value) > 1 else []
+    return own + [keys for item in items for keys in _key_order(item)]

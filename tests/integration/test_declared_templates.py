@@ -1,0 +1,53 @@
+"""Templates in a plan, and the order of their variables, on in-process nodes."""
+
+import pytest
+import yaml
+from covey.bus.messages import Role
+from covey.components.declared.apply.section import DeclarationSection
+from covey.testing import clock, cluster
+from msgspec.structs import replace
+
+__all__ = ["clock", "cluster"]  # fixtures
+
+FILE = """\
+covey: 1
+resources:
+  rules:
+    class: File
+    values:
+      Syntax: ansible
+      Template: "{% for name in rules %}{{ name }} {{ rules[name] }}\\n{% endfor %}{{ secret }}"
+      Variables: {rules: {RULES}, secret: {file: ROOT/secret}}
+    per_node: {n1: {Path: ROOT/n1}, n2: {Path: ROOT/n2}}
+"""
+
+
+@pytest.mark.slow
+def test_a_reordering_is_planned_applied_dumped_and_rolled_back(cluster, tmp_path, monkeypatch):
+    node = cluster(2, controllers={"file": {}})[1]
+    (tmp_path / "secret").touch(0o600)
+    (tmp_path / "secret").write_text("hunter22")
+
+    def run(method, **arguments):
+        result = node.call("dcm", method, **arguments)
+        node.clock.advance("4s")
+        return result
+
+    def apply(rules, **options):
+        return run("cluster_apply", text=FILE.replace("RULES", rules).replace("ROOT", str(tmp_path)), **options)
+
+    version = apply("ssh: yes, all: 'no'")["current_version"]
+    assert (tmp_path / "n2").read_text() == "ssh True\nall no\nhunter22"
+    rows = apply("all: 'no', ssh: yes", plan=True)["node_changes"]
+    assert [row["diffs"]["Template"][1:5] for row in rows] == [["+all no", " ssh True", "-all no", " <redacted>"]] * 2
+    apply("all: 'no', ssh: yes")
+    assert (tmp_path / "n2").read_text() == "all no\nssh True\nhunter22"
+    dump = yaml.safe_dump(run("cluster_dump"), sort_keys=False)
+    assert "KeyOrder" not in dump and not run("cluster_apply", text=dump)["changed"]
+    run("cluster_rollback", version=version)
+    assert (tmp_path / "n2").read_text() == "ssh True\nall no\nhunter22"
+
+    plan = DeclarationSection.plan
+    monkeypatch.setattr(DeclarationSection, "plan", lambda self, file: plan(self, replace(file, role=Role.OPERATOR)))
+    (tmp_path / "n2").write_text("edited")
+    assert "edited" not in str(apply("ssh: yes, all: 'no'", plan=True))
