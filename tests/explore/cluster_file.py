@@ -280,6 +280,14 @@ def move_page(is_broken: bool, file: Document, initial: Document) -> None:
 
 
 @_edit("files")
+def toggle_syntax(file: Document, initial: Document) -> None:
+    """The template renders the same either way."""
+    values = _declared("upstreams", file, initial)["values"]
+    if not values.pop("Syntax", None):
+        values["Syntax"] = "ansible"
+
+
+@_edit("files")
 def change_port(file: Document, initial: Document) -> None:
     _declared("upstreams", file, initial)["values"]["Variables"]["port"] += 1
 
