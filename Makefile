@@ -52,7 +52,7 @@ help:
 	@echo "make sim           simulate random registry faults, one minute per seed (SEEDS=, FIRST=)"
 	@echo "make sim-long      the same without pytest; lists every failure, writes totals to $(VENV)/storms.txt"
 	@echo "make sim-locks     simulate lock contenders under faults and clock drift, 1,000 seeds (ten minutes)"
-	@echo "make sim-declared  simulate rollouts on modelled hosts, about 25 episodes a second on each core (EPISODES=)"
+	@echo "make sim-declared  simulate rollouts on modelled hosts, about 40 episodes a second on each core (EPISODES=)"
 	@echo "make sim-replication  simulate faults of a replicated service, about five seeds a second (SEEDS=, FIRST=, OPTIONS=--journal)"
 	@echo "make sim-liveness  simulate membership faults on 10 to 10,000 nodes (minutes)"
 	@echo "make sim-hours     simulate membership faults on ten nodes, about two minutes per hour (HOURS=, FIRST=)"

@@ -14,7 +14,7 @@ from itertools import islice
 from .findings import Finding, Severity, Source
 from .fixes import Span
 from .yaml_scalars import SHELL_VARIABLE, octal_warning, shell_variable_text
-from .yaml_tree import Scalar, Section, Tree
+from .yaml_tree import Scalar, Section, Tree, subtree
 
 MAX_FINDINGS = 100
 """Lines with invisible characters that are reported at once."""
@@ -50,11 +50,15 @@ def misread_numbers(root: Tree | None, source: Source, sections: Collection[str]
     return list(islice((each for name in sections for each in _misread_numbers(items.get(name), source)), MAX_FINDINGS))
 
 
-def _misread_numbers(tree: Tree | None, source: Source, is_printed: bool = False) -> Iterator[Finding]:
+def _misread_numbers(
+    tree: Tree | None, source: Source, is_printed: bool = False, is_ansible: bool = False
+) -> Iterator[Finding]:
     """Warn about integers that look octal, and about numbers in `Variables` that a template prints in another form."""
     if isinstance(tree, Section):
+        is_ansible |= subtree(tree, ("values", "Syntax")) is not None  # Its variables are read as YAML 1.1.
         for name, child in tree.items.items():
-            yield from _misread_numbers(child, source, is_printed or name == "Variables")
+            if not (is_ansible and name == "Variables"):
+                yield from _misread_numbers(child, source, is_printed or name == "Variables", is_ansible)
         return
     for scalar in (each for each in _scalars(tree) if type(each.value) in (int, float)):
         if message := octal_warning(scalar.written):

@@ -365,7 +365,8 @@ class _Builder:
             for key in section.items:
                 items.setdefault(key, section.items[key])
                 keys.setdefault(key, section.keys[key])
-        return Section(position, items, keys, incomplete)
+        inherited = {key: items[key] for section in reversed(merged) for key in section.items}  # First, as in PyYAML.
+        return Section(position, inherited | items, keys, incomplete)
 
     def _merge_sources(self, key: Node, value: Node, repeated: bool) -> list[Section]:
         """Return the mappings of a merge key. They count towards the limits like any other alias."""

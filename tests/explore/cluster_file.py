@@ -281,8 +281,8 @@ def move_page(is_broken: bool, file: Document, initial: Document) -> None:
 
 @_edit("files")
 def toggle_syntax(file: Document, initial: Document) -> None:
-    """The template renders the same either way."""
-    values = _declared("upstreams", file, initial)["values"]
+    change_port(file, initial)  # The template renders the same either way, but a planned change must show.
+    values = file["resources"]["upstreams"]["values"]
     if not values.pop("Syntax", None):
         values["Syntax"] = "ansible"
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
 
 KEY_ORDER = "KeyOrder"
 """Declarations are compared as mappings, without their order. This attribute makes a reordering a change."""
+
+_JSON_EXPONENT = re.compile(r"-?\de[+-]\d\d+")
+"""YAML 1.1 takes this for text, but it is how the history writes some numbers."""
 
 
 def read_as_ansible(text: str, entries: dict[str, Any]) -> None:
@@ -48,9 +52,8 @@ def read_as_ansible(text: str, entries: dict[str, Any]) -> None:
 
 
 def has_syntax(entry: Mapping[str, Any]) -> bool:
-    """Return whether a declaration's template is rendered as Ansible would on any node."""
-    all_values = (entry["values"], *entry.get("per_node", {}).values())
-    return entry["class"] == FILE_CLASS and any(values.get("Syntax") for values in all_values)
+    """Return whether a declaration's template is rendered as Ansible would."""
+    return entry["class"] == FILE_CLASS and bool(entry["values"].get("Syntax"))
 
 
 def without_key_order(entry: Mapping[str, Any]) -> dict[str, Any]:
@@ -71,10 +74,12 @@ def _with_yaml_1_1_scalars(value: Any, written: Tree | None) -> Any:
         return {key: _with_yaml_1_1_scalars(item, child_of(written, key)) for key, item in value.items()}
     if isinstance(value, list):
         return [_with_yaml_1_1_scalars(item, child_of(written, index)) for index, item in enumerate(value)]
-    if isinstance(written, Scalar) and not written.quoted and not isinstance(value, float):
+    if isinstance(written, Scalar) and not written.quoted and not _JSON_EXPONENT.fullmatch(written.written):
         with suppress(yaml.YAMLError, ValueError):
             read = yaml.safe_load(written.written)
-            return read if isinstance(read, int | float) and math.isfinite(read) else value
+            if isinstance(read, int | float) and math.isfinite(read):
+                return read
+            return written.written if isinstance(read, str) else value
     return value
 
 

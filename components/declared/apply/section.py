@@ -425,6 +425,9 @@ def _check_resources(
     for node, part in split_by_node(declaration, nodes).items():
         own = declaration.per_node.get(node, {})
         place = (name, "per_node", node) if node else (name, "values")
+        if declaration.cls == FILE_CLASS and "Syntax" in own:
+            message = "Syntax cannot differ between nodes, because it decides how the common Variables are read"
+            problems[message] = _problem((*place, "Syntax"), message, "put it under `values`")
         try:
             identity = _check_values(part, variants)
         except BadAttribute as error:

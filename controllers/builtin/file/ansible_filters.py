@@ -55,11 +55,8 @@ def _bool(value: Any) -> bool:
 def _to_yaml(value: Any, **options: Any) -> str:
     import yaml
 
-    class Dumper(getattr(yaml, "CSafeDumper", yaml.SafeDumper)):  # type: ignore[misc]
-        def ignore_aliases(self, data: Any) -> bool:
-            return True
-
-    return str(yaml.dump(value, Dumper=Dumper, **{"allow_unicode": True, "default_flow_style": None, **options}))
+    dumper = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
+    return str(yaml.dump(value, Dumper=dumper, **{"allow_unicode": True, "default_flow_style": None, **options}))
 
 
 def _compile(pattern: str, ignorecase: bool = False, multiline: bool = False) -> re.Pattern[str]:
@@ -103,10 +100,14 @@ def _flatten(items: Iterable[Any], levels: int | None = None) -> list[Any]:
     return result
 
 
-def _unique(items: Iterable[Any], keep: Callable[[Any], bool] = lambda item: True) -> list[Any]:
-    result: list[Any] = []
-    for item in filter(keep, items):
-        result += [] if item in result else [item]
+def _unique(items: Iterable[Any], case_sensitive: bool = False, attribute: str | None = None) -> list[Any]:
+    """Unlike Jinja2's, this takes mappings too."""
+    seen, result = [], []
+    for item in items:
+        key = item if attribute is None else item[attribute]
+        if (key := key.lower() if isinstance(key, str) and not case_sensitive else key) not in seen:
+            seen.append(key)
+            result.append(item)
     return result
 
 
@@ -135,12 +136,12 @@ FILTERS: dict[str, Callable[..., Any]] = {
     "combine": _combine,
     "comment": _comment,
     "dict2items": _dict2items,
-    "difference": lambda first, second: _unique(first, lambda item: item not in second),
+    "difference": lambda first, second: _unique((item for item in first if item not in second), True),
     "dirname": posixpath.dirname,
     "flatten": _flatten,
     "from_json": json.loads,
     "hash": lambda text, hashtype="sha1": hashlib.new(str(hashtype), str(text).encode()).hexdigest(),
-    "intersect": lambda first, second: _unique(first, lambda item: item in second),
+    "intersect": lambda first, second: _unique((item for item in first if item in second), True),
     "items2dict": _items2dict,
     "mandatory": _mandatory,
     "quote": lambda value: shlex.quote("" if value is None else str(value)),
@@ -153,7 +154,8 @@ FILTERS: dict[str, Callable[..., Any]] = {
     "to_nice_json": partial(json.dumps, indent=4, sort_keys=True),
     "to_nice_yaml": partial(_to_yaml, indent=4, default_flow_style=False),
     "to_yaml": _to_yaml,
-    "union": lambda first, second: _unique([*first, *second]),
+    "union": lambda first, second: _unique([*first, *second], True),
+    "unique": _unique,
     "zip": lambda *lists: [list(items) for items in zip(*lists, strict=False)],
 }
 

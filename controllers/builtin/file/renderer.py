@@ -14,7 +14,7 @@ import signal
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, MappingView
 from contextlib import suppress
 from functools import cache, lru_cache, wraps
 from pathlib import Path
@@ -27,6 +27,8 @@ ANSIBLE_HINT = "`Syntax: ansible` renders it as Ansible does"
 FALSE_WORDS = ("no", "off", "false")
 HEADER = "#jinja2:"
 """Begins a first line in which a template for Ansible sets options of Jinja2."""
+
+ANSIBLE_NAME = re.compile(r"ansible_(?!managed$)\w+|groups|group_names|hostvars|inventory_hostname_short|omit")
 
 MAX_WARNING_SECONDS = 0.3
 """The CPU time after which the search for warnings ends."""
@@ -76,9 +78,9 @@ class _ChainableStrictUndefined(StrictUndefined):
 
 
 class _Value(str):
-    """The text of something that is not a string."""
+    """The text of a `value` that is not a string."""
 
-    __slots__ = ()
+    value: Any
 
     def __str__(self) -> str:
         return self
@@ -106,7 +108,25 @@ def _check_printable(value: Any, allows_mappings: bool = False) -> Any:
 
 
 def _print_as_ansible(value: Any) -> str:
-    return value if isinstance(value, str) else _Value("" if value is None else _check_printable(value, True))
+    if isinstance(value, str):
+        return value
+    text = _Value("" if value is None else _check_printable(_as_lists(value), allows_mappings=True))
+    text.value = value
+    return text
+
+
+def _as_lists(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _as_lists(item) for key, item in value.items()}
+    return list(map(_as_lists, value)) if isinstance(value, list | tuple | MappingView) else value  # type: ignore[arg-type]
+
+
+def _join_as_ansible(output: Iterable[str]) -> Any:
+    """Return the result of a macro or a block. One that has printed a single value keeps its type."""
+    parts = list(output)
+    if len(parts) == 1 and isinstance(parts[0], _Value):
+        return parts[0].value
+    return "".join(parts) if parts else None
 
 
 @cache
@@ -144,6 +164,7 @@ def _ansible_environment(header: str) -> _Sandbox:
         own = {name: _as_in_ansible(each, name == "mandatory") for name, each in _ansible_additions()[added].items()}
         listing = {name: _as_in_ansible(each, True) for name, each in table.items() if added == "FILTERS"}
         table.update(listing | own | {f"ansible.builtin.{name}": each for name, each in own.items()})
+    environment.concat = _join_as_ansible  # type: ignore[assignment]
     environment.globals["ansible_managed"] = "Ansible managed"
     return environment
 
@@ -210,6 +231,10 @@ def _find_warnings(job: Job, text: str, max_bytes: int) -> Iterator[str]:
         for name, value in job.context.items():
             if any(each in text for each in re.findall(r"{{.*?}}", json.dumps(value))):
                 yield f"the variable {name} is not rendered as a template, unlike in Ansible; write its value"
+        for name in sorted(
+            filter(ANSIBLE_NAME.fullmatch, meta.find_undeclared_variables(_parse(job)) - {*job.context})
+        ):
+            yield f"{name} is defined only in Ansible; add it to Variables"
         return
     broken_command = re.compile(r"\\\r?\n[ \t\r]*\n")
     if len(broken_command.findall(text)) > len(broken_command.findall(job.source)):
@@ -231,7 +256,7 @@ def _find_warnings(job: Job, text: str, max_bytes: int) -> Iterator[str]:
 
 
 def _describe(error: Exception, job: Job) -> str:
-    line, message = _line_of(error), str(error)[:300]
+    line, message = _line_of(error), re.sub(r"^_(?=\w+\(\))", "", str(error)[:300])
     if isinstance(error, TemplateSyntaxError):
         message = str(error.message)
     elif isinstance(error, MemoryError):
@@ -249,12 +274,21 @@ def _line_of(error: Exception) -> int | None:
     return error.lineno if isinstance(error, TemplateSyntaxError) else (frames[-1].lineno if frames else None)
 
 
+def _parse(job: Job) -> nodes.Template:
+    return _compile(job.source, job.is_ansible).environment.parse(job.source)
+
+
 def _may_be_due_to_stand_ins(error: Exception, job: Job) -> bool:
-    """With stand-ins, only a syntax error is certain, and a name that is undefined in every branch."""
+    """Once a stand-in has been used for more than printing, only a name that no branch guards is surely undefined."""
     if not job.stand_ins or isinstance(error, TemplateSyntaxError):
         return False
-    tree = _compile(job.source, job.is_ansible).environment.parse(job.source)
-    if meta.find_undeclared_variables(tree).isdisjoint(job.stand_ins):
+    tree, last_line = _parse(job), _line_of(error) or sys.maxsize
+    outputs = [each for output in tree.find_all(nodes.Output) for each in output.nodes]
+    printed = {id(each.node if isinstance(each, nodes.Getattr) else each) for each in outputs}
+    lines = [
+        each.lineno for each in tree.find_all(nodes.Name) if each.name in job.stand_ins and id(each) not in printed
+    ]
+    if not lines or (min(lines) > last_line and not tree.find(nodes.Macro)):
         return False
     undefined = re.fullmatch(r"'(\w+)' is undefined", str(error))
     branches = [*tree.find_all((nodes.If, nodes.CondExpr, nodes.Or, nodes.And))]

@@ -124,7 +124,9 @@ class Templates:
         for (spec, job), rendering in zip(jobs.values(), _render_all([job for _, job in jobs.values()]), strict=True):
             if isinstance(rendering, Failed) and spec.secret_files():  # The error may quote a secret in any form.
                 rendering = self.render_without_secrets(spec)
-                if not isinstance(rendering, Failed):
+                if isinstance(rendering, Failed):
+                    rendering = Failed(f"{rendering.message} (with a placeholder for each secret)")
+                else:
                     rendering = Failed("Template: it fails with the values of its secrets, so the error is not shown")
             self._renderings[spec.path] = (hash(job), rendering)
         return [self._renderings[spec.path][1] for spec in specs]

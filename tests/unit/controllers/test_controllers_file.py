@@ -503,6 +503,7 @@ def test_what_is_written_between_two_declarations_is_the_original(host: Host, fi
         ("{{ 'None' if banner is none }}{{ banner or '' }}", {"banner": "a"}, "$"),
         ("tcp_nodelay {{ typo }}", {}, "Template: line 1: 'typo' is undefined"),
         ("{{ node.name }}\n{{ typo }}", {}, "Template: line 2: 'typo' is undefined"),
+        ("{{ node.name }} {{ a + 1 }}", {"a": []}, "Template: line 1: can only concatenate"),
         ("{{ ports[node.name] }}", {"ports": {"db1": 1}}, "$"),
         ("{% if node.name == 'db1' %}{{ a }}{% else %}{{ b }}{% endif %}", {"a": 1}, "$"),
         ("{{ secret.split(':')[1] }}", {"secret": {"file": "/etc/secret"}}, "$"),
