@@ -134,7 +134,9 @@ class ClusterFileHandlers:
             message = f"version {version} changes the section '{missing[0]}', and no component of this node owns it"
             raise Refused(message, "see `covey plugin ls`, or use another node")
         text = versions.as_cluster_file(sections)
-        file = ClusterFile(text, f"version {version}", prune=True, rollback_to=version, undefine=undefine or [])
+        file = ClusterFile(
+            text, f"version {version}", prune=True, is_rollback=True, rollback_to=version, undefine=undefine or []
+        )
         conditions = _Conditions(if_version, ask or (), confirmed)
         try:
             applied = await self.apply(request, file, conditions, plan=plan)

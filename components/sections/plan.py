@@ -68,15 +68,13 @@ class ClusterFile(msgspec.Struct, frozen=True):
     sources: dict[str, ContentSource] = {}
     """The files that the client has read, by their paths as written."""
     binds_effects: bool = False
+    is_rollback: bool = False
+    undefine: list[tuple[str, str, str]] = []
+    """The class, key and node name of each resource whose removal the user has confirmed."""
     version: int = 0
     """The version of the settings before this apply."""
     rollback_to: int | None = None
-    undefine: list[tuple[str, str, str]] = []
-    """The class, key and node name of each resource whose removal the user has confirmed."""
-
-    @property
-    def is_rollback(self) -> bool:
-        return self.rollback_to is not None
+    """The version that a rollback applies."""
 
 
 def hidden_sections(offered_by: Mapping[str, str]) -> dict[str, str]:

@@ -164,7 +164,7 @@ def _ansible_environment(header: str) -> _Sandbox:
         own = {name: _as_in_ansible(each, name == "mandatory") for name, each in _ansible_additions()[added].items()}
         listing = {name: _as_in_ansible(each, True) for name, each in table.items() if added == "FILTERS"}
         table.update(listing | own | {f"ansible.builtin.{name}": each for name, each in own.items()})
-    environment.concat = _join_as_ansible  # type: ignore[assignment]
+    environment.concat = _join_as_ansible  # type: ignore[method-assign]
     environment.globals["ansible_managed"] = "Ansible managed"
     return environment
 
