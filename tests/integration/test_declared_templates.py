@@ -14,6 +14,7 @@ covey: 1
 resources:
   rules:
     class: File
+    drift: report
     values:
       Syntax: ansible
       Template: "{% for name in rules %}{{ name }} {{ rules[name] }}\\n{% endfor %}{{ secret }}"
@@ -24,7 +25,7 @@ resources:
 
 @pytest.mark.slow
 def test_a_reordering_is_planned_applied_dumped_and_rolled_back(cluster, tmp_path, monkeypatch):
-    node = cluster(2, controllers={"file": {}})[1]
+    node, other = cluster(2, controllers={"file": {}})
     (tmp_path / "secret").touch(0o600)
     (tmp_path / "secret").write_text("hunter22")
 
@@ -46,8 +47,12 @@ def test_a_reordering_is_planned_applied_dumped_and_rolled_back(cluster, tmp_pat
     assert "KeyOrder" not in dump and not run("cluster_apply", text=dump)["changed"]
     run("cluster_rollback", version=version)
     assert (tmp_path / "n2").read_text() == "ssh True\nall no\nhunter22"
+    rows = run("cluster_apply", text=dump.replace("Syntax: ansible", ""), plan=True)["node_changes"]
+    assert all("+all no" in row["diffs"]["Template"] for row in rows) and len(rows) == 2
 
     plan = DeclarationSection.plan
     monkeypatch.setattr(DeclarationSection, "plan", lambda self, file: plan(self, replace(file, role=Role.OPERATOR)))
     (tmp_path / "n2").write_text("edited")
-    assert "edited" not in str(apply("ssh: yes, all: 'no'", plan=True))
+    other.call("resources", "declared", fresh=True)
+    (row,) = apply("ssh: yes, all: 'no'", plan=True)["node_changes"]
+    assert (row["nodes"], "diffs" in row) == (["n2"], False)

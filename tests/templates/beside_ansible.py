@@ -15,7 +15,7 @@ CASES = {
     for case in Path(__file__).with_name("roles.txt").read_text().split("=== ")[1:]
     for name, variables, _, template in [case.split("\n", 3)]
 }
-for name in ("motd", "lstrip_header", "systemd_unit"):
+for name in ("motd", "lstrip_header", "systemd_unit", "no_tags"):
     CASES[f"{name}_crlf"] = CASES[name][0], CASES[name][1].replace("\n", "\r\n")
 
 

@@ -235,7 +235,7 @@ class DeclarationSection(SectionOwner):
                 peer = _call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
                 rows = await peer.declared_preview(before=_declarations(old), after=_declarations(new))
                 if file.role >= Role.ADMIN:  # Only an admin may see what is on a host.
-                    rows = await self._with_diffs(number, node, _declarations(new), rows)
+                    rows = await self._with_diffs(number, node, _declarations(new), changed, rows)
                 return _with_changed_controllers(file, node, new, rows)
             except CoveyError as error:
                 reason = f"the node did not respond: {error.message}"
@@ -264,19 +264,32 @@ class DeclarationSection(SectionOwner):
         return [grouped[identity] for identity in sorted(grouped)]
 
     async def _with_diffs(
-        self, number: int, node: str, declarations: Mapping[str, Declaration], rows: list[DeclaredChange]
+        self,
+        number: int,
+        node: str,
+        declarations: Mapping[str, Declaration],
+        changed: Collection[str],
+        rows: list[DeclaredChange],
     ) -> list[DeclaredChange]:
         """Add to a node's rows what its templates would change. The node lacks a template that is not stored yet."""
-        names = [row.name for row in rows if row.cls == FILE_CLASS and row.action in ("define", "set", "unknown")]
-        own = [(name, declarations[name].for_node(node)) for name in names if name in declarations]
-        templates = dict([(name, each) for name, each in own if each.values.get("Template")][:MAX_RENDERED_DIFFS])
+        names = [
+            row.name for row in rows if row.cls == FILE_CLASS and row.action in ("define", "set", "skip", "unknown")
+        ]
+        # A change that only drops `Variables` or `Syntax` has no row yet, since no declared value differs.
+        rowless = sorted(set(changed) - {row.name for row in rows})
+        own = [(name, declarations[name].for_node(node)) for name in (*names, *rowless) if name in declarations]
+        templates = dict(
+            [(name, each) for name, each in own if each.cls == FILE_CLASS and each.values.get("Template")][
+                :MAX_RENDERED_DIFFS
+            ]
+        )
         found: dict[str, DeclaredChange] = {}
         with suppress(NoVerb, Timeout):  # An older or a slow node's rows stay as they are.
             contents = [await self._contents.read(each.values["Template"]) for each in templates.values()]
             peer = _call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
             diffs = await peer.declared_diffs(after=templates, contents=contents) if templates else []
             found = {each.name: each for each in diffs}
-        return [
+        return [found[name] for name in rowless if name in found and (found[name].diffs or found[name].note)] + [
             msgspec.structs.replace(row, note=found[row.name].note or row.note, diffs=found[row.name].diffs)
             if row.name in found and row.action != "release"
             else row

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from ....bus.rpc.client import Client
 from ....controllers.runtime.interface import call_controller
 from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.key_notation import UNIT_CLASS
+from ....controllers.schema.key_notation import UNIT_CLASS, key_text
 from ....controllers.schema.queries import AssignedResource
 from ....errors import CoveyError, Failed, Gone
 from ...interfaces.resources import DeclaredChange
@@ -69,7 +69,8 @@ async def find_rejections(
 async def preview_template(bus: Client, cls: ClassDescription, name: str, declaration: Declaration) -> DeclaredChange:
     """Return a row with the diff from this host's file to what a template renders, or with why that fails."""
     controller = call_controller(bus, service=f"controller.{cls.controller}", timeout=TIMEOUT_SECONDS)
-    target, row = interpret(cls, declaration.values), DeclaredChange(name, cls.name, "", "set", "")
+    target = interpret(cls, declaration.values)
+    row = DeclaredChange(name, cls.name, key_text(target.key), "set", "")
     try:
         diff = await controller.action(cls=cls.name, key=target.key, name="Diff", stored=_unset(cls) | target.values)
     except CoveyError as error:

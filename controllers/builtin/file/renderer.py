@@ -141,7 +141,7 @@ def _as_in_ansible(function: Callable[..., Any], takes_undefined: bool) -> Calla
     def call(*arguments: Any, **keywords: Any) -> Any:
         for value in (each for each in arguments[:1] if isinstance(each, Undefined) and not takes_undefined):
             str(value)
-        result = function(*arguments, **keywords)
+        result = function(*(list(each) if isinstance(each, MappingView) else each for each in arguments), **keywords)  # type: ignore[call-overload]
         return list(result) if isinstance(result, Iterator) else result
 
     return call
@@ -151,7 +151,7 @@ def _ansible_environment(header: str) -> _Sandbox:
     options = {"trim_blocks": True, "lstrip_blocks": False}
     for name, _, value in (each.replace(" ", "").partition(":") for each in header.split(",") if each.strip()):
         if name not in options or value.strip() not in ("True", "False"):
-            raise TemplateSyntaxError(f"`{HEADER}` can only set {' and '.join(options)} to True or False", 1)
+            raise TemplateSyntaxError(f"`{HEADER}` can only set {' and '.join(options)} to True or False", 0)
         options[name] = value.strip() == "True"
     environment = _Sandbox(
         undefined=_ChainableStrictUndefined,
@@ -179,8 +179,8 @@ def _compile(source: str, is_ansible: bool) -> Template:
             finalize=_check_printable,
         )
     elif source.startswith(HEADER):
-        header, _, rest = source.removeprefix(HEADER).partition("\n")
-        environment, source = _ansible_environment(header), "{#\n#}{{ '' }}" + rest  # This keeps the line numbers.
+        header, _, source = source.removeprefix(HEADER).partition("\n")
+        environment = _ansible_environment(header)
     else:
         environment = _ansible_environment("")
     del environment.filters["random"], environment.globals["lipsum"]  # The same inputs must give the same file.
@@ -188,14 +188,16 @@ def _compile(source: str, is_ansible: bool) -> Template:
 
 
 def _render(job: Job, context: dict[str, Any], max_bytes: int) -> str:
-    output, is_one_value = bytearray(), False
+    if job.is_ansible and not re.search("{[{%#]|^" + HEADER, job.source):
+        return job.source
+    output, is_text = bytearray(), False
     for index, part in enumerate(_compile(job.source, job.is_ansible).generate(context)):
-        is_one_value = index == 0 and isinstance(part, _Value)
+        is_text = index > 0 or not isinstance(part, _Value)
         output += part.encode()
         if len(output) > max_bytes:
             raise ValueError(f"the output is larger than {max_bytes} bytes")
     text = output.decode()
-    if job.is_ansible and not is_one_value:  # The output ends with as many newlines as the template, or more.
+    if job.is_ansible and is_text:  # The output ends with as many newlines as the template, or more.
         text += "\n" * (_final_newlines(job.source) - _final_newlines(text))
     return text
 
@@ -229,7 +231,8 @@ def _find_warnings(job: Job, text: str, max_bytes: int) -> Iterator[str]:
     """Yield what the author of a template may not have meant. Each suspect value is tried as Ansible would see it."""
     if job.is_ansible:
         for name, value in job.context.items():
-            if any(each in text for each in re.findall(r"{{.*?}}", json.dumps(value))):
+            references = re.findall(r"({{ *(\w+).*?}})", json.dumps(value))
+            if any(whole in text and other in job.context for whole, other in references):
                 yield f"the variable {name} is not rendered as a template, unlike in Ansible; write its value"
         for name in sorted(
             filter(ANSIBLE_NAME.fullmatch, meta.find_undeclared_variables(_parse(job)) - {*job.context})
@@ -256,7 +259,7 @@ def _find_warnings(job: Job, text: str, max_bytes: int) -> Iterator[str]:
 
 
 def _describe(error: Exception, job: Job) -> str:
-    line, message = _line_of(error), re.sub(r"^_(?=\w+\(\))", "", str(error)[:300])
+    line, message = _line_of(error, job), re.sub(r"^_(?=\w+\(\))", "", str(error)[:300])
     if isinstance(error, TemplateSyntaxError):
         message = str(error.message)
     elif isinstance(error, MemoryError):
@@ -269,9 +272,10 @@ def _describe(error: Exception, job: Job) -> str:
     return f"line {line}: {message}" if line else message
 
 
-def _line_of(error: Exception) -> int | None:
+def _line_of(error: Exception, job: Job) -> int | None:
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename == "<template>"]
-    return error.lineno if isinstance(error, TemplateSyntaxError) else (frames[-1].lineno if frames else None)
+    line = error.lineno if isinstance(error, TemplateSyntaxError) else (frames[-1].lineno if frames else None)
+    return None if line is None else line + (job.is_ansible and job.source.startswith(HEADER))
 
 
 def _parse(job: Job) -> nodes.Template:
@@ -282,7 +286,7 @@ def _may_be_due_to_stand_ins(error: Exception, job: Job) -> bool:
     """Once a stand-in has been used for more than printing, only a name that no branch guards is surely undefined."""
     if not job.stand_ins or isinstance(error, TemplateSyntaxError):
         return False
-    tree, last_line = _parse(job), _line_of(error) or sys.maxsize
+    tree, last_line = _parse(job), _line_of(error, job) or sys.maxsize
     outputs = [each for output in tree.find_all(nodes.Output) for each in output.nodes]
     printed = {id(each.node if isinstance(each, nodes.Getattr) else each) for each in outputs}
     lines = [
@@ -294,7 +298,7 @@ def _may_be_due_to_stand_ins(error: Exception, job: Job) -> bool:
     branches = [*tree.find_all((nodes.If, nodes.CondExpr, nodes.Or, nodes.And))]
     branches += [loop for loop in tree.find_all(nodes.For) if loop.test]
     conditional = {(name.name, name.lineno) for branch in branches for name in branch.find_all(nodes.Name)}
-    return undefined is None or (undefined[1], _line_of(error)) in conditional
+    return undefined is None or (undefined[1], _line_of(error, job)) in conditional
 
 
 def _run(job: Job, cpu_seconds: float, max_bytes: int) -> tuple[str | None, str | None, list[str]]:
