@@ -289,12 +289,16 @@ class DeclarationSection(SectionOwner):
             peer = _call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
             diffs = await peer.declared_diffs(after=templates, contents=contents) if templates else []
             found = {each.name: each for each in diffs}
-        return [found[name] for name in rowless if name in found and (found[name].diffs or found[name].note)] + [
-            msgspec.structs.replace(row, note=found[row.name].note or row.note, diffs=found[row.name].diffs)
-            if row.name in found and row.action != "release"
-            else row
-            for row in rows
-        ]
+        found = {name: each for name, each in found.items() if each.diffs or each.note}
+        return [*(_with_diff(row, found.get(row.name)) for row in rows), *filter(None, map(found.get, rowless))]
+
+
+def _with_diff(row: DeclaredChange, rendered: DeclaredChange | None) -> DeclaredChange:
+    if rendered is None or row.action == "release":
+        return row
+    if row.action == "unknown":  # The node did not have the template yet.
+        return rendered
+    return msgspec.structs.replace(row, note=rendered.note or row.note, diffs=rendered.diffs)
 
 
 def check_declarations(file: ClusterFile, contents: Mapping[str, bytes], validate: Validate) -> list[Finding]:

@@ -12,6 +12,7 @@ import logging
 import os
 import pwd
 import re
+import stat
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -188,9 +189,14 @@ class File(Controller):
             with self._lock:
                 rendering = self._templates.render_without_secrets(spec)
             public = b"" if isinstance(rendering, Failed) else rendering
-        elif self._has_held_secret.get(path):
+        elif self._has_held_secret.get(path) or (is_given and found and self._is_private_and_foreign(path, found)):
             public = wanted
         return {"Diff": format_diff(path, found, wanted, public), "Saved": str(self._store.copies_directory(path))}
+
+    def _is_private_and_foreign(self, path: str, found: Snapshot) -> bool:
+        """Such a file may have a secret that covey does not know of, which a plan must not print unasked."""
+        is_own = self._store.was_written(path, self._store.identify(path, found.kind, found.data))
+        return not (is_own or found.mode & stat.S_IROTH)
 
     def _apply(self, resource: Resource, values: dict[str, Any], is_new: bool) -> dict[str, Any]:
         path = resource.key["Path"]

@@ -243,7 +243,11 @@ class World:
     def note_restart(self, host):
         if any((host, text) in self.rejected for text in host.sites.values()):
             raise Broken("parked", f"another team's apply has made a rejected site live on {host.name}")
-        if self.policy and len(host.sites) > 1 and not self.was_down:
+        # A removal stays parked while any declaration of its apply does, since that one may be its replacement.
+        is_parked = any(
+            not self.rollout.parked.keys().isdisjoint(each.companions) for each in self.rollout.changes.values()
+        )
+        if self.policy and len(host.sites) > 1 and not (self.was_down or is_parked):
             raise Broken("order", f"{host.name} has restarted with a renamed site under both names")
 
     def note_removal(self, host, cls):

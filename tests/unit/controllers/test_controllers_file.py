@@ -524,3 +524,10 @@ def test_a_set_difference_is_sorted_and_a_target_may_look_like_a_token(host: Hos
     assert host.path.read_text() == "abdefgh abcdefghz"
     host.apply(host.path.with_name("link"), Target="found:abc")
     assert host.path.with_name("link").readlink() == Path("found:abc")
+
+
+@pytest.mark.parametrize(("mode", "line"), [(0o640, "-<redacted>"), (0o644, "-password=abc")])
+def test_a_plan_hides_the_lines_of_somebody_elses_private_file(host: Host, mode: int, line: str) -> None:
+    covey.write_atomic(host.path, b"password=abc\n", mode=mode)
+    host.declare(Template="new\n")
+    assert host.controller.diff(host.resource)["Diff"].splitlines()[-2:] == [line, "+new"]
