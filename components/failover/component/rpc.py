@@ -6,13 +6,13 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Any
 
 import covey
 import msgspec
 from msgspec.structs import asdict, replace
 
-from ....config.timestamps import format_time
 from ...interfaces.dcm import call_dcm
 from ...interfaces.hold import HELD, ServiceStep
 from ...interfaces.registry import call_registry
@@ -101,7 +101,7 @@ class FailoverService:
         names = [name] if name is not None else sorted(mirror.definitions)
         events = [(event, each) for each in names for event in (await read_history(self._bus, each))[0]]
         return [
-            ServiceEvent(service, format_time(event.at), event.node, event.event, event.detail)
+            ServiceEvent(service, _format_time(event.at), event.node, event.event, event.detail)
             for event, service in sorted(events, key=lambda pair: pair[0].at)
         ]
 
@@ -583,6 +583,10 @@ class FailoverService:
             )
         except covey.CoveyError as error:  # The change has been made.
             log.warning("the audit log lacks `failover %s` by uid %d: %s", what, request.uid, error)
+
+
+def _format_time(seconds: float) -> str:
+    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _service_names(mirror: Mirror) -> list[str]:

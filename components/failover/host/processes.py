@@ -12,6 +12,7 @@ import hashlib
 import logging
 import os
 import signal
+import subprocess
 import time
 from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -23,8 +24,6 @@ from urllib.parse import quote
 
 import psutil
 
-from ....config.host.systemd import systemctl
-from ....errors import Failed
 from ..model.worker_messages import KEEPER_NAME
 from .mounts import find_mount_users
 
@@ -114,10 +113,11 @@ def _queue_stop_jobs(units: Collection[str]) -> None:
     """systemd does not restart a unit that has a stop job. Other units are left to stop in their turn."""
     if not units:
         return
+    options = ["--no-ask-password", "--no-block", "--job-mode=ignore-dependencies"]
     try:
-        options = ("--no-block", "--job-mode=ignore-dependencies")
-        systemctl("stop", *options, "--", *units, timeout=SYSTEMCTL_TIMEOUT_SECONDS)
-    except Failed as error:
+        command = ["systemctl", "stop", *options, "--", *units]
+        subprocess.run(command, capture_output=True, timeout=SYSTEMCTL_TIMEOUT_SECONDS, check=True)
+    except (OSError, subprocess.SubprocessError) as error:
         log.warning("systemd may restart %s: %s", ", ".join(units), error)
 
 

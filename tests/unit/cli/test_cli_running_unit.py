@@ -13,6 +13,6 @@ from covey.errors import Refused
     [("", "is unknown"), ("LoadState=loaded\nActiveState=active\nKillMode=mixed\n", "has KillMode=mixed")],
 )
 def test_a_property_that_systemctl_omits_is_unknown(monkeypatch: pytest.MonkeyPatch, output: str, message: str) -> None:
-    monkeypatch.setattr(subprocess, "run", Mock(return_value=Mock(stdout=output)))
+    monkeypatch.setattr(subprocess, "run", Mock(return_value=Mock(stdout=output, returncode=0)))
     with pytest.raises(Refused, match=message):
         check_unit("covey.service")
