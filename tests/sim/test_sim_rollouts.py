@@ -263,7 +263,7 @@ def random_steps(world: World, rng: random.Random) -> Iterator[None]:
 
 
 def take_turn(world: World, name: str, rng: random.Random) -> None:
-    declarations, turn, _ = world.rollout.assignment(world.nodes[name])
+    declarations, turn, *_ = world.rollout.assignment(world.nodes[name])
     assert turn is not None
     failed = [each for each in sorted(turn.names) if declarations[each].values["Value"] < 0 or rng.random() < 0.05]
     if failed:
