@@ -281,8 +281,8 @@ def move_page(is_broken: bool, file: Document, initial: Document) -> None:
 
 @_edit("files")
 def toggle_syntax(file: Document, initial: Document) -> None:
-    change_port(file, initial)  # The template renders the same either way, but a planned change must show.
-    values = file["resources"]["upstreams"]["values"]
+    values = _declared("upstreams", file, initial)["values"]
+    values["Variables"]["port"] += 1  # The template renders the same either way, but a planned change must show.
     if not values.pop("Syntax", None):
         values["Syntax"] = "ansible"
 
