@@ -85,6 +85,9 @@ def _with_yaml_1_1_scalars(value: Any, written: Tree | None) -> Any:
 
 def _key_order(value: Any) -> list[list[str]]:
     """Return the keys of each mapping in a value that has several."""
-    items = list(value.values()) if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()
-    own = [list(value)] if isinstance(value, dict) and len(value) > 1 else []
-    return own + [keys for item in items for keys in _key_order(item)]
+    if isinstance(value, list | tuple):
+        return [keys for item in value for keys in _key_order(item)]
+    if not isinstance(value, dict):
+        return []
+    own = [list(value)] if len(value) > 1 else []
+    return own + _key_order(list(value.values()))

@@ -353,7 +353,8 @@ class Convergence:
         for planner, resource_id, record in list(self._active_records()):
             is_replaced = record.is_guarded and planner.is_outdated(resource_id)
             is_needed = record.name in planner.guarded or (record.is_guarded and record.name in self._reserved)
-            if record.is_verified and not (is_needed or is_replaced or (record.found and record.name in undoable)):
+            may_be_undone = bool(record.found) and record.name in undoable
+            if record.is_verified and not (is_needed or is_replaced or may_be_undone):
                 planner.close(resource_id)
 
     def _start_jobs(self, now: float, step: Step) -> None:

@@ -233,7 +233,9 @@ class Rollout:
         """Return whether a node enforces the newest version of a declaration."""
         change = self.changes.get(name)
         state = None if name in self.parked else self.turn_state(node)
-        if change is None or node.id in change.done or state in ACTIVE or name in self.kept(node):
+        if change is None or state in ACTIVE:
+            return True
+        if node.id in change.done or name in self.kept(node):
             return True
         if name not in self.progress.unchecked and (name in self.unproved or state in HALTING):
             return False

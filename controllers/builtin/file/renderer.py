@@ -274,8 +274,12 @@ def _describe(error: Exception, job: Job) -> str:
 
 def _line_of(error: Exception, job: Job) -> int | None:
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename == "<template>"]
-    line = error.lineno if isinstance(error, TemplateSyntaxError) else (frames[-1].lineno if frames else None)
-    return None if line is None else line + (job.is_ansible and job.source.startswith(HEADER))
+    header_lines = 1 if job.is_ansible and job.source.startswith(HEADER) else 0
+    if isinstance(error, TemplateSyntaxError):
+        return error.lineno + header_lines
+    if frames and frames[-1].lineno is not None:
+        return frames[-1].lineno + header_lines
+    return None
 
 
 def _parse(job: Job) -> nodes.Template:
