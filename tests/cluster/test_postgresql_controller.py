@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 from covey.controllers.builtin.postgresql import Postgresql
 from covey.errors import Failed
@@ -68,5 +70,24 @@ def test_a_replica_that_has_missed_several_timelines_follows(first, second, _):
         first.stop()
         first.call("start_instance")
         primary = first.promote(term, data_id)
+    second.follow(primary)
+    first.write(2)
+
+
+@on_instances
+def test_a_replica_that_was_detached_while_it_began_a_timeline_follows(first, second, _):
+    data_id = second.rejoin(first.create_primary())
+    first.stop()
+    second.call("start_instance")
+    first.call("start_instance")
+    primary = first.promote(2, data_id)
+    # The receiver fetches the history, creates the timeline's first file, and only then receives its content.
+    theirs, ours = first.driver.data / "pg_wal", second.driver.data / "pg_wal"
+    history = max(theirs.glob("*.history"))
+    segment = min(theirs.glob(history.stem + "?" * 16))
+    for file, content in ((history, history.read_bytes()), (segment, bytes(segment.stat().st_size))):
+        (ours / "new").write_bytes(content)
+        os.chown(ours / "new", file.stat().st_uid, file.stat().st_gid)
+        (ours / "new").rename(ours / file.name)
     second.follow(primary)
     first.write(2)

@@ -34,8 +34,9 @@ class Log:
         segments = [name for name in found if int(name[:8], 16) <= max(self._histories, default=1)] or found
         self.has_stray_segment = segments != found
         """Whether a promotion was interrupted before it wrote the history of the timeline that it had begun."""
+        self._starts = {name: (int(name[8:16], 16) << 32) + int(name[16:], 16) * segment_bytes for name in segments}
         # Where a timeline begins, its file also has the older timeline's part of the segment, and so replaces that.
-        self._files = {(int(name[8:16], 16) << 32) + int(name[16:], 16) * segment_bytes: name for name in segments}
+        self._files = {start: name for name, start in self._starts.items()}
 
     @classmethod
     def local(cls, directory: Path, segment_bytes: int) -> Log:
@@ -75,16 +76,20 @@ class Log:
         return [*((int(number), parse_lsn(end)) for number, end in entries), (timeline, UNENDED)]
 
     def agrees_with(self, other: Log, offset: int) -> bool | None:
-        """Return whether two logs have the same last bytes before an offset, or None if either lacks their segment."""
-        ours, theirs = self._bytes_before(offset), other._bytes_before(offset)
-        return ours == theirs if ours and theirs else None
+        """Return whether two logs have the same last bytes before an offset, or None if either lacks their segment.
 
-    def _bytes_before(self, offset: int) -> bytes | None:
-        start = (offset - 1) // self._segment_bytes * self._segment_bytes
-        if start not in self._files:
-            return None
-        length = min(offset - start, COMPARED_BYTES)
-        return self._read(self._files[start], offset - start - length, length)
+        A replica receives the first file of a timeline from its beginning. If that was interrupted, only the older
+        timeline's file has the bytes, so each of this log's files for the segment counts.
+        """
+        ours, theirs = self._bytes_before(offset), other._bytes_before(offset)
+        return theirs[-1] in ours if ours and theirs else None
+
+    def _bytes_before(self, offset: int) -> list[bytes]:
+        """Return the last bytes before an offset from each file of their segment, oldest timeline first."""
+        segment = (offset - 1) // self._segment_bytes * self._segment_bytes
+        length = min(offset - segment, COMPARED_BYTES)
+        names = [name for name, start in self._starts.items() if start == segment]
+        return list(filter(None, (self._read(name, offset - segment - length, length) for name in names)))
 
 
 def fork_offset(ours: list[tuple[int, int]], theirs: list[tuple[int, int]]) -> int:
