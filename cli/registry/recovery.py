@@ -265,7 +265,7 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
     command = f"registry restore{' --hold' * hold} (backup of {loaded.header.taken_at})"
     record = Restore(timestamp(), f"{_user_name()}@{host.name}", command)
     writes = restore_backup.record_restore(loaded, record, hold=hold)
-    _apply_recovery(config, loaded, host, plan, writes, lambda node, plan: restore_backup.restore(node, plan, section))
+    plan = _apply_recovery(config, loaded, host, plan, writes, partial(restore_backup.restore, section=section))
     return _print_recovery(data | {"hold": hold}, config, host, plan)
 
 
@@ -343,9 +343,8 @@ def adopt(which: str | None, node_file: str, number: int | None, check: bool, ho
         return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
     confirm(f"{_describe_restore(data)} Adopt it here?", yes)
     writes = restore_backup.safeguards(timestamp(), hold=hold)
-    _apply_recovery(
-        config, stored, host, plan, writes, lambda node, plan: restore_backup.adopt(node, plan, section, stored)
-    )
+    commit = partial(restore_backup.adopt, section=section, stored=stored)
+    plan = _apply_recovery(config, stored, host, plan, writes, commit)
     return _print_recovery(data, config, host, plan)
 
 
@@ -415,18 +414,21 @@ def _print_next_steps(config: Any, node_file: str, host: Any, plan: Any) -> None
 
 def _apply_recovery(
     config: Any, backup: Any, host: Any, plan: Any, writes: Sequence[Operation], commit: Callable[[Any, Any], None]
-) -> None:
+) -> Any:
+    """Plan again with `writes`, commit that plan and return it. Its generation depends on the time."""
     from ...components.dcm.recovery import restore_backup
     from ...components.dcm.recovery.stopped_node import lock_stopped_node
 
     with lock_stopped_node(config.node.state_dir) as stopped_node:
         if host.key == restore_backup.NOT_GENERATED:
             host = restore_backup.with_generated_key(host, config)
-        commit(stopped_node, restore_backup.plan_restore(backup, host, plan.replica.node.number, writes))
+        plan = restore_backup.plan_restore(backup, host, plan.replica.node.number, writes)
+        commit(stopped_node, plan)
+    return plan
 
 
 def _print_recovery(data: dict[str, Any], config: Any, host: Any, plan: Any) -> int:
-    exit_code = print_local_result(data, _render_plan)
+    exit_code = print_local_result(data | _plan_summary(plan, config, data["node_file"]), _render_plan)
     _print_next_steps(config, data["node_file"], host, plan)
     if data["hold"]:
         print_note("the cluster is held: when the nodes are online, check `covey cluster resume --plan`, and resume it")
