@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +14,9 @@ from covey.controllers.api.base import Failed, Resource
 from covey.controllers.builtin.exec import Exec
 from covey.controllers.builtin.exec.description import read_exec_file
 from covey.controllers.runtime.options import create_controller
-from covey.errors import BadAttribute, InvalidFile, ResourceExists, Unsupported
+from covey.errors import BadAttribute, InvalidFile, ResourceExists, ResourceNotFound, Unsupported
 from covey.testing import FakeNode, clock, cluster
+from support.waiting import wait_until
 
 __all__ = ["clock", "cluster"]  # fixtures
 
@@ -143,4 +145,9 @@ def test_the_cluster_file_needs_upgraded_nodes_for_a_class_that_requires_an_admi
         with pytest.raises(InvalidFile, match="format 4, such as `set`, needs all nodes upgraded"):
             node.call("dcm", "cluster_apply", text=text, file="c.yaml")
     node.call("dcm", "cluster_apply", text=text, file="c.yaml")
-    assert node.call("resources", "class", cls="Note")["change_role"] == "admin"
+
+    async def described() -> Any:
+        with suppress(ResourceNotFound):  # The controller restarts with the new options.
+            return await node.bus.call("resources", "class", cls="Note")
+
+    assert node.run(wait_until(described))["change_role"] == "admin"
