@@ -30,7 +30,7 @@ SERVERS = 3
 REMOVAL_TIMEOUT_SECONDS = RECOVERY_TIMEOUT_SECONDS = 120.0
 
 STABLE_SECONDS = 15.0
-"""A lab has recovered once a view with all nodes online has lasted this long."""
+"""A lab has recovered once randomly chosen nodes have had quorum and one view with all nodes online for this long."""
 
 BUSY_PROCESSES_PER_CPU = 32
 
@@ -78,15 +78,16 @@ def measure_phase(name: str, directory: Path) -> Iterator[dict[str, Any]]:
     print(json.dumps({"phase": name} | {key: round(value, 2) for key, value in figures.items()}), flush=True)
 
 
-def read_view(directory: Path) -> tuple[int, set[int]]:
-    """Return the number and the online members of the first node's view."""
+def read_view(directory: Path, node: int = 1) -> tuple[int, set[int]]:
+    """Return the number and the online members of a node's view. A node without quorum knows of no members."""
 
     async def call() -> Any:
-        async with covey.connect(directory / "n1") as bus:
-            return (await bus.call("liveness", "status", timeout=30))["view"]
+        async with covey.connect(directory / f"n{node}") as bus:
+            return await bus.call("liveness", "status", timeout=30)
 
-    current = asyncio.run(call())
-    return int(current["id"][1]), {member["number"] for member in current["members"] if member["state"] == "online"}
+    status = asyncio.run(call())
+    members = status["view"]["members"] if status["quorate"] else []
+    return int(status["view"]["id"][1]), {member["number"] for member in members if member["state"] == "online"}
 
 
 def overload_host(seconds: float) -> None:
@@ -105,8 +106,8 @@ def wait_for_recovery(directory: Path, nodes: int) -> float:
         if changed_at > started_at + RECOVERY_TIMEOUT_SECONDS:
             raise SystemExit(f"the lab did not recover within {RECOVERY_TIMEOUT_SECONDS:g} s")
         number, online = None, set[int]()
-        with suppress(covey.errors.CoveyError):  # The first node may be rejoining.
-            number, online = read_view(directory)
+        with suppress(covey.errors.CoveyError):  # The node may be rejoining.
+            number, online = read_view(directory, random.randint(1, nodes))
         if number != previous or len(online) < nodes:
             previous, changed_at = number, time.monotonic()
         time.sleep(1.0)

@@ -92,8 +92,8 @@ def up(
 
     Each node uses eight processes and about 120 MB, or one process and less memory with --isolation inline. The command
     fails if the host lacks the memory. A new lab of more than 40 nodes gets a longer liveness interval, which saves CPU
-    time and slows failure detection. Its registry servers get a larger share of the CPUs than the other nodes. Above 80
-    nodes, the controllers poll less often, and the one for services is disabled.
+    time and slows failure detection. Its registry servers get a larger share of the CPUs than the other nodes. Its
+    controllers poll less often, and the one for services is disabled.
 
     Startup fails after 60 s without progress, or after --timeout in total. Nodes are then left running for inspection.
     """

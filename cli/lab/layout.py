@@ -35,7 +35,7 @@ controllers:                   # all nodes would read the same host
   network: {poll: 10m}
   service: {enabled: false}
 """
-"""The settings of a new lab of more than twice `NODES_PER_INTERVAL_SECOND` nodes."""
+"""The settings of a new lab of more than `NODES_PER_INTERVAL_SECOND` nodes."""
 DEFAULT_SECURITY_MODE = "curve"
 """Default security mode."""
 
@@ -273,8 +273,7 @@ def create(
     make_directory(directory)
     interval = interval or min(math.ceil(nodes / NODES_PER_INTERVAL_SECOND), MAX_INTERVAL_SECONDS)
     lab = Lab(directory.absolute(), nodes, port, mode=mode, servers=servers, etcd=etcd, interval=interval)
-    liveness = f"liveness: {{interval: {interval}s}}\n" if interval > 1 else ""
-    polls = _SLOW_POLLS if interval > 2 else ""
+    slow_settings = f"liveness: {{interval: {interval}s}}\n{_SLOW_POLLS}" if interval > 1 else ""
     for node in lab:
         if node.file.exists():
             continue
@@ -282,7 +281,7 @@ def create(
             from ...bus.transport.keys import make_keys
 
             make_keys(node.key)
-        write_node_file(node, node.addresses, isolation, mode, registry_section(lab.members) + liveness + polls)
+        write_node_file(node, node.addresses, isolation, mode, registry_section(lab.members) + slow_settings)
     text = _LAB_TEMPLATE.format(nodes=nodes, servers=servers, cluster=CLUSTER_NAME, port=port, mode=mode)
     text += f"liveness_interval: {interval}\n" if interval > 1 else ""
     text += f"etcd_members: {etcd}\n" if etcd else ""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from ...bus.backoff import backoff
 from ...bus.machine import Abandoned, Address, Asked, Effect, Message, Notify, Publish, Received, Send
 from ..liveness.messages import ViewChanged
 from ..registry.messages import Leading, SystemAppended, SystemRead, SystemRefused
@@ -68,6 +69,7 @@ class GroupsMachine:
         self._announced_number = 0  # The highest announcement number seen in this term.
         self._coordinator_node = 0
         self._fetch_at: float | None = None  # When to repeat the unanswered `Fetch`, if there is one.
+        self._fetch_repeats = 0
         self.replica = Replica(self._settings)
         self.streams = Streams(self._settings, session)
         self.pollers = Pollers(self._settings, self.replica, self.streams, self._effects)
@@ -131,7 +133,7 @@ class GroupsMachine:
         self.voters.tick(now)
         self.fast_sender.tick(now)
         if self._fetch_at is not None and now >= self._fetch_at:
-            self._fetch(now)
+            self._fetch(now, self._fetch_repeats + 1)
         self._update_frozen(now)
         effects = list(self._effects)
         self._effects.clear()
@@ -297,9 +299,11 @@ class GroupsMachine:
         if self._fetch_at is None:
             self._fetch(now)
 
-    def _fetch(self, now: float) -> None:
-        """Ask the coordinator for everything that this node lacks."""
-        self._fetch_at = now + self._settings.retry_interval
+    def _fetch(self, now: float, repeats: int = 0) -> None:
+        """Ask the coordinator for everything that this node lacks. It may only be busy, so repeats slow down."""
+        interval = self._settings.retry_interval
+        self._fetch_at = now + backoff(interval, 4 * interval, repeats)
+        self._fetch_repeats = repeats
         fetch = Fetch(self._session, self.replica.versions(), self._term, self.streams.report())
         self._effects.append(Send(Address(SERVICE, self._coordinator_node), fetch))
 

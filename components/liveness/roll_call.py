@@ -55,7 +55,7 @@ class RollCall:
             self.silent, self.awaited = self.silent | self.awaited, set()
         if not self.awaited or now < self._probe_at:
             return []
-        self._probe_at = now + self.settings.retry_interval
+        self._probe_at = now + max(self.settings.retry_interval, self.settings.interval / 2)
         return sorted(self.awaited)
 
     @property

@@ -101,8 +101,12 @@ class HealthSources:
         return None
 
     async def _explain_lost_quorum(self) -> str:
-        """Name the nodes that do not respond, and the registry servers that cannot vote for lack of space."""
-        names = {number: node["name"] for number, node in sorted(self._context.local.nodes.items())}
+        """Name the registry servers that do not respond, or cannot vote for lack of space.
+
+        Other nodes do not affect the quorum. All nodes lose it together, so asking them would link every pair of nodes.
+        """
+        local = self._context.local
+        names = {n: node["name"] for n, node in sorted(local.nodes.items()) if n in local.registry_servers}
 
         async def is_silent(number: int) -> bool:
             try:

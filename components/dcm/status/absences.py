@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -45,9 +44,9 @@ MAX_AGE_SECONDS = 10.0
 MIN_INTERVAL_SECONDS = 1.0
 """The shortest pause between two assessments in the background."""
 
-PROMPT_MEMBERS, SPREAD_SECONDS_PER_MEMBER = 16, 0.05
-"""All members notice an absence at once, and each opens a link to the missing node, which may be missing because it is
-overloaded. So each member beyond this number widens the random delay of an assessment in the background."""
+MAX_PROBING_MEMBERS = 16
+"""All members notice an absence at once, and a request opens a link to a node that may be missing because it is
+overloaded. So in a larger view, an assessment in the background relies on the departures alone."""
 
 TRANSITIONAL_PHASES = ("new", "undefined", "checking", "starting", "configuring", "leaving")
 
@@ -114,8 +113,11 @@ class AbsenceMonitor:
             nodes.append(replace(node, health="down") if absence and absence.is_down else node)
         return replace(status, nodes=nodes)
 
-    async def assess(self, status: ClusterStatus, maintain: bool = False) -> list[NodeAssessment]:
-        """Assess all nodes of a status with quorum. With `maintain`, also update the departures in the registry."""
+    async def assess(self, status: ClusterStatus, maintain: bool = False, probe: bool = True) -> list[NodeAssessment]:
+        """Assess all nodes of a status with quorum.
+
+        With `maintain`, also update the departures in the registry. With `probe`, also ask the nodes that seem down.
+        """
         absences = {node.number: self._absence_of(node) for node in status.nodes if node.state == "offline"}
         # A node records its departure before it leaves the view, so the departures must be read after the view.
         departures = await self._read_departures(status.nodes, maintain) if absences or maintain else {}
@@ -123,7 +125,7 @@ class AbsenceMonitor:
         async def assess_node(node: NodeStatus) -> NodeAssessment:
             if node.number not in absences:
                 return NodeAssessment(node.number, node.name, "online", "")
-            return await self._assess_absent(node, absences[node.number], departures.get(node.number), maintain)
+            return await self._assess_absent(node, absences[node.number], departures.get(node.number), maintain, probe)
 
         return await asyncio.gather(*map(assess_node, status.nodes))
 
@@ -157,8 +159,6 @@ class AbsenceMonitor:
 
     async def _keep_current(self) -> None:
         while await self._outdated.wait():
-            spread = max(len(self._members) - PROMPT_MEMBERS, 0) * SPREAD_SECONDS_PER_MEMBER
-            await asyncio.sleep(random.uniform(0.0, min(spread, MAX_AGE_SECONDS)))
             self._outdated.clear()
             started_at = self._clock()
             if await self._refresh():
@@ -174,8 +174,9 @@ class AbsenceMonitor:
         status = await self._read_status()
         absent = [node for node in status.nodes if node.state == "offline"]
         if status.quorate:
+            due = [node for node in absent if self._needs_assessment(node)]
             try:
-                await self.assess(replace(status, nodes=[node for node in absent if self._needs_assessment(node)]))
+                await self.assess(replace(status, nodes=due), probe=len(self._members) <= MAX_PROBING_MEMBERS)
             except CoveyError as error:
                 log.debug("cannot tell which nodes are down: %s", error)
         return status.node_state == "online" and not all(self._absence_of(node).is_final for node in absent)
@@ -219,11 +220,11 @@ class AbsenceMonitor:
         return departures
 
     async def _assess_absent(
-        self, node: NodeStatus, absence: _Absence, departure: Departure | None, maintain: bool
+        self, node: NodeStatus, absence: _Absence, departure: Departure | None, maintain: bool, probe: bool
     ) -> NodeAssessment:
         started_at, wall_time = self._clock(), wall_clock.now().timestamp()
         is_expected = self._is_in_join_grace(node.definition_id, absence)
-        if assess_absence(node, departure, False, wall_time).state == "down":
+        if probe and assess_absence(node, departure, False, wall_time).state == "down":
             # Its daemon may still run. An older release records no departure, and neither does a node without quorum.
             with suppress(CoveyError):
                 details = await call_dcm(self._bus, node=node.number, timeout=PROBE_TIMEOUT_SECONDS).node_show()

@@ -20,6 +20,7 @@ from ...dcm.lifecycle.crash_records import find_crash_loops
 from ...dcm.lifecycle.rpc_context import RpcContext
 from ...dcm.membership import preflight_probes
 from ...dcm.network.routes import compute_paths
+from ...dcm.node.cluster_queries import online_members
 from ...dcm.plugins.declaration import YIELDING_SECTIONS
 from ...dcm.plugins.hosted import HostedComponents
 from ...dcm.plugins.status import PluginList
@@ -193,7 +194,9 @@ class DoctorHandlers:
                     return await dcm.health_brief()
             health = await dcm.health()
         except CoveyError as error:
-            return number if await self._rpc.other_cluster(number) else (number, error.message)
+            is_member = number in await online_members(self._local_node.bus)
+            is_elsewhere = not is_member and await self._rpc.other_cluster(number)
+            return number if is_elsewhere else (number, error.message)
         skew = preflight_probes.clock_skew(health.report.clock, sent_at, time.time())
         return msgspec.structs.replace(health, skew=skew)
 

@@ -23,8 +23,8 @@ NO_PRIMARY = Leading(0, 0, "offline", False)
 OTHER_NODES_PER_ROUND = 5
 """Number of non-server nodes polled per round."""
 
-EAGER_ROUNDS, SLOW_ROUND_INTERVAL = 2, 10
-"""If the first two such rounds do not cover all nodes, only every tenth round polls more of them."""
+EAGER_ROUNDS, MAX_SLOW_ROUND_INTERVAL = 2, 120
+"""If two such rounds do not cover all N nodes, only every Nth round polls some, but at least every 120th."""
 
 OTHER_NODES_AT_OPEN = 50
 """Number of non-server nodes polled when a replica is opened."""
@@ -138,16 +138,19 @@ class LeaderDiscovery:
     def _next_other_nodes(self) -> tuple[int, ...]:
         """Return the next few non-server nodes to poll; none in the first rounds.
 
-        Each costs a new link, and the servers may only be overloaded, so a large cluster is soon searched more slowly.
+        Each costs a new link, and overloaded servers make all nodes search at once. So a large cluster is searched
+        slowly. Only a node that has not yet followed a primary begins eagerly, since its list may be of any age.
         """
         round = self._search_rounds - self.settings.max_missed_polls - 1
         if round < 0 or not self._other_nodes:
             return ()
-        if len(self._other_nodes) > EAGER_ROUNDS * OTHER_NODES_PER_ROUND and round >= EAGER_ROUNDS:
-            slow_rounds, skipped = divmod(round - EAGER_ROUNDS + 1, SLOW_ROUND_INTERVAL)
+        eager_rounds = 0 if self._epoch else EAGER_ROUNDS
+        if len(self._other_nodes) > EAGER_ROUNDS * OTHER_NODES_PER_ROUND and round >= eager_rounds:
+            interval = min(len(self._other_nodes), MAX_SLOW_ROUND_INTERVAL)
+            slow_rounds, skipped = divmod(round - eager_rounds + 1, interval)
             if skipped:
                 return ()
-            round = EAGER_ROUNDS - 1 + slow_rounds
+            round = eager_rounds - 1 + slow_rounds
         start = round * OTHER_NODES_PER_ROUND % len(self._other_nodes)
         return (*self._other_nodes, *self._other_nodes)[
             start : start + min(OTHER_NODES_PER_ROUND, len(self._other_nodes))

@@ -234,6 +234,14 @@ def test_a_local_replica_of_an_obsolete_generation_is_notified_and_not_followed(
 
 def test_a_large_cluster_is_searched_slowly_but_completely(discovery: DiscoveryDriver) -> None:
     discovery.step(OtherNodesChanged(tuple(range(11, 41))))
-    rounds = [[node for node in discovery.wait() if node > 10] for _ in range(45)]
-    assert [number for number, polled in enumerate(rounds) if polled] == [3, 4, 14, 24, 34, 44]
+    rounds = [[node for node in discovery.wait() if node > 10] for _ in range(125)]
+    assert [number for number, polled in enumerate(rounds) if polled] == [3, 4, 34, 64, 94, 124]
     assert [node for polled in rounds for node in polled] == list(range(11, 41))
+
+
+def test_a_large_cluster_that_loses_its_primary_does_not_link_its_nodes_at_once(discovery: DiscoveryDriver) -> None:
+    discovery.step(OtherNodesChanged(tuple(range(11, 41))))
+    discovery.receive_leading(1, 1, 1)
+    discovery.receive_leading(1, 1, 0, "stale")
+    rounds = [[node for node in discovery.wait() if node > 10] for _ in range(40)]
+    assert [(number, polled) for number, polled in enumerate(rounds) if polled] == [(32, [11, 12, 13, 14, 15])]
