@@ -44,6 +44,22 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "for": 60.0,
         "summary": "A replicated service has fewer copies in sync than it should, or one of them has a fault.",
     },
+    "service-moved": {
+        "class": "FailoverService",
+        "event": 'Moved != ""',
+        "summary": "A failover service has moved after a failure.",
+    },
+    "service-unprotected": {
+        "class": "FailoverService",
+        "event": 'Unprotected != ""',
+        "for": 300.0,
+        "summary": "No other node could take a failover service over.",
+    },
+    "node-fenced": {
+        "class": "ClusterNode",
+        "event": 'Fenced != ""',
+        "summary": "A node was fenced, and has not rejoined.",
+    },
     "fence-device-broken": {
         "class": "Finding",
         "event": 'Code == "doctor.fence_device"',

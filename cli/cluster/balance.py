@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypedDict
 import click
 
 from ...errors import CoveyError, InvalidFile, MoveFailed
+from ..core.hazards import guarding
 from ..core.node_names import number_by_name
 from ..core.output import Block, Table, print_note
 from ..core.session import Session, run_query
@@ -25,7 +26,7 @@ class Report(TypedDict):
     moves: list[MoveOutcome]
 
 
-def run_balance(file: str, apply: bool, at: datetime.datetime | None) -> int:
+def run_balance(file: str, apply: bool, at: datetime.datetime | None, if_safe: bool = False) -> int:
     """Print the planned moves, and run them if `apply` is set."""
     from ...components.dcm.move.balance_file import load_balance
 
@@ -33,7 +34,11 @@ def run_balance(file: str, apply: bool, at: datetime.datetime | None) -> int:
 
     async def request(session: Session) -> Report:
         moves = await _plan_moves(session, balance_file, at or datetime.datetime.now())  # noqa: DTZ005  (schedules use local time)
-        return {"moves": await _run_moves(session, moves) if apply else moves}
+        if not apply:
+            return {"moves": moves}
+        leaving = [move.number for move in moves if move.source == session.bus.node.cluster_name]
+        async with guarding(session, if_safe, "services", leaving):
+            return {"moves": await _run_moves(session, moves)}
 
     return run_query(request, _render, timeout=600 if apply else 30, code=_exit_code)
 

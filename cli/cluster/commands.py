@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ..core.command_types import CommandGroup
+from ..core.hazards import guarding, if_safe_option
 from ..core.imports import permanent_imports
 from ..core.options import Converter
 from ..core.output import Block, Fields, Table
@@ -140,9 +141,10 @@ def define(name: str, if_absent: bool, wait: bool | None) -> int:
 @command.subcommand("undefine", examples=["covey cluster undefine lab --yes"])
 @click.argument("name", metavar="CLUSTER")
 @click.option("--force", is_flag=True, help="Take online nodes offline first.")
+@if_safe_option
 @yes_option
 @ignored_wait_option
-def undefine(name: str, force: bool, yes: bool) -> int:
+def undefine(name: str, force: bool, if_safe: bool, yes: bool) -> int:
     """Delete this cluster, including its registry and every node's local data for it.
 
     Run this on a registry server; that node is removed last. Without --force, the other nodes must be offline. An
@@ -160,7 +162,8 @@ def undefine(name: str, force: bool, yes: bool) -> int:
         return [Table(("number", "name", "local data"), rows)]
 
     async def request(session: Session) -> UndefinedCluster:
-        async with session.allowing_for_stops(*await _node_numbers(session)):
+        numbers = await _node_numbers(session)
+        async with guarding(session, if_safe, "services", numbers), session.allowing_for_stops(*numbers):
             return await session.dcm().cluster_undefine(which=name, force=force)
 
     return run_query(request, render, timeout=120)
@@ -213,8 +216,9 @@ def online(wait: bool | None) -> int:
 
 
 @command.subcommand("offline", examples=["covey cluster offline --wait"])
+@if_safe_option
 @wait_option
-def offline(wait: bool | None) -> int:
+def offline(if_safe: bool, wait: bool | None) -> int:
     """Take all nodes offline, this node last.
 
     The daemons keep running. Prints each node's result. Exits with code 1 if the request failed for any node.
@@ -222,7 +226,8 @@ def offline(wait: bool | None) -> int:
     from msgspec.structs import replace
 
     async def request(session: Session) -> list[NodeOutcome]:
-        async with session.allowing_for_stops(*await _node_numbers(session)):
+        numbers = await _node_numbers(session)
+        async with guarding(session, if_safe, "services", numbers), session.allowing_for_stops(*numbers):
             results = await session.dcm().cluster_offline()
             if should_wait(wait):
                 await _wait_for_own_state(session, "offline")
@@ -262,7 +267,8 @@ def _node_results_exit_code(data: list[NodeOutcome]) -> int:
     metavar="TIME",
     help="Evaluate the schedule at this local time, e.g. '2026-11-23 20:00'.",
 )
-def balance(file: str, plan: bool, at: Any) -> int:
+@if_safe_option
+def balance(file: str, plan: bool, at: Any, if_safe: bool) -> int:
     """Move nodes between clusters according to the rules and schedule in FILE.
 
     A pool is a list of nodes that are defined in several clusters. FILE sets the minimum number of them that each
@@ -272,7 +278,7 @@ def balance(file: str, plan: bool, at: Any) -> int:
     Run this in a cluster in which all pool nodes are defined; they may currently be online elsewhere. --apply moves one
     node at a time and stops at the first failure (exit code 1) without undoing earlier moves. It is safe to repeat.
     """
-    return run_balance(file, not plan, at)
+    return run_balance(file, not plan, at, if_safe)
 
 
 @command.subcommand("apply", examples=["covey cluster apply cluster.yaml --plan", "covey cluster apply cluster.yaml"])
@@ -282,8 +288,11 @@ def balance(file: str, plan: bool, at: Any) -> int:
 @undefine_option
 @if_version_option
 @rollout.rollout_wait_option
+@if_safe_option
 @yes_option
-def apply(file: str, plan: bool, prune: bool, undefine: bool, if_version: int | None, wait: bool, yes: bool) -> int:
+def apply(
+    file: str, plan: bool, prune: bool, undefine: bool, if_version: int | None, wait: bool, if_safe: bool, yes: bool
+) -> int:
     """Apply networks, conditions, declared resources and other settings from a YAML file.
 
     Use - to read standard input. All changes are made in one transaction, and a second run changes nothing. An invalid
@@ -294,7 +303,7 @@ def apply(file: str, plan: bool, prune: bool, undefine: bool, if_version: int | 
 
     On a terminal, it asks before it interrupts a running service. In a script or with -o json, it warns and proceeds.
     """
-    return apply_file(file, plan, prune, undefine, yes, if_version, wait)
+    return apply_file(file, plan, prune, undefine, yes, if_version, wait, if_safe)
 
 
 @command.subcommand(

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from ...errors import BadArguments, ChangedMeanwhile, Refused
+from ..core.hazards import announce, describe_action, describe_effects
 from ..core.options import settings
 from ..core.output import Table, align_table, print_note, print_warning
 from ..core.session import Session
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 MAX_WARNED_EFFECTS = 20
 
-EFFECT_PHRASES = {"run": "run an action", "pending_restart": "need a restart"}
+UPGRADE_HINT = "nothing was changed; run the command on an upgraded node"
 
 if_version_option = click.option(
     "--if-version",
@@ -51,6 +52,7 @@ class SettingsChange:
     describe: Callable[[Applied], str]
     yes: bool
     if_version: int | None = None
+    if_safe: bool = False
     undefine: Sequence[tuple[str, str, str]] = ()
     """The resources to remove, each as its class, key and node."""
     _confirmed: Applied | None = None
@@ -72,6 +74,8 @@ class SettingsChange:
             try:
                 result = await self._call(session, False, {"ask": questions})
             except BadArguments:
+                if self.if_safe:
+                    raise Refused("this node runs an older release without --if-safe", UPGRADE_HINT) from None
                 result = await self._commit_on_older_node(session)
         else:
             result = await self._call(session, False, {})
@@ -97,16 +101,22 @@ class SettingsChange:
 
     def ask(self, planned: Applied, further_question: str = "") -> None:
         """Ask about a plan, if there is anything to ask. After that, `commit` applies this plan or nothing."""
+        import asyncio
+
         questions = [self.describe(planned), further_question]
         if "interruption" in self._questions_to_ask() and planned.raises(["interruption"]):
             names = dict.fromkeys(effect.service for effect in planned.effects or () if effect.interrupts)
             questions.append(f"Interrupt {', '.join(names)}?")
-        if self.yes or not any(questions):
-            return
-        if planned.effects and sys.stdin.isatty():
+        hazards = describe_effects(effect for effect in planned.effects or () if effect.is_hazard)
+        must_confirm = any(questions) and not self.yes
+        if hazards and (self.if_safe or not must_confirm):
+            asyncio.run(announce(hazards, self.if_safe))
+        if must_confirm and planned.effects and sys.stdin.isatty():
             print_note("\n".join(align_table(effects_table(planned.effects))))
-        confirm(" ".join(filter(None, questions)), self.yes)
-        self._confirmed = planned
+        if must_confirm:
+            confirm(" ".join(filter(None, questions)), self.yes)
+        if must_confirm or hazards:
+            self._confirmed = planned
 
     async def _commit_on_older_node(self, session: Session) -> Applied:
         """An older daemon cannot make an apply depend on its plan, so fetch and check the plan just before it."""
@@ -115,7 +125,7 @@ class SettingsChange:
         planned = await self.plan(session)
         if not planned.changed:
             return replace(planned, plan=False)
-        if self._confirmed is None and planned.raises(self.questions):
+        if self._confirmed is None and planned.raises(self._questions_to_ask()):
             return planned
         if self._confirmed is not None and planned.changes != self._confirmed.changes:
             raise ChangedMeanwhile("the changes are no longer those that were confirmed; nothing was changed")
@@ -123,10 +133,14 @@ class SettingsChange:
         return await self._call(session, False, {})
 
     def _questions_to_ask(self) -> list[Question]:
-        if self.yes:
-            return []
+        questions = [] if self.yes else list(self.questions)
         is_interactive = sys.stdin.isatty() and settings().output not in ("json", "yaml")
-        return [*self.questions, "interruption"] if is_interactive else list(self.questions)
+        if is_interactive and not self.yes:
+            questions.append("interruption")
+        # Each hazard is an interruption too. An older daemon knows only that question.
+        if self.if_safe or (sys.stdin.isatty() and "interruption" not in questions):
+            questions.append("hazard")
+        return questions
 
     async def _call(self, session: Session, plan: bool, conditions: Conditions) -> Applied:
         if self.undefine:
@@ -136,8 +150,7 @@ class SettingsChange:
         try:
             return await self.send(session, plan, {**conditions, "if_version": self.if_version})
         except BadArguments:
-            hint = "nothing was changed; run the command on an upgraded node"
-            raise Refused("this node runs an older release without --if-version", hint) from None
+            raise Refused("this node runs an older release without --if-version", UPGRADE_HINT) from None
 
 
 def deletion_question(planned: Applied) -> str:
@@ -148,22 +161,13 @@ def deletion_question(planned: Applied) -> str:
 
 def effects_table(effects: Iterable[Effect]) -> Table:
     """Render what a change does to running services."""
-    rows = [(effect.service, effect.node, _describe_effect(effect), effect.note) for effect in effects]
+    rows = [(effect.service, effect.node, describe_action(effect), effect.note) for effect in effects]
     return Table(("service", "node", "effect", "note"), rows)
-
-
-def _describe_effect(effect: Effect) -> str:
-    verb = "will" if effect.certain else "may"
-    destination = f", probably to {effect.to}" if effect.to else ""
-    return f"{verb} {EFFECT_PHRASES.get(effect.action, effect.action)}{destination}"
 
 
 def _warn_of_interruptions(result: Applied) -> list[str]:
     interruptions = [effect for effect in result.effects or () if effect.interrupts]
-    warnings = [
-        f"{effect.service} on {effect.node} {_describe_effect(effect)}" + (f": {effect.note}" if effect.note else "")
-        for effect in interruptions[:MAX_WARNED_EFFECTS]
-    ]
+    warnings = describe_effects(interruptions[:MAX_WARNED_EFFECTS])
     if more := len(interruptions) - len(warnings):
         warnings.append(f"there are {more} more interruptions")
     return warnings

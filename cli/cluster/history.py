@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ..core.command_types import standalone_command
+from ..core.hazards import if_safe_option
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..core.waiting import yes_option
@@ -86,8 +87,11 @@ def diff(old: int, new: int | None) -> int:
 @undefine_option
 @if_version_option
 @rollout_wait_option
+@if_safe_option
 @yes_option
-def rollback(version: int, plan: bool, undefine: bool, if_version: int | None, wait: bool, yes: bool) -> int:
+def rollback(
+    version: int, plan: bool, undefine: bool, if_version: int | None, wait: bool, if_safe: bool, yes: bool
+) -> int:
     """Restore the settings of an earlier version.
 
     This applies that whole version, with the checks and roles of `covey cluster apply --prune`, and makes a new
@@ -103,7 +107,7 @@ def rollback(version: int, plan: bool, undefine: bool, if_version: int | None, w
         count = max(MAX_NAMED_CHANGES, sum(change.action == "delete" for change in changes))
         return f"Roll back to version {version} ({_name_changes(changes, len(changes), count)})?" if changes else ""
 
-    change = SettingsChange(send, ["change"], describe, yes, if_version)
+    change = SettingsChange(send, ["change"], describe, yes, if_version, if_safe)
     return run_change(change, f"version {version}", plan, undefine, wait)
 
 

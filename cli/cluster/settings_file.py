@@ -30,7 +30,7 @@ _UNSET = object()
 
 
 def apply_file(
-    file: str, plan: bool, prune: bool, undefine: bool, yes: bool, if_version: int | None, wait: bool
+    file: str, plan: bool, prune: bool, undefine: bool, yes: bool, if_version: int | None, wait: bool, if_safe: bool
 ) -> int:
     """Apply or plan a file, and print the changes."""
     from .sources import Sources
@@ -47,7 +47,7 @@ def apply_file(
             session.warnings.append("the declarations that the file omits are kept; add --prune to undefine them")
         return take_warnings(session, result)
 
-    change = SettingsChange(send, ["deletion"] if prune else [], deletion_question, yes, if_version)
+    change = SettingsChange(send, ["deletion"] if prune else [], deletion_question, yes, if_version, if_safe)
     return run_change(change, "the file", plan, undefine, wait)
 
 

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, TypeVar
 
 import click
 
-from ...errors import LeasesUnavailable, NoService, NotOnline, NoVerb
+from ...errors import LeasesUnavailable, NoQuorum, NoService, NotOnline, NoVerb
 from ..cluster.confirmation import SettingsChange
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import input_name, read_text
+from ..core.hazards import guarding, if_safe_option
 from ..core.node_names import identify_node
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
@@ -20,6 +22,7 @@ from ..core.waiting import confirm_subject, yes_option
 if TYPE_CHECKING:
     from ...components.failover.interface import (
         DefinedService,
+        ExplainedService,
         FailoverMethods,
         FenceResult,
         Service,
@@ -101,8 +104,9 @@ def _wait_option(until: str) -> Callable[[Callable[..., int]], Callable[..., int
 
 @command.subcommand("define", examples=["covey failover define web.yaml"])
 @click.argument("file")
+@if_safe_option
 @yes_option
-def define(file: str, yes: bool) -> int:
+def define(file: str, if_safe: bool, yes: bool) -> int:
     """Define or update the services in a YAML file, or with `-` in standard input.
 
     Each service is probed on all nodes and then started on one. Changing the resources of a running service restarts
@@ -116,7 +120,7 @@ def define(file: str, yes: bool) -> int:
         session.warnings += result.warnings or ()
         return result
 
-    definition = SettingsChange(send, [], lambda _: "", yes)
+    definition = SettingsChange(send, [], lambda _: "", yes, if_safe=if_safe)
 
     async def apply(session: Session) -> list[DefinedService]:
         from msgspec.structs import asdict
@@ -179,15 +183,59 @@ def undefine(name: str, yes: bool) -> int:
 
 @command.subcommand("ls", examples=["covey failover ls"])
 def ls() -> int:
-    """List services with their states and nodes."""
-    return _run(lambda failover: failover.ls(), _table)
+    """List services with their states and nodes.
+
+    Without a quorum, it shows what this node last knew and the way out, and exits with code 6.
+    """
+
+    async def request(session: Session) -> list[Service]:
+        try:
+            return await _call(session, lambda failover: failover.ls())
+        except NoQuorum as error:
+            return await _last_known(session, error)
+
+    return run_query(request, _table, code=_exit_code)
 
 
 @command.subcommand("why", examples=["covey failover why web"])
 @click.argument("name")
 def why(name: str) -> int:
-    """Explain where a service runs, or why it does not."""
-    return _run(lambda failover: failover.why(name=name), lambda service: service.explanation)
+    """Explain where a service runs, or why it does not.
+
+    Without a quorum, it shows what this node last knew and the way out, and exits with code 6.
+    """
+
+    async def request(session: Session) -> ExplainedService:
+        from msgspec.structs import asdict
+
+        from ...components.failover.interface import ExplainedService
+
+        try:
+            return await _call(session, lambda failover: failover.why(name=name))
+        except NoQuorum as error:
+            (service,) = await _last_known(session, error, name)
+        return ExplainedService(**asdict(service), explanation=[f"{name} is {service.state}: {service.reason}."])
+
+    return run_query(request, lambda service: service.explanation, code=lambda service: _exit_code([service]))
+
+
+async def _last_known(session: Session, error: NoQuorum, name: str | None = None) -> list[Service]:
+    """Return what a node without quorum knows of a service or of all. Raise the error if that is nothing."""
+    from ...components.failover.interface import call_failover, describe_way_out
+
+    services = []
+    with suppress(NoService, NoVerb):
+        services = [each for each in await call_failover(session).last_known() if name in (None, each.name)]
+    is_on_etcd = bool((await session.dcm().cluster_status()).registry.etcd)
+    way_out = describe_way_out(services, str(session.settings.state_directory.absolute()), is_on_etcd=is_on_etcd)
+    if not services:
+        raise type(error)(error.message, way_out) from None
+    session.warnings += ["this node has no quorum, so this may be outdated", f"to run the services again, {way_out}"]
+    return services
+
+
+def _exit_code(services: list[Service]) -> int:
+    return NoQuorum.exit_code if any(service.outdated for service in services) else 0
 
 
 @command.subcommand("move", examples=["covey failover move web --to n2"])
@@ -242,16 +290,23 @@ def promote(name: str, to: str, accept_data_loss: bool, wait: bool) -> int:
     return _run(lambda failover: failover.promote(name=name, to=to, wait=wait), _row, WAIT_TIMEOUT_SECONDS)
 
 
-@command.subcommand("standby", examples=["covey failover standby n2"])
+@command.subcommand("standby", examples=["covey failover standby n2 --if-safe"])
 @click.argument("node")
 @_wait_option("its services have moved")
-def standby(node: str, wait: bool) -> int:
+@if_safe_option
+def standby(node: str, wait: bool, if_safe: bool) -> int:
     """Move all services off a node, and keep them away until `unstandby`.
 
-    The node stays online and keeps its vote in the registry. A service that no other node can run is stopped. It is
-    refused if a replicated service would have to rely on an instance that is known to have a fault.
+    The node stays online and keeps its vote in the registry. A service that no other node can run is stopped, after a
+    warning. It is refused if a replicated service would have to rely on an instance that is known to have a fault, and
+    fails if a stop does, even if the node is then fenced.
     """
-    return _run(lambda failover: failover.standby(name=node, wait=wait), _table, WAIT_TIMEOUT_SECONDS)
+
+    async def request(session: Session) -> list[Service]:
+        async with guarding(session, if_safe, "standby", [node]):
+            return await _call(session, lambda failover: failover.standby(name=node, wait=wait))
+
+    return run_query(request, _table, timeout=WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("unstandby", examples=["covey failover unstandby n2"])
@@ -314,8 +369,9 @@ def clear(name: str | None, force: bool) -> int:
 @command.subcommand("fence", examples=["covey failover fence n2 --test", "covey failover fence n2"])
 @click.argument("node")
 @click.option("--test", is_flag=True, help="Only ask each of its devices for the status. Exits with 1 if one fails.")
+@if_safe_option
 @yes_option
-def fence(node: str, test: bool, yes: bool) -> int:
+def fence(node: str, test: bool, if_safe: bool, yes: bool) -> int:
     """Turn a node off with its fence devices, and let the others take its services over.
 
     Refused if the node runs a paused service, or the registry needs it for a majority. On a terminal, it asks first.
@@ -329,8 +385,12 @@ def fence(node: str, test: bool, yes: bool) -> int:
         rows = [(each.device, each.level, each.status, each.error) for each in result.devices]
         return [Table(("device", "level", "status", "error"), rows)]
 
+    async def request(session: Session) -> FenceResult:
+        async with nullcontext() if test else guarding(session, if_safe, "services", [node]):
+            return await _call(session, lambda failover: failover.fence(name=node, test=test))
+
     return run_query(
-        lambda session: _call(session, lambda failover: failover.fence(name=node, test=test)),
+        request,
         render,
         timeout=WAIT_TIMEOUT_SECONDS,
         code=lambda result: int(any(each.status == "failed" for each in result.devices)),

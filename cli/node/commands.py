@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,6 +15,7 @@ from ...config.display_units import format_duration
 from ...errors import BadArguments, CoveyError, IdentityClone, NotOnline, from_wire
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import NamedPath
+from ..core.hazards import guarding, if_safe_option
 from ..core.imports import permanent_imports
 from ..core.node_names import NODE, identify_node, node_number
 from ..core.options import DURATION, settings
@@ -182,7 +184,8 @@ def install(file: Path, unit: Path | None) -> int:
 @command.subcommand("restart", examples=["covey node restart", "covey node restart covey-n1.service --force"])
 @click.argument("unit", default="covey.service")
 @click.option("--force", is_flag=True, help="Accept an outage of the registry, with all failover services paused.")
-def restart(unit: str, force: bool) -> int:
+@if_safe_option
+def restart(unit: str, force: bool, if_safe: bool) -> int:
     """Restart this host's daemon without interrupting its failover services.
 
     UNIT is the systemd unit that runs the node, by default covey.service. Its node file gives the state directory.
@@ -215,7 +218,9 @@ def restart(unit: str, force: bool) -> int:
                 raise postpone(CoveyError("the daemon does not respond", f"see `journalctl -u {unit}`")) from None
             except CoveyError as error:
                 raise postpone(error) from None
-            return {"unit": unit} | await Restart(bus, force=force, timeout=timeout).run(lambda: restart_unit(unit))
+            return {"unit": unit} | await Restart(bus, force=force and not if_safe, timeout=timeout).run(
+                lambda: restart_unit(unit)
+            )
 
     def render(data: dict[str, Any]) -> list[Block]:
         services = f"; paused meanwhile: {', '.join(data['services'])}" if data["services"] else ""
@@ -370,9 +375,10 @@ def readmit(name: str) -> int:
 
 @command.subcommand("undefine", examples=["covey node undefine n3 --yes"])
 @click.argument("node", type=NODE)
+@if_safe_option
 @yes_option
 @ignored_wait_option
-def undefine(node: str, yes: bool) -> int:
+def undefine(node: str, if_safe: bool, yes: bool) -> int:
     """Remove a node from the cluster and erase its local data for this cluster.
 
     An online node is first taken offline gracefully. An unreachable node erases its data when it reconnects. The last
@@ -387,7 +393,7 @@ def undefine(node: str, yes: bool) -> int:
 
     async def request(session: Session) -> UndefinedNode:
         number = await node_number(session, node)
-        async with session.allowing_for_stops(number):
+        async with guarding(session, if_safe, "services", [number]), session.allowing_for_stops(number):
             return await session.dcm().node_undefine(number=number)
 
     return run_query(request, render, timeout=30)
@@ -401,8 +407,11 @@ def undefine(node: str, yes: bool) -> int:
 @click.option("--address", "addresses", multiple=True, metavar="ADDRESS/PREFIX", help="New address. Repeatable.")
 @click.option("--port", type=click.IntRange(1, 65534), help="New cluster port.")
 @click.option("--force", is_flag=True, help="Rename the node even if that stops its services or outdates settings.")
+@if_safe_option
 @ignored_wait_option
-def modify(node: str, name: str | None, addresses: tuple[str, ...], port: int | None, force: bool) -> int:
+def modify(
+    node: str, name: str | None, addresses: tuple[str, ...], port: int | None, force: bool, if_safe: bool
+) -> int:
     """Change a node's name, addresses or port in the cluster.
 
     A node listens where its own configuration file specifies, and records new addresses by itself when it joins. Use
@@ -416,8 +425,10 @@ def modify(node: str, name: str | None, addresses: tuple[str, ...], port: int | 
     async def request(session: Session) -> NodeDefinition:
         number = await node_number(session, node)
         change = partial(session.dcm().node_modify, number=number, name=name, addresses=list(addresses) or None)
-        # An earlier release does not know `force`.
-        return await (change(port=port, force=True) if force else change(port=port))
+        if not force:  # An earlier release does not know that argument.
+            return await change(port=port)
+        async with guarding(session, if_safe, "services", [number] if name else []):
+            return await change(port=port, force=True)
 
     return run_query(request, _render_definition)
 
@@ -436,7 +447,8 @@ def _render_defined(node: DefinedNode) -> list[Block]:
 @click.option("--to", required=True, metavar="CLUSTER", help="Name or id of the target cluster.")
 @click.option("--force", is_flag=True, help="Move even if the source cluster loses quorum.")
 @click.option("--wait/--no-wait", default=True, help="Wait for the move to finish (default: wait).")
-def move(node: str | None, to: str, force: bool, wait: bool) -> int:
+@if_safe_option
+def move(node: str | None, to: str, force: bool, wait: bool, if_safe: bool) -> int:
     """Move a node to another cluster in which it is defined, without restarting it.
 
     NODE defaults to the local node. It leaves gracefully and joins the target, and moves back if it is not online there
@@ -449,10 +461,11 @@ def move(node: str | None, to: str, force: bool, wait: bool) -> int:
     async def request(session: Session) -> MoveSummary:
         number = await node_number(session, node) if node is not None else None
         is_remote = number not in (None, session.bus.node.number)
-        started = await session.dcm().node_move(to=to, force=force, wait=False, number=number)
-        if is_remote:
-            print_note(f"move started; check the result with `covey node ls` on a node of {to}")
-        return started if is_remote or not wait else await _wait_for_move(session)
+        async with guarding(session, if_safe, "node" if force or if_safe else "services", [number]):
+            started = await session.dcm().node_move(to=to, force=force, wait=False, number=number)
+            if is_remote:
+                print_note(f"move started; check the result with `covey node ls` on a node of {to}")
+            return started if is_remote or not wait else await _wait_for_move(session)
 
     return run_query(request, _render_move, timeout=90)
 
@@ -514,28 +527,33 @@ def online(node: str | None, wait: bool | None) -> int:
     return _set_node_state("online", node, wait)
 
 
-@command.subcommand("offline", examples=["covey node offline n3 --wait"])
+@command.subcommand("offline", examples=["covey node offline n3 --if-safe"])
 @click.argument("node", type=NODE, required=False)
+@if_safe_option
 @wait_option
-def offline(node: str | None, wait: bool | None) -> int:
+def offline(node: str | None, if_safe: bool, wait: bool | None) -> int:
     """Take a node offline, leaving its daemon running.
 
     Components stop in reverse startup order. The node stays offline across restarts until `covey node online`. NODE
     defaults to the local node.
+
+    It first warns if the quorum would be lost, a failover service could run nowhere, or commits would wait. On a
+    terminal, it then goes ahead after 10 s. With --if-safe it refuses instead, and otherwise always waits.
     """
-    return _set_node_state("offline", node, wait)
+    return _set_node_state("offline", node, if_safe or wait, if_safe)
 
 
-def _set_node_state(state: str, name_or_number: str | None, wait: bool | None) -> int:
+def _set_node_state(state: str, name_or_number: str | None, wait: bool | None, if_safe: bool = False) -> int:
     async def request(session: Session) -> NodeState | NodeDetails:
         # A node whose files were damaged knows its number only after it has read them again.
         number = await node_number(session, name_or_number) if name_or_number or session.bus.node.number else None
         dcm = session.dcm()
-        accepted = await (dcm.node_online(number=number) if state == "online" else dcm.node_offline(number=number))
-        if not should_wait(wait):
-            return accepted
-        async with session.allowing_for_stops(number):
-            return await _wait_for_state(session, accepted, state)
+        async with guarding(session, if_safe, "node", [number]) if state == "offline" else nullcontext():
+            accepted = await (dcm.node_online(number=number) if state == "online" else dcm.node_offline(number=number))
+            if not should_wait(wait):
+                return accepted
+            async with session.allowing_for_stops(number):
+                return await _wait_for_state(session, accepted, state)
 
     return run_query(request, _render_fields, timeout=30)
 

@@ -17,14 +17,12 @@ from ...components.interfaces.dcm import call_dcm
 from ...components.interfaces.health import ClusterStatus
 from ...components.registry.locks.client import Lock
 from ...errors import CoveyError, NoService, NoVerb, Refused, RestartPostponed, Timeout
+from ..core.hazards import IDLE_STATES, LOCK_NAME, announce, describe_lost_quorum
 from ..core.output import print_note
 from ..core.waiting import POLL_INTERVAL_SECONDS, TRANSIENT_ERRORS
 from . import restart_safety as safety
 
 T = TypeVar("T")
-
-LOCK_NAME = "covey.restart"
-"""Held while a registry server restarts, so that servers that are upgraded at the same time take turns."""
 
 LOCK_TTL_SECONDS = 60.0
 
@@ -52,6 +50,7 @@ class Restart:
         self._force = force
         self._timeout = timeout
         self._lock: Lock | None = None
+        self._has_warned = False
 
     async def run(self, restart_daemon: Callable[[], Awaitable[None]]) -> dict[str, Any]:
         """Return `{node_state, services}`. Raises RestartPostponed if the daemon was left running."""
@@ -70,7 +69,7 @@ class Restart:
     async def _prepare(self) -> list[str] | None:
         """Return the services that were paused, or None if the node takes no part in a cluster."""
         status = await _retry_refusals(self._read_settled_status)
-        if status.node_state in safety.IDLE_STATES:
+        if status.node_state in IDLE_STATES:
             return None
         if safety.is_server(status, self._bus.node.number):
             await self._acquire_lock()
@@ -81,7 +80,7 @@ class Restart:
 
     async def _read_settled_status(self) -> ClusterStatus:
         status = await self._read_status()
-        if status.node_state not in safety.IDLE_STATES:
+        if status.node_state not in IDLE_STATES:
             safety.check_online(status)
         return status
 
@@ -105,9 +104,12 @@ class Restart:
     async def _pause_services(self) -> list[str]:
         status = await self._read_status()
         safety.check_online(status)
-        outage = safety.describe_outage(status, self._bus.node.number)
+        outage = describe_lost_quorum(status, self._bus.node.name)
         if outage and not self._force:
             raise Refused(outage, OUTAGE_HINT)
+        if outage and not self._has_warned:
+            self._has_warned = True
+            await announce([f"{outage}; all failover services are paused meanwhile"], if_safe=False)
         if self._lock is not None:
             self._lock.check()
         failover = call_failover(self._bus, timeout=CALL_TIMEOUT_SECONDS)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 import click
 
 from ...errors import CoveyError
 from ..core.command_types import CommandGroup
+from ..core.hazards import guarding, if_safe_option
 from ..core.log_lines import render_log
 from ..core.output import Block, Fields, Table, fields_of
 from ..core.session import Session, run_query
@@ -79,7 +81,8 @@ def why(name: str) -> int:
 @command.subcommand("restart", examples=["covey plugin restart gpu"])
 @click.argument("name")
 @force_option
-def restart(name: str, force: bool) -> int:
+@if_safe_option
+def restart(name: str, force: bool, if_safe: bool) -> int:
     """Restart a controller or component on this node, loading the code that is installed now.
 
     Running actions get 10 seconds to finish; after that the restart is refused (exit code 5). Exits with code 1 if the
@@ -90,7 +93,7 @@ def restart(name: str, force: bool) -> int:
     async def request(session: Session) -> RestartedPlugin:
         import msgspec
 
-        async with session.allowing_for_stops(None):
+        async with _guarding(session, name, if_safe), session.allowing_for_stops(None):
             result = await session.dcm().plugin_restart(name=name, **force_argument(force))
         session.warnings += result.warnings or ()
         return msgspec.structs.replace(result, warnings=msgspec.UNSET)
@@ -128,7 +131,8 @@ def log_level(name: str, level: Level | None) -> int:
 @click.argument("name")
 @click.option("--reason", required=True, metavar="TEXT", help="Reason, shown by `covey plugin ls`.")
 @force_option
-def block(name: str, reason: str, force: bool) -> int:
+@if_safe_option
+def block(name: str, reason: str, force: bool, if_safe: bool) -> int:
     """Stop a controller or component on this node and keep it stopped across restarts.
 
     A controller's resources remain listed with their last known values, and its running actions get 10 seconds to
@@ -137,7 +141,7 @@ def block(name: str, reason: str, force: bool) -> int:
     """
 
     async def request(session: Session) -> PluginRow:
-        async with session.allowing_for_stops(None):
+        async with _guarding(session, name, if_safe), session.allowing_for_stops(None):
             return await session.dcm().plugin_block(name=name, reason=reason, **force_argument(force))
 
     return run_query(request, lambda data: [f"{name} is blocked: {data.reason}"], timeout=RESTART_TIMEOUT_SECONDS)
@@ -153,6 +157,10 @@ def unblock(name: str, force: bool) -> int:
         lambda data: [f"{name} is unblocked"],
         timeout=RESTART_TIMEOUT_SECONDS,
     )
+
+
+def _guarding(session: Session, name: str, if_safe: bool) -> AbstractAsyncContextManager[None]:
+    return guarding(session, if_safe, "services", [None]) if name == "failover" else nullcontext()
 
 
 def _render_explanation(plugin: ExplainedPlugin) -> list[Block]:

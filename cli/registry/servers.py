@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
 from ..core.command_types import standalone_command
+from ..core.hazards import guarding, if_safe_option
 from ..core.node_names import NODE, node_number
 from ..core.output import Table
 from ..core.session import Session, run_query
@@ -70,6 +72,7 @@ def define_server(nodes: tuple[str, ...], wait: bool | None) -> int:
 
 @standalone_command("undefine-server", examples=["covey registry undefine-server 3"])
 @click.argument("node", type=NODE, metavar="N")
+@click.option("--if-safe", is_flag=True, expose_value=False, help="No effect: this command never costs the quorum.")
 @ignored_wait_option
 def undefine_server(node: str) -> int:
     """Remove a node's registry server and quarantine its replica.
@@ -96,8 +99,9 @@ def online(node: str, wait: bool | None) -> int:
 @standalone_command("offline", examples=["covey registry offline 3"])
 @click.argument("node", type=NODE, metavar="N")
 @click.option("--force", is_flag=True, help="Stop the server even if the registry loses quorum.")
+@if_safe_option
 @wait_option
-def offline(node: str, force: bool, wait: bool | None) -> int:
+def offline(node: str, force: bool, if_safe: bool, wait: bool | None) -> int:
     """Stop a node's registry server until `covey registry online`.
 
     N is a node number or name. The node stays online, and the server still counts towards the quorum size. Without
@@ -108,21 +112,26 @@ def offline(node: str, force: bool, wait: bool | None) -> int:
     return _change_servers(
         (node,),
         lambda dcm, number: dcm.registry_offline(number=number, **forced),
-        STOPPED if should_wait(wait) else None,
+        STOPPED if should_wait(if_safe or wait) else None,
+        lambda session: guarding(session, if_safe, "server", [node]) if force or if_safe else nullcontext(),
     )
 
 
 def _change_servers(
-    nodes: tuple[str, ...], change: Callable[[DcmMethods, int], Awaitable[object]], goal: Goal | None
+    nodes: tuple[str, ...],
+    change: Callable[[DcmMethods, int], Awaitable[object]],
+    goal: Goal | None,
+    guard: Callable[[Session], AbstractAsyncContextManager[object]] = nullcontext,
 ) -> int:
     """Change one server after another, and wait for each to reach `goal` if there is one."""
 
     async def request(session: Session) -> dict[str, list[ServerStatus]]:
         numbers = [await node_number(session, node) for node in nodes]
-        for node, number in zip(nodes, numbers, strict=True):
-            await change(session.dcm(), number)
-            if goal:
-                await _wait_for_server(session, node, number, goal)
+        async with guard(session):
+            for node, number in zip(nodes, numbers, strict=True):
+                await change(session.dcm(), number)
+                if goal:
+                    await _wait_for_server(session, node, number, goal)
         return {"servers": (await session.registry().status()).servers}
 
     return run_query(request, lambda data: [servers_table(data["servers"])], timeout=TIMEOUT_SECONDS)

@@ -164,6 +164,11 @@ class Response(msgspec.Struct, frozen=True, omit_defaults=True):
         default = COMMAND_RETRY_SECONDS if self.command else DEFAULT_RETRY_SECONDS
         return default if self.retry_for is None else self.retry_for
 
+    @property
+    def window_outcome(self) -> str:
+        """The outcome of a notification that is skipped outside the time window."""
+        return f"only {self.days} {self.hours}".rstrip()
+
     def runs_on(self, status: Status) -> bool:
         """Whether a transition to a state triggers the response."""
         return self.on in (status, "both")

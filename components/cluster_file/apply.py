@@ -180,7 +180,7 @@ class ClusterFileHandlers:
         sections: Sequence[str] | None = None,
     ) -> Applied:
         """Apply or plan a file."""
-        binds_effects = "interruption" in conditions.ask or conditions.confirmed is not None
+        binds_effects = bool({"interruption", "hazard"} & set(conditions.ask)) or conditions.confirmed is not None
         file = msgspec.structs.replace(file, role=request.role, binds_effects=binds_effects)
         if plan:
             owners = await self._owners.find(sections, file.text)

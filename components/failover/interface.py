@@ -1,5 +1,7 @@
 """The methods and results of the service `failover`."""
 
+import shlex
+from collections.abc import Sequence
 from typing import Annotated, Protocol
 
 import covey
@@ -7,6 +9,7 @@ import msgspec
 from msgspec import UNSET
 
 from ...bus.rpc.results import Maybe, Result, Time, one_of
+from ..interfaces.cluster_file import Effect
 from ..interfaces.hold import ServiceStep
 from .model.messages import ASYNCHRONOUS_STALL_SECONDS, Definition, Device, Digests, Hazard
 
@@ -59,6 +62,8 @@ class Service(Result, frozen=True, kw_only=True):
     """A service and where it runs. `reason` explains any state but *running*, and a lack of copies.
 
     `stalled` means that it counts as down while it is *starting* or *stopping*, because it has failed or is too slow.
+    `moved` describes a move after a failure in the last ten minutes. `unprotected` says why no other node could take
+    it over, unless that is on purpose. An `outdated` entry has what a node without quorum last knew.
     """
 
     name: str
@@ -78,6 +83,25 @@ class Service(Result, frozen=True, kw_only=True):
     stalled: Maybe[bool] = UNSET
     instances: Maybe[list[ServiceInstance]] = UNSET
     replication: Maybe[ServiceReplication] = UNSET
+    moved: Maybe[str] = UNSET
+    unprotected: Maybe[str] = UNSET
+    outdated: Maybe[bool] = UNSET
+
+
+def describe_way_out(services: Sequence[Service], state_dir: str, *, is_on_etcd: bool) -> str:
+    """Return how to run the services again after the loss of the quorum."""
+    if is_on_etcd:
+        return "bring a registry server back, or repair etcd"
+    text = (
+        "bring a registry server back. If the others will not return, make sure that they are off, and on one "
+        f"remaining server run `systemctl stop covey`, `covey registry force {shlex.quote(state_dir)}` and "
+        "`systemctl start covey`. That loses the writes that only they had"
+    )
+    if services:
+        text += ". `covey failover why NAME` then says what a service still waits for"
+    if any(service.replication for service in services):
+        text += "; a copy that is not in sync needs `covey failover promote NAME --to NODE --accept-data-loss`"
+    return text
 
 
 class ExplainedService(Service, frozen=True, kw_only=True):
@@ -156,6 +180,10 @@ class FailoverMethods(Protocol):
 
     async def ls(self) -> list[Service]: ...
     async def why(self, *, name: str) -> ExplainedService: ...
+    async def last_known(self) -> list[Service]: ...
+    async def predict(
+        self, *, absent: list[str] = ..., standby: list[str] = ..., loses_quorum: bool = ...
+    ) -> list[Effect]: ...
     async def history(self, *, name: str | None = ...) -> list[ServiceEvent]: ...
     async def inspect(self, *, services: dict[str, Definition]) -> Inspection: ...
     async def inspect_devices(self, *, devices: dict[str, Device]) -> list[DeviceProblem]: ...

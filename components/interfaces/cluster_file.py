@@ -60,23 +60,25 @@ class Effect(Result, frozen=True):
     """What a change does to a service, or to a resource such as a unit. Unless it is `certain`, it only may.
 
     `node` is None if it is not known yet, and `to` is the likely destination of a move. `run` stands for any other
-    action. After `pending_restart`, the service runs with its earlier settings until it is restarted.
+    action. After `pending_restart`, the service runs with its earlier settings until it is restarted. An effect
+    that `is_hazard` is an outage that lasts, and that is not the purpose of the command.
     """
 
     service: str
     node: str | None
-    action: Annotated[str, one_of("stop", "restart", "move", "start", "run", "pending_restart")]
+    action: Annotated[str, one_of("stop", "restart", "move", "start", "run", "pending_restart", "block_commits")]
     certain: bool
     note: str = ""
     to: str | None = None
+    is_hazard: Maybe[bool] = UNSET
 
     @property
     def interrupts(self) -> bool:
-        """Whether something that runs now is stopped, if only for a moment."""
-        return self.action in ("stop", "restart", "move")
+        """Whether something that serves now stops doing so, if only for a moment."""
+        return self.action in ("stop", "restart", "move", "block_commits")
 
 
-Question = Literal["change", "deletion", "interruption"]
+Question = Literal["change", "deletion", "interruption", "hazard"]
 """What a caller wants to confirm before it is committed."""
 
 
@@ -117,6 +119,7 @@ class Applied(Result, frozen=True, kw_only=True):
             "change": self.changed,
             "deletion": any(change.action == "delete" for change in self.changes),
             "interruption": any(effect.interrupts for effect in self.effects or ()),
+            "hazard": any(effect.is_hazard for effect in self.effects or ()),
         }
         return any(found[question] for question in questions)
 

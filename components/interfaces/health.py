@@ -1,7 +1,7 @@
 """The methods and results of `dcm` for the status and health of the cluster."""
 
 import ipaddress
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Annotated, Literal, Protocol
 
 import msgspec
@@ -77,6 +77,20 @@ class ClusterStatus(Result, frozen=True):
     def node_names(self) -> dict[int, str]:
         """Return the name of each node by its number."""
         return {node.number: node.name for node in self.nodes}
+
+    def voters(self) -> dict[str, bool]:
+        """Return whether each voting registry server works, by the name of its node."""
+        states = {server.number: server.state for server in self.registry.servers if server.voter}
+        voters = [node for node in self.nodes if node.number in states]
+        return {
+            node.name: node.state != "offline" and states[node.number] in ("primary", "follower") for node in voters
+        }
+
+    def has_quorum_without(self, names: Collection[str]) -> bool:
+        """Return whether the other registry servers suffice. On etcd, any one does."""
+        voters = self.voters()
+        needed = 1 if self.registry.etcd else len(voters) // 2 + 1
+        return sum(works for name, works in voters.items() if name not in names) >= needed
 
 
 class ProbeResult(Result, frozen=True):

@@ -83,14 +83,18 @@ class SectionDraft:
         self,
         service: str,
         node: str | None,
-        action: Literal["stop", "restart", "move", "start", "run", "pending_restart"],
+        action: Literal["stop", "restart", "move", "start", "run", "pending_restart", "block_commits"],
         *,
         certain: bool = True,
         note: str = "",
         to: str | None = None,
+        is_hazard: bool = False,
     ) -> None:
-        """Announce what the change does to a service. On a terminal, a stop, restart or move must be confirmed."""
-        self._plan.effects.append(Effect(service, node, action, certain, note, to))
+        """Announce what the change does to a service. On a terminal, a stop, restart or move must be confirmed.
+
+        `is_hazard` marks an outage that lasts and that the file does not ask for, which `--if-safe` refuses.
+        """
+        self._plan.effects.append(Effect(service, node, action, certain, note, to, is_hazard or msgspec.UNSET))
 
     def effects_require(self, key: str, mod_revision: int) -> None:
         """Like `require`, for a key that only the effects depend on. It applies only if the caller confirms those."""

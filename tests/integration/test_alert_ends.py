@@ -179,3 +179,13 @@ def test_an_open_alert_is_sent_again_only_to_a_response_that_has_not_received_it
 def test_a_silence_of_a_node_is_refused_for_the_alerts_of_services(cluster: Start) -> None:
     with pytest.raises(UsageError, match="concern a service"):
         cluster()[1].call("resources", "condition_silence", name="service-down", of_node=1, seconds=9, reason="x")
+
+
+def test_what_still_fires_is_sent_once_when_a_time_window_opens(cluster: Start, receiver: Receiver) -> None:
+    node = cluster(controllers={"host": {}})[1]
+    start, end = (wall_clock.now().astimezone() + timedelta(minutes=minutes) for minutes in (2, 30))
+    own = {"class": "NodeHealth", "event": "Quorate", "responses": ["pager"]}
+    define(node, receiver, {"up": UP, "own": own}, hours=f"{start:%H:%M}-{end:%H:%M}")
+    assert news(node, receiver, "30s") == []
+    assert news(node, receiver, "100s") == [("own", "n1", "fired", None), ("up", "n1", "fired", None)]
+    assert news(node, receiver, "70s") == []

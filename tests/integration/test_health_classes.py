@@ -138,7 +138,7 @@ def test_a_plugins_class_and_a_users_condition_keep_their_names(
     node.call("resources", "condition_define", text=text)
     clock.advance("1m")
     assert history(node, "service-down") == [("theirs", "fired")]
-    (finding,) = node.call("resources", "findings")
-    assert finding["message"].startswith("the built-in condition node-down is off")
+    messages = [finding["message"].partition(",")[0] for finding in node.call("resources", "findings")]
+    assert messages == [f"the built-in condition {name} is off" for name in ("node-down", "node-fenced")]
     node.call("resources", "condition_undefine", name="service-down")
     assert history(node, "service-down") == []

@@ -252,8 +252,8 @@ class AlertStore:
         effects, self._log_effects = self._log_effects, []
         if self._prune_at is not None and self._prune_at <= now:
             self._expire_absent(now)
-        silences_end_at = self.recipients.deadline
-        if silences_end_at is not None and silences_end_at <= now and self.recipients.expire_silences(now):
+        clock_due_at = self.recipients.deadline
+        if clock_due_at is not None and clock_due_at <= now and self.recipients.follow_clock(now):
             self._dirty.update(self.alerts_by_path)
         if self._pending_read is None:
             for write in self._writes_in_flight():

@@ -1,7 +1,8 @@
 """Decide which responses are told what, so that each receiver's open alerts match the records. Pure: no I/O.
 
 A record lists the responses that were given its start. Whenever it is written, the responses that lack the start of an
-unresolved alert, or the end of any other, become due. Edits, silences and clearing need no further rules.
+unresolved alert, or the end of any other, become due. Edits, silences and clearing need no further rules. A response
+that has skipped the start outside its time window becomes due again when that opens.
 
 A restore or a forced recovery may lose that list. For a while afterwards every alert is therefore *in doubt*, and the
 receivers that track alerts are sent the state of each resource once, even if no alert is known for it.
@@ -11,10 +12,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from datetime import datetime
 from typing import Any
 
 from msgspec.structs import replace
 
+from ....config.fields.time_windows import is_in_window
 from ...interfaces.conditions import Silence
 from ..definitions import COMMAND_RETRY_SECONDS, UNRESOLVED, Condition, Record, Response, Transition
 from ..messages import ConditionsChanged
@@ -23,7 +26,7 @@ from ..silences import is_silenced, seconds_left
 DOUBT_SECONDS = 600.0
 """For how long after it has learnt of a recovery a node restates each alert that it can evaluate."""
 
-SILENCE_CHECK_SECONDS = 60.0
+CLOCK_CHECK_SECONDS = 60.0
 """The longest wait between two checks of the silences' expiry, in case the wall clock is stepped."""
 
 RECOVERED_REASON = "the registry was restored or recovered"
@@ -37,9 +40,10 @@ class Recipients:
         """The definitions. One that was removed stays, only to send the ends of the alerts that it has open."""
         self.recovered_at = 0
         self.deadline: float | None = None
-        """When `expire_silences` must run next."""
+        """When `follow_clock` must run next."""
         self._format_time = format_time
         self._silences: list[Silence] = []
+        self._open_windows: set[str] = set()  # The responses with `days` or `hours` that may run now.
         self._doubt_until = -math.inf
 
     def set_definitions(self, now: float, message: ConditionsChanged) -> None:
@@ -51,18 +55,24 @@ class Recipients:
         }
         self.responses = removed | message.responses
         self._silences = list(message.silences)
-        self.expire_silences(now)
+        self.follow_clock(now)
         if message.recovered_at > self.recovered_at:
             self.recovered_at = message.recovered_at
             self._doubt_until = now + DOUBT_SECONDS
 
-    def expire_silences(self, now: float) -> bool:
-        """Forget the silences that have ended, and return whether there were any."""
+    def follow_clock(self, now: float) -> bool:
+        """Forget the silences that have ended, and note the time windows. Return whether any response may be due."""
         at, count = self._format_time(now), len(self._silences)
         self._silences = [silence for silence in self._silences if seconds_left(silence, at) > 0]
-        waits = [min(seconds_left(silence, at), SILENCE_CHECK_SECONDS) for silence in self._silences]
+        waits = [min(seconds_left(silence, at), CLOCK_CHECK_SECONDS) for silence in self._silences]
+        windows = {name: each for name, each in self.responses.items() if each.days or each.hours}
+        was_open, self._open_windows = self._open_windows, set()
+        if windows:
+            local = datetime.fromisoformat(at).astimezone()
+            self._open_windows = {name for name, each in windows.items() if is_in_window(local, each.days, each.hours)}
+            waits.append(CLOCK_CHECK_SECONDS - local.second)  # A window begins with a minute.
         self.deadline = now + min(waits) if waits else None
-        return len(self._silences) < count
+        return len(self._silences) < count or not self._open_windows <= was_open
 
     def is_in_doubt(self, now: float, condition: Condition, record: Record | None) -> bool:
         """Return whether a receiver may have been told something about an alert that a recovery has lost."""
@@ -95,10 +105,21 @@ class Recipients:
             missing = self._lacking_start(record, condition, record.last[-1].values)
             if not is_silenced(self._silences, record, record.last[-1].values):
                 record, redefined = self._note_definitions(record, condition)
-                missing = tuple(dict.fromkeys(missing + redefined))
+                missing = tuple(dict.fromkeys(missing + redefined + self._postponed(now, record, condition)))
         else:
             record, missing = replace(record, sent_with={}), record.open_responses
         return record.with_added_responses(missing, self._format_time(now)) if missing else record
+
+    def _postponed(self, now: float, record: Record, condition: Condition) -> tuple[str, ...]:
+        """Return the responses that skipped an alert outside their time windows, and may run now."""
+        last, local = record.last[-1], datetime.fromisoformat(self._format_time(now)).astimezone()
+        names = self._open_windows.intersection(condition.responses).difference(record.sent, last.due)
+        skipped = {name: self.responses[name] for name in sorted(names)}
+        return tuple(
+            name
+            for name, each in skipped.items()
+            if last.outcomes.get(name) == each.window_outcome and is_in_window(local, each.days, each.hours)
+        )
 
     def _note_definitions(self, record: Record, condition: Condition) -> tuple[Record, tuple[str, ...]]:
         """Also return the responses that have a new destination, or were changed after they had missed the start."""

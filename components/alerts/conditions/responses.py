@@ -194,7 +194,7 @@ def _reason_to_skip(attempt: Attempt) -> str:
     due_at = datetime.fromisoformat(transition.at if attempt.reminder else transition.due_since(attempt.name))
     due_at += timedelta(seconds=attempt.reminder * response.repeat)
     if not is_in_window(due_at.astimezone(), response.days, response.hours):
-        return f"only {response.days} {response.hours}".rstrip()
+        return response.window_outcome
     return ""
 
 

@@ -10,6 +10,7 @@ classes:
       Number: {type: uint32, kind: dynamic, summary: The node's number.}
       State:  {type: string, kind: dynamic, enum: [online, offline, down], summary: 'online, offline (on purpose) or down; null while it is expected to join.'}
       Reason: {type: string, kind: dynamic, summary: Why it is not online.}
+      Fenced: {type: string, kind: dynamic, summary: 'How it was fenced, until it rejoins, or an empty string.'}
     poll: {every: 10s}
   ClusterRegistry:
     version: 1
@@ -36,6 +37,8 @@ classes:
       Node:     {type: string, kind: dynamic, summary: 'The node that it is on, or an empty string.'}
       Failures: {type: uint32, kind: dynamic, summary: Recent failures on that node.}
       Reason:   {type: string, kind: dynamic, summary: 'Why it is not running, which copies it lacks, or what is wrong with them.'}
+      Moved:    {type: string, kind: dynamic, summary: 'Its last move after a failure within ten minutes, or an empty string.'}
+      Unprotected: {type: string, kind: dynamic, summary: 'Why no other node could take it over, or an empty string if one could or none is meant to.'}
     poll: {every: 10s}
   Finding:
     version: 1
@@ -56,7 +59,8 @@ classes:
     attributes:
       Name:             {type: string, kind: persistent, summary: The node's name.}
       Quorate:          {type: bool, kind: dynamic, summary: Whether the node has quorum; null while it joins or leaves.}
-      Reason:           {type: string, kind: dynamic, summary: 'Without quorum, the nodes that it cannot reach and the servers whose disks are full.'}
+      Reason:           {type: string, kind: dynamic, summary: 'Without quorum, the registry servers that it cannot reach or whose disks are full, and the services that stop.'}
+      Hint:             {type: string, kind: dynamic, summary: 'Without quorum, what to do.'}
       EtcdFull:         {type: bool, kind: dynamic, summary: Whether the registry is on an etcd that is out of space; null if unknown.}
       StateFree:        {type: uint64, kind: dynamic, unit: By, summary: Free space for the state directory.}
       StatePercentUsed: {type: float64, kind: dynamic, unit: '%', summary: Used share of that file system.}

@@ -40,14 +40,13 @@ class Listing(NamedTuple):
         return cls(rows, lambda name: reason, reason)
 
 
-def node_listing(nodes: Collection[NodeAssessment]) -> Listing:
-    """Describe the nodes."""
-    return Listing(
-        [
-            Row(node.name, node.number, {"Number": node.number, "State": node.state, "Reason": node.reason})
-            for node in nodes
-        ]
-    )
+def node_listing(nodes: Collection[NodeAssessment], fenced: Mapping[str, str]) -> Listing:
+    """Describe the nodes. `fenced` says how, by name."""
+    rows = []
+    for node in nodes:
+        values = {"Number": node.number, "State": node.state, "Reason": node.reason}
+        rows.append(Row(node.name, node.number, values | {"Fenced": fenced.get(node.name, "")}))
+    return Listing(rows)
 
 
 def registry_listing(registry: RegistrySummary, names: Mapping[int, str]) -> Listing:
@@ -86,6 +85,8 @@ def service_listing(services: Collection[Service], numbers: Mapping[str, int]) -
             "Node": node,
             "Failures": service.failures,
             "Reason": service.reason[:MAX_TEXT_LENGTH],
+            "Moved": (service.moved or "")[:MAX_TEXT_LENGTH],
+            "Unprotected": (service.unprotected or "")[:MAX_TEXT_LENGTH],
         }
         rows.append(Row(service.name, numbers.get(node), values))
     return Listing(rows)

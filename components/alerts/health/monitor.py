@@ -15,6 +15,7 @@ from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import wait_for_event
 from ....controllers.api.base import Node
 from ....errors import CoveyError
+from ...failover.model.messages import DEVICE_PROBLEMS, FENCED, PREFIX
 from ...interfaces.resources import LocalChanges
 from ...interfaces.rollouts import FAILED_STATES
 from ...liveness.messages import VIEW_TOPIC
@@ -51,7 +52,9 @@ log = logging.getLogger(__name__)
 MIN_INTERVAL_SECONDS = 1.0
 """The shortest pause between two background reads of a class, and the first delay after a failure."""
 
-FAILOVER_PREFIX = "/failover/"
+CLASS_BY_PREFIX = {PREFIX: FAILOVER_SERVICE, FENCED: CLUSTER_NODE, DEVICE_PROBLEMS: FINDING}
+"""The class that a change of each of failover's keys outdates."""
+
 NODE_STATE_TOPIC = "dcm.state"
 
 
@@ -194,15 +197,18 @@ class HealthMonitor:
                 self._sources.is_leaving = event.body["state"] == "leaving"
 
     async def _follow_registry(self) -> None:
-        """Notice changes to the services, the rollout and the nodes. Only the evaluating node needs to."""
+        """Notice changes to the services, the fencing, the rollout and the nodes. Only the evaluating node needs to."""
         had_failed = False
         while await self._is_evaluating.wait():
-            async for batch in RegistryWatch(self._bus, (FAILOVER_PREFIX, ROLLOUT_KEY, NODES_PREFIX)).batches():
+            async for batch in RegistryWatch(self._bus, (*CLASS_BY_PREFIX, ROLLOUT_KEY, NODES_PREFIX)).batches():
                 if any(change.key.startswith(NODES_PREFIX) for change in batch.changes):
                     self._nodes_changed.set()
-                steps = [change.value or {} for change in batch.changes if change.key == ROLLOUT_KEY]
-                if batch.is_listing or len(steps) < len(batch.changes):
+                for prefix, cls in CLASS_BY_PREFIX.items():
+                    if any(change.key.startswith(prefix) for change in batch.changes):
+                        self._outdated[cls].set()
+                if batch.is_listing:
                     self._outdated[FAILOVER_SERVICE].set()
+                steps = [change.value or {} for change in batch.changes if change.key == ROLLOUT_KEY]
                 if steps and had_failed != (has_failed := steps[-1].get("state") in FAILED_STATES):
                     had_failed = has_failed
                     self._outdated[FINDING].set()

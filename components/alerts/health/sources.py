@@ -12,11 +12,13 @@ from typing import Any
 from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.interface import ping
 from ....errors import CoveyError
-from ...failover.interface import call_failover
+from ...failover.interface import call_failover, describe_way_out
+from ...failover.model.messages import FENCED, Fenced
 from ...interfaces.cluster_file import Contributions
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, NodeStatus
 from ...interfaces.registry import call_registry
+from ...registry.client import read_prefix
 from ...resources.messages import SERVICE
 from ...resources.model.health_classes import CLUSTER_NODE, CLUSTER_REGISTRY, FAILOVER_SERVICE, NODE_HEALTH
 from .listings import MAX_TEXT_LENGTH, Listing, Row, finding_listing, node_listing, registry_listing, service_listing
@@ -64,7 +66,8 @@ class HealthSources:
                 return Listing.failed("this node has no quorum", [Row(node.name, node.number, None) for node in nodes])
             if cls == CLUSTER_NODE:
                 dcm = call_dcm(self._bus, timeout=ASSESS_TIMEOUT_SECONDS)
-                return node_listing(await dcm.node_assess(maintain=self.maintains_departures))
+                nodes_now = await dcm.node_assess(maintain=self.maintains_departures)
+                return node_listing(nodes_now, await self._read_fenced())
             if cls == CLUSTER_REGISTRY:
                 return registry_listing(status.registry, status.node_names())
             if cls == FAILOVER_SERVICE:
@@ -80,7 +83,7 @@ class HealthSources:
         if self.is_leaving and not quorate:  # A node gives up quorum when it leaves, which is not a loss.
             quorate = None
         values: dict[str, Any] = {"Quorate": quorate, "StateFree": None, "StatePercentUsed": None}
-        values["Reason"] = await self._explain_lost_quorum() if quorate is False else ""
+        values["Reason"], values["Hint"] = await self._explain_lost_quorum() if quorate is False else ("", "")
         values["EtcdFull"] = await self._is_etcd_full()
         with suppress(OSError):
             _, used, free = await self._context.run_blocking(shutil.disk_usage, local.state_dir)
@@ -100,8 +103,22 @@ class HealthSources:
                 return True
         return None
 
-    async def _explain_lost_quorum(self) -> str:
-        """Name the registry servers that do not respond, or cannot vote for lack of space.
+    async def _read_fenced(self) -> dict[str, str]:
+        """Return how each node was fenced that has not rejoined. The evaluating node deletes the other records."""
+        entries, fenced = await read_prefix(self._bus, FENCED), {}
+        # The nodes are read last, or one that has just rejoined could be missed.
+        nodes = {node.definition_id: node for node in (await self._dcm.cluster_status()).nodes} if entries else {}
+        for entry in entries:
+            record = entry.value_as(Fenced)
+            if (node := nodes.get(record.definition_id)) and node.boot_id in (None, record.boot_id):
+                fenced[node.name] = record.detail
+            elif self.maintains_departures:
+                with suppress(CoveyError):
+                    await call_registry(self._bus).delete(key=entry.key, if_revision=entry.mod_revision)
+        return fenced
+
+    async def _explain_lost_quorum(self) -> tuple[str, str]:
+        """Name the registry servers that are silent or lack space, and the services that stop. Also return the way out.
 
         Other nodes do not affect the quorum. All nodes lose it together, so asking them would link every pair of nodes.
         """
@@ -125,7 +142,14 @@ class HealthSources:
         reasons, silent = await asyncio.gather(full_disks(), asyncio.gather(*map(is_silent, names)))
         if unreachable := list(compress(names.values(), silent)):
             reasons.append(f"it cannot reach {', '.join(unreachable)}")
-        return " and ".join(reasons)[:MAX_TEXT_LENGTH]
+        services = []
+        with suppress(CoveyError):  # The component has no process while no service is defined.
+            services = await call_failover(self._bus, timeout=PROBE_TIMEOUT_SECONDS).last_known()
+        texts = [" and ".join(reasons)]
+        if stopped := [service.name for service in services if service.enabled and not service.paused]:
+            texts.append(f"these services are stopped on all nodes without a quorum: {', '.join(stopped)}")
+        hint = describe_way_out(services, local.state_dir, is_on_etcd="registry" in local.settings)
+        return "; ".join(filter(None, texts))[:MAX_TEXT_LENGTH], hint
 
     async def _is_in_use(self, component: Contributions) -> bool:
         """Return whether the registry shows that a component has something to report."""

@@ -371,7 +371,7 @@ class Convergence:
         for record in owing:
             unfinished = [each for each in ([changing] if record.owed else [changing, acting]) if each.names]
             not_before = record.attempts.retry_at
-            if any(self._is_related(record, each) for each in unfinished):
+            if self._waits_for_resume(record) or any(self._is_related(record, each) for each in unfinished):
                 continue
             if unfinished and record.phase == "open":
                 not_before = max(not_before, record.attempts.since + UNRELATED_WAIT_SECONDS)
@@ -421,6 +421,17 @@ class Convergence:
             str(trigger) in unfinished.triggers
             or (record.phase == "open" and (trigger.cls, to_key_text(trigger.cls, trigger.key)) in unfinished.targets)
             for trigger in record.on_change
+        )
+
+    def _waits_for_resume(self, record: Record) -> bool:
+        """Return whether a paused service holds up a record's actions and check. Only a turn has to fail for that."""
+        if self._turn and record.name in self._turn.turn.names:
+            return False
+        return any(
+            each.key == to_key_text(trigger.cls, trigger.key)
+            for trigger in record.on_change
+            for each in self._observe(trigger.cls).managed
+            if each.state.get("paused") and not each.is_stopped_on(self.node_name)
         )
 
     def _skip_stopped(self, record: Record) -> bool:

@@ -70,6 +70,11 @@ class Agent:
     def holds_lock(self) -> bool:
         return self._lock is not None and self._lock.held
 
+    @property
+    def stop_cause(self) -> str:
+        """Why the guard was last ordered to stop the running service, or ""."""
+        return self._machine.cause.text
+
     async def run(self) -> None:
         """Act until the service is undefined or the node leaves, and the service has been handed over."""
         retry = covey.RetryDelay(*RETRY)
@@ -167,6 +172,7 @@ class Agent:
         ]
         if before.restart and not state.restart:
             await shared.refresh_plan(self.name)
+        state = state.following(before, covey.now().timestamp())
         if await shared.mirror.write(self.name, state, compare) and before.active and before.owner != state.owner:
             shared.history.record(self.name, "took over", f"from {before.owner}, which did not confirm a stop")
 

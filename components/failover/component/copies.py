@@ -62,7 +62,7 @@ def assess(replication: Replication) -> ServiceReplication:
     confirmed = {
         node for node in _in_sync(replication) if node == replication.primary or roster.synced[node] in own.current
     }
-    possible, expected = _keeping_up(replication), set(_expected(replication))
+    possible, expected = keeping_up(replication), set(_expected(replication))
     needed = definition.min_copies if roster.synchronous else 1
     is_degraded = not expected <= possible or bool(_faults(replication))
     is_waiting = len(possible) < needed or bool(_commit_obstacle(replication))
@@ -102,7 +102,7 @@ def reasons(replication: Replication) -> list[str]:
 
 def shortage(replication: Replication) -> str:
     """Return which copies a service with a primary lacks and whether commits wait for them, or ""."""
-    health, present = assess(replication), _keeping_up(replication)
+    health, present = assess(replication), keeping_up(replication)
     needed = replication.definition.min_copies
     missing = [node for node in _expected(replication) if node not in present]
     texts = []
@@ -143,6 +143,8 @@ def explain_instances(name: str, replication: Replication) -> Iterator[str]:
         yield f"Clients of {name} cannot commit, because {refusal}."
     if reason := shortage(replication):
         yield f"{name} lacks copies: {reason}."
+    if reason.startswith("commits wait"):
+        yield "If the missing copies will not return, apply the service with a lower `copies`."
     if (max_lag := assess(replication).max_lag_bytes) is not None:
         yield f"{describe_loss(name, max_lag)}."
     for node in replication.nodes:
@@ -191,7 +193,7 @@ def _in_sync(replication: Replication) -> list[str]:
     return [node for node in sorted(synced) if not replication.is_untrusted(node)]
 
 
-def _keeping_up(replication: Replication) -> set[str]:
+def keeping_up(replication: Replication) -> set[str]:
     """Return the nodes in sync that the primary does not report as lagging."""
     synced = replication.roster.synced if replication.roster else {}
     lagging = replication.instance(replication.primary).lagging

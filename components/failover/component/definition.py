@@ -38,9 +38,16 @@ class _Reference(StrictModel):
 class RequirementEntry(_Reference):
     """A condition on a resource of the node."""
 
-    when: Annotated[str, Field(min_length=1), PUBLIC] = Field(
-        description="Expression that must be true.", examples=["Up"]
+    when: Annotated[Annotated[str, Field(min_length=1)] | None, PUBLIC] = Field(
+        default=None, description="Expression that must be true. Default: it runs, or a unit restarts.", examples=["Up"]
     )
+    check: Annotated[tuple[covey.Verbatim, ...], covey.Setting(public="0", since="failover.5")] = Field(
+        default=(), description="A program and its arguments that must succeed too, within 5 s."
+    )
+
+    def ref(self) -> ResourceRef:
+        """Return the stored form."""
+        return ResourceRef(self.cls, self.key, running=self.when or "", check=self.check)
 
 
 class ResourceEntry(_Reference):
@@ -128,7 +135,7 @@ class ServiceEntry(StrictModel):
             **{name: value for name, value in self if name not in ("replicated", "resources", "requires")},
             resources=tuple(entry.ref() for entry in self.resources if not entry.check_only),
             checks=tuple(entry.ref() for entry in self.resources if entry.check_only),
-            requires=tuple(ResourceRef(entry.cls, entry.key, running=entry.when) for entry in self.requires),
+            requires=tuple(entry.ref() for entry in self.requires),
         )
         if (replicated := self.replicated) is None:
             return definition
@@ -156,7 +163,7 @@ def as_file_entry(value: dict[str, Any]) -> dict[str, Any]:
         head["resources"] = resources
     if "requires" in entry:
         entry["requires"] = [
-            {"class": ref["class"], "key": ref["key"], "when": ref["running"]} for ref in value["requires"]
+            {"when" if name == "running" else name: each for name, each in ref.items()} for ref in value["requires"]
         ]
     return head | entry
 

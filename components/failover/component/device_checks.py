@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from functools import partial
 
 import covey
 
@@ -57,14 +58,14 @@ class DeviceChecks:
     async def check(self, name: str, device: Device, node: str) -> DeviceStatus:
         """Ask a device about a node. Raises Busy while one of its nodes is being fenced."""
         lock = self._context.bus.lock(LOCKS + CHECKING + name, LOCK_TTL_SECONDS, value=self._context.local.node_name)
-
-        async def is_free() -> bool:
-            return not any(map(self._mirror.fencer_of, device.nodes))
-
+        is_free = partial(self._is_free, device)
         async with lock:
             if await is_free() and (status := await self._fencer.run_while(self._ask(name, device, node), is_free)):
                 return status
         raise covey.Busy(f"the device {name} is in use for a fencing", "try again")
+
+    async def _is_free(self, device: Device) -> bool:
+        return not any(map(self._mirror.fencer_of, device.nodes))
 
     async def _ask(self, name: str, device: Device, node: str) -> DeviceStatus:
         try:
@@ -85,6 +86,9 @@ class DeviceChecks:
             except covey.CoveyError as error:
                 log.debug("cannot check the device %s: %s", name, error)
                 await asyncio.sleep(RETRY_SECONDS)
+                continue
+            if self._problems[name]:  # A fencing may show that the device works again, so a check follows it.
+                await self._fencer.run_while(asyncio.sleep(device.monitor), partial(self._is_free, device))
             else:
                 await asyncio.sleep(device.monitor)
 

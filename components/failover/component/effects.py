@@ -1,15 +1,16 @@
-"""Predicts what a new definition does to a service, by asking the code that will decide it. Pure: no I/O."""
+"""Predicts what a command does to a service, by asking the code that will decide it. Pure: no I/O."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
 from ..model.messages import Definition, Member, ResourceRef, Status, common_prefix
 from ..model.placement import Situation
+from .copies import keeping_up
 from .machine import ServiceMachine
 
 
@@ -17,23 +18,55 @@ class Prediction(NamedTuple):
     """The arguments of `SectionDraft.effect`."""
 
     node: str | None
-    action: Literal["stop", "restart", "move", "start"]
+    action: Literal["stop", "restart", "move", "start", "block_commits"]
     certain: bool
     note: str = ""
     to: str | None = None
+    is_hazard: bool = False
 
 
-def predict(before: Definition, situation: Situation) -> Iterator[Prediction]:
-    """Yield the effects on a service that was defined as `before`. The situation has its new definition."""
+def predict(before: Situation, situation: Situation) -> Iterator[Prediction]:
+    """Yield the effects of a change from one situation to another, such as a new definition or a node in standby."""
     state = situation.state
     if state.active and not situation.defined:
         yield Prediction(state.owner, "stop", state.owner in situation.members, "it is removed")
     elif not situation.defined or state.paused or state.stopped or state.blocked:
         return
     elif state.active:
-        yield from _predict_for_owner(before, situation)
-    else:
+        effects = list(_predict_for_owner(before.definition, situation))
+        yield from effects
+        if not any(effect.is_hazard for effect in effects):
+            yield from _predict_commits(before, _after_probes(situation))
+    elif before.definition != situation.definition:
         yield Prediction(situation.choice or None, "start", False, "it is probed on all nodes first")
+
+
+def without_nodes(situation: Situation, absent: Collection[str], standby: Collection[str]) -> Situation:
+    """Return the situation once some nodes have begun to leave, and others are in standby."""
+    leaving = {node: replace(each, leaving=True) for node, each in situation.members.items() if node in absent}
+    return dataclasses.replace(situation, members=situation.members | leaving, standby=situation.standby.union(standby))
+
+
+def with_unmet(situation: Situation, nodes: Collection[str], ref: ResourceRef) -> Situation:
+    """Return the situation once some nodes have found that they do not meet a requirement."""
+    members = dict(situation.members)
+    for node in members.keys() & nodes:
+        status = replace(situation.status(node) or Status(), unmet=str(ref))
+        members[node] = replace(members[node], services={situation.name: status})
+    return dataclasses.replace(situation, members=members)
+
+
+def _predict_commits(before: Situation, after: Situation) -> Iterator[Prediction]:
+    """A replica outlives its daemon, and one in standby runs while it is needed. But its host is about to go down."""
+    if before.replication is None or not (before.replication.roster and before.replication.roster.synchronous):
+        return
+    present, owner = keeping_up(before.replication), before.state.owner
+    leaving = {node for node, member in after.members.items() if member.leaving}
+    remaining = present.intersection(after.definition.nodes or present) - leaving
+    needed = after.definition.min_copies
+    if len(remaining) < needed and len(present) >= before.definition.min_copies:
+        note = f"they need {needed} copies in sync, and only {len(remaining)} would be left"
+        yield Prediction(owner, "block_commits", owner in leaving, note, is_hazard=True)
 
 
 def _predict_for_owner(before: Definition, situation: Situation) -> Iterator[Prediction]:
@@ -42,7 +75,8 @@ def _predict_for_owner(before: Definition, situation: Situation) -> Iterator[Pre
     machine.guard_version = situation.members.get(owner, Member(version=machine.guard_version)).version
     reports = owner in situation.members
     probed = _after_probes(situation)
-    if machine.decide(0.0, situation, None, state.token).mode == "stop":
+    must_leave = reports and (situation.members[owner].leaving or (probed.status(owner) or Status()).unmet)
+    if must_leave or machine.decide(0.0, situation, None, state.token).mode == "stop":
         yield _predict_hand_over(probed, reports)
         return
     if successor := probed.successor(owner):
@@ -66,7 +100,7 @@ def _predict_hand_over(situation: Situation, reports: bool) -> Prediction:
     if successor == owner:
         return Prediction(owner, "restart", reports, "its resources cannot be changed while it runs")
     if not successor:
-        return Prediction(owner, "stop", reports, "no node can run it now")
+        return Prediction(owner, "stop", reports, "no node can run it now", is_hazard=True)
     return Prediction(owner, "move", reports, situation.unfit(owner), successor)
 
 

@@ -26,6 +26,8 @@ WITNESS_HINT = (
 
 RETRY_NOTE = "a class or resource that was only just defined takes a few seconds to be found"
 
+RUNNING_STATES = ("running", "failing")
+
 OLD_RELEASE = Hazard("unprotected", "its older release neither verifies a stop nor kills", "upgrade that node")
 
 
@@ -248,7 +250,7 @@ def _summarize_stopped(situation: Situation) -> Summary:
     return Summary("stopped", reason="an operator stopped it")
 
 
-def row(situation: Situation, essential: Collection[str] | None = None) -> Service:
+def row(situation: Situation, essential: Collection[str] | None = None, absent_servers: Sequence[str] = ()) -> Service:
     """Return a service's entry in the listing. See `sentences` for `essential`."""
     definition, (state, node, reason) = situation.definition, summary(situation)
     status = situation.status(node)
@@ -268,6 +270,8 @@ def row(situation: Situation, essential: Collection[str] | None = None) -> Servi
         enabled=not situation.state.stopped,
         pending_restart=list(status.outdated) if status else [],
         stalled=_is_stalled(situation),
+        moved=situation.recent_move,
+        unprotected=_exposure(situation, node, essential or (), absent_servers) if state in RUNNING_STATES else "",
     )
     if (replication := situation.replication) is None:
         return service
@@ -281,6 +285,36 @@ def row(situation: Situation, essential: Collection[str] | None = None) -> Servi
         ],
         replication=copies.assess(replication),
     )
+
+
+def outdated_row(situation: Situation, me: str, own: Status | None) -> Service:
+    """Return the entry of a service on the node `me`, which has no quorum. `own` is the present status of its guard."""
+    service, owner = row(situation), situation.state.owner
+    if own and own.phase in ("starting", "running", "stopping"):
+        state, node, reason = str(own.phase), me, "it stops unless the quorum returns"
+    elif service.paused or not service.enabled or service.state == "blocked":
+        state, node, reason = service.state, service.node or "", service.reason
+    elif own and own.phase == "stopped" and owner in ("", me):
+        state, node, reason = "stopped", "", "it has stopped here, and cannot start without a quorum"
+    else:
+        state, node, reason = "unknown", owner, f"it has stopped on {owner}, unless that node has a quorum"
+    service = msgspec.structs.replace(service, state=state, node=node or None, reason=reason, outdated=True)
+    return msgspec.structs.replace(service, instances=msgspec.UNSET, unprotected=msgspec.UNSET)
+
+
+def _exposure(situation: Situation, owner: str, essential: Collection[str], absent_servers: Sequence[str]) -> str:
+    """Return why no other node could take a service over, or "". A standby is planned, and so is its outage."""
+    hosts = [node for node in situation.addresses if not (situation.status(node) or Status()).missing]
+    others = [node for node in situation.definition.nodes or hosts if node != owner and node not in situation.standby]
+    if not others:
+        return ""
+    is_planned = bool(absent_servers) and situation.standby.issuperset(absent_servers)
+    if owner in essential and not is_planned:
+        return f"the registry would lose its majority without {owner}; {majority_hint(absent_servers)}"
+    if _takeover_candidates(situation, owner):
+        return ""
+    reasons = {node: situation.unfit(node) or _takeover_hazards(situation, node, owner)[0].message for node in others}
+    return "; ".join(f"{node}: {reason}" for node, reason in reasons.items())
 
 
 def _can_take_over(situation: Situation, node: str, essential: Collection[str] | None) -> bool | None:
@@ -347,6 +381,8 @@ def _explain_pause(situation: Situation, node: str) -> Iterator[str]:
 def _explain_activity(situation: Situation, state: str, node: str, reason: str) -> Iterator[str]:
     placement = "" if state == "stopping" else _placement_reason(situation, node)
     yield f"{situation.name} is {state} on {node}{placement}."
+    if situation.recent_move:
+        yield f"It has recently moved {situation.recent_move}."
     if reason.startswith(("it ", "its ", "an ")):  # Any other reason begins with the name of a node.
         yield f"{reason[0].upper()}{reason[1:]}."
     elif reason:
@@ -372,8 +408,8 @@ def _explain_block(situation: Situation, node: str) -> Iterator[str]:
     if situation.fence_target and fencer:
         yield f"{fencer} is fencing {node}."
         return
-    if situation.can_fence(node) and not situation.fence_target:
-        yield f"{node} is not fenced, because {situation.fence_obstacle}."
+    if situation.can_fence(node):
+        yield f"{node} is not fenced, because {situation.fence_obstacle or 'no other node can run the service'}."
     yield f"No node starts it. Stop its resources on {node}, then run `covey failover clear {situation.name}`."
     if (status := situation.status(node)) and status.misconfigured:
         yield "If a command in its settings is wrong, it is enough to correct that."

@@ -11,12 +11,13 @@ from functools import partial
 from typing import Any, TypeVar
 
 import covey
+import msgspec
 
 from ...interfaces.dcm import call_dcm
 from ...interfaces.liveness import call_liveness
 from ...interfaces.registry import call_registry
 from ..model.fencing import Attempt, FenceCommand, FenceMachine, Level, Method, Target, released_services
-from ..model.messages import CHECKING, FENCING, LOCKS, MEMBERS, Device
+from ..model.messages import CHECKING, FENCED, FENCING, LOCKS, MEMBERS, Device, Fenced
 from .fence import Metadata, read_metadata, run_agent, run_fence_command
 from .history import new_event, record_event
 from .mirror import RETRY, Mirror
@@ -203,7 +204,7 @@ class Fencer:
             for entry in reports if is_off else ():
                 with suppress(covey.CoveyError):  # The report expires by itself within seconds.
                     await call_registry(self._bus).lease_revoke(lease=entry.lease or "")
-            await self._record(before, attempt, method, released)
+            await self._record(current, before.node, attempt, method, released)
             return method
 
     async def _load_cluster(self, current: Mirror, node: str, lock: covey.Lock) -> None:
@@ -323,12 +324,16 @@ class Fencer:
             if entry.lease == holder.lease:
                 await self._bus.registry.txn([lock.guard], [{"op": "delete", "key": entry.key}])
 
-    async def _record(self, target: Target, attempt: Attempt, method: Method, released: set[str]) -> None:
-        """Log the fencing, and add it to the history of each service."""
+    async def _record(self, mirror: Mirror, node: str, attempt: Attempt, method: Method, released: set[str]) -> None:
+        """Log the fencing, store it for the alert `node-fenced`, and add it to the history of each service."""
         devices = method.devices if isinstance(method, Level) else ()
-        detail = target.node
+        detail = node
         if devices:
             detail += f", {'found off' if attempt.refusal else 'turned off'} by {' and '.join(devices)}"
         log.warning("fenced %s", detail)
+        if (status := mirror.nodes.get(node)) and not attempt.refusal:
+            fenced = Fenced(status.definition_id, status.boot_id, f"{self._context.local.node_name} fenced {detail}")
+            store = partial(self._bus.registry.put, FENCED + node, msgspec.to_builtins(fenced))
+            await covey.RetryDelay(*RETRY).until_success(store, partial(log.debug, "cannot store the fencing: %s"))
         for name in sorted(released):
             await record_event(self._bus, name, new_event(self._context.local.node_name, "fenced", detail))

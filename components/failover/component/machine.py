@@ -12,13 +12,13 @@ has not. 4. The guard is told to leave an owned service alone only after the sta
 from __future__ import annotations
 
 import dataclasses
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from ..model.messages import VERSION, Member, Mode, State, Status
-from ..model.placement import Situation
+from ..model.placement import ONLY_A_STOP, Situation
 
 PREPARE_TIMEOUT_SECONDS = 1.0
 """How long a healthy owner goes on serving while its successor loads the controllers."""
@@ -39,12 +39,26 @@ class Decision(msgspec.Struct, frozen=True):
     node: str = ""
 
 
+class Cause(NamedTuple):
+    """Why a running service is stopped. The text completes "because"."""
+
+    text: str
+    is_failure: bool = False
+
+
+LOST_LOCK = Cause("its lease was not renewed in time", is_failure=True)
+
+
 class ServiceMachine:
-    """The decisions of the node `me`, with one method for each situation. `leaving` is set while the node leaves."""
+    """The decisions of the node `me`, with one method for each situation.
+
+    `leaving` is set while the node leaves. `cause` is that of the last order to stop a running service.
+    """
 
     def __init__(self, me: str) -> None:
         self.guard_version = VERSION
         self.leaving = False
+        self.cause = Cause("")
         self._me = me
         self._handover_token: int | None = None  # A hand-over is never called off under the token that began it.
         self._mode: Mode | None = None
@@ -134,14 +148,26 @@ class ServiceMachine:
 
     def _record_failed_stop(self, situation: Situation, status: Status) -> Decision:
         state = situation.state
-        is_requested = state.stopped or (state.is_owned_by(self._me) and (state.restart or _is_being_edited(situation)))
-        escalate = situation.defined and not is_requested and not status.misconfigured
-        blocked = state.blocking(self._me, status.problem, situation.definition.resources, escalate)
-        return Decision(None, "write", blocked)
+        waiver = self._fence_waiver(situation, status)
+        blocked = state.blocking(self._me, status.problem, situation.definition.resources, escalate=not waiver)
+        return Decision(None, "write", replace(blocked, fence_waiver=waiver))
+
+    def _fence_waiver(self, situation: Situation, status: Status) -> str:
+        """Return why this node should not be fenced for its failed stop, or ""."""
+        state = situation.state
+        if state.stopped or not situation.defined:
+            return ONLY_A_STOP
+        if state.is_owned_by(self._me) and state.restart:
+            return "an operator asked only for a restart"
+        if state.is_owned_by(self._me) and _is_being_edited(situation):
+            return "an operator asked only for a change of its resources"
+        return "a resource is misconfigured, which is no fault of the host" if status.misconfigured else ""
 
     # --- without the lock -------------------------------------------------------------------------------------
 
     def _without_lock(self, situation: Situation, status: Status | None, retiring: bool) -> Decision:
+        if self._mode == "run":
+            self.cause = LOST_LOCK
         if status is None:
             must_stop = retiring or self._mode in ("run", "stop")
             return Decision("stop" if must_stop else "keep")
@@ -171,7 +197,9 @@ class ServiceMachine:
             # A resource that was left running during a pause may still run, even if it can no longer be found.
             is_verified = not (state.unguarded and status.missing)
             if is_verified:
-                return Decision("keep", "write", state.ended())
+                is_planned = state.unguarded or state.stopped or situation.held
+                failure = status.stop_cause or f"{self._me} was restarted"
+                return Decision("keep", "write", state.ended("" if is_planned else failure))
             if not situation.defined:  # Nothing would probe an undefined service again.
                 return Decision("keep", "write", state.blocking(self._me, status.missing, ()))
         if retiring:
@@ -195,11 +223,16 @@ class ServiceMachine:
         is_handing_over = self._handover_token == token
         if state.paused and has_claimed and not is_handing_over:
             return Decision(None, "write", replace(state, unguarded=True))
-        if retiring or is_handing_over or (has_claimed and self._must_hand_over(now, situation, status)):
-            self._handover_token = token
-            self._successor_since = None
+        if is_handing_over:
+            return self._hand_over(now, situation, status)
+        cause = Cause("its node is leaving" if self.leaving else "it was undefined") if retiring else None
+        if has_claimed and not retiring:
+            cause = self._cause_to_hand_over(now, situation, status)
+        if cause:
+            self.cause, self._handover_token, self._successor_since = cause, token, None
             return self._hand_over(now, situation, status)
         if has_claimed and state.restart and not state.unguarded:
+            self.cause = Cause("an operator restarted it")
             return self._restart(situation, status)
         if has_claimed and not state.unguarded:
             return self._keep_running(now, situation, status)
@@ -289,21 +322,35 @@ class ServiceMachine:
             return self.guard_version >= 2
         return self.guard_version >= 3 and bool(state.resources) and not situation.formers
 
-    def _must_hand_over(self, now: float, situation: Situation, status: Status | None) -> bool:
+    def _cause_to_hand_over(self, now: float, situation: Situation, status: Status | None) -> Cause | None:
         state, definition = situation.state, situation.definition
-        is_listed = not definition.nodes or self._me in definition.nodes
-        if state.stopped or self._me in situation.standby or not is_listed:
-            return True
+        if state.stopped:
+            return Cause("an operator stopped it")
+        if self._me in situation.standby:
+            return Cause(f"{self._me} is in standby")
+        if definition.nodes and self._me not in definition.nodes:
+            return Cause(f"{self._me} is no longer listed in `nodes`")
         if state.fingerprint != definition.fingerprint and not self._can_change_in_place(situation):
-            return True
+            return Cause("its resources have changed")
         if status is None:
-            return False
+            return None
+        if failure := self._failure(situation, status):
+            return Cause(failure, is_failure=True)
+        if self._is_successor_ready(now, situation):
+            return Cause("an operator moved it" if state.target else "it returns to a preferred node")
+        return None
+
+    def _failure(self, situation: Situation, status: Status) -> str:
+        """Return why the service cannot stay on this node, or ""."""
         # A primary whose address has failed can still serve some clients, so it is stopped only for a successor.
         is_last_primary = _has_primary(status) and not situation.spares(self._me)
-        has_failed = status.failed and not status.retry and not is_last_primary
-        if has_failed or status.missing or status.unmet or self._lacks_writes(situation, status):
-            return True
-        return self._is_successor_ready(now, situation)
+        if status.failed and not status.retry and not is_last_primary:
+            return f"it failed ({status.failed})"
+        if status.missing:
+            return f"a resource is not available ({status.missing})"
+        if status.unmet:
+            return f"a requirement was lost ({status.unmet})"
+        return "its copy cannot be promoted again" if self._lacks_writes(situation, status) else ""
 
     def _lacks_writes(self, situation: Situation, status: Status) -> bool:
         """Whether the owner's copy cannot be promoted again. After a restore, a primary runs on meanwhile."""
@@ -332,13 +379,14 @@ class ServiceMachine:
         state, replication = situation.state, situation.replication
         if not state.is_owned_by(self._me):
             return Decision("stop", "release")
+        ended = replace(state.ended(self.cause.text if self.cause.is_failure else ""), fenced="")
         if replication is None:
-            return Decision("stop", "write", replace(state.ended(), fenced=""))
+            return Decision("stop", "write", ended)
         # A successor records the final positions in its claim. After `failover stop`, only this node can.
         is_overdue = self._stopped_since is None or now >= self._stopped_since + FINAL_POSITIONS_SECONDS
         if state.stopped and not replication.has_seen_stop and not is_overdue:
             return Decision("stop")
-        return Decision("stop", "write", replace(state.ended(), fenced="", roster=replication.after_stop()))
+        return Decision("stop", "write", replace(ended, roster=replication.after_stop()))
 
     def _is_stopped_by_order(self, status: Status | None) -> bool:
         """Whether the service is stopped and the guard knows that it must stay so."""

@@ -13,7 +13,7 @@ import covey
 import msgspec
 from msgspec.structs import replace
 
-from ..model.messages import MEMBERS, VERSION, VERSIONS, Member, Status
+from ..model.messages import MEMBERS, ORDERED, VERSION, VERSIONS, Member, Status
 from .agent import Agent, Shared
 from .fencer import Fencer
 from .guard_link import GuardLink
@@ -161,7 +161,7 @@ class Manager:
 
     # --- reports ----------------------------------------------------------------------------------------------
 
-    def _statuses(self) -> dict[str, Status]:
+    def statuses(self) -> dict[str, Status]:
         """Return the guard's statuses, with what only the component knows."""
         statuses, link, has_device = {}, self._link, self._shared.me in self._mirror.fenceable
         for name, (agent, _) in self._agents.items():
@@ -170,6 +170,8 @@ class Manager:
             host = self._planner.hosts.get(name, HostFacts())
             hazards = collect_hazards(host, status, link.report.watchdog_problem, has_fence_device=has_device)
             status = replace(status, hazards=hazards)
+            if status.stop_cause == ORDERED and agent.stop_cause:
+                status = replace(status, stop_cause=agent.stop_cause)
             if agent.fence_problem and not status.failed:
                 status = replace(status, failed=agent.fence_problem, fence_problem=agent.fence_problem, retry=False)
             statuses[name] = replace(status, failing="its guard does not respond") if link.late else status
@@ -177,7 +179,7 @@ class Manager:
 
     def _member(self) -> Member:
         """Return the report. Starts wait for all probes, so a node that cannot probe reports *missing*."""
-        statuses, mirror, now = self._statuses(), self._mirror, covey.lease_clock()
+        statuses, mirror, now = self.statuses(), self._mirror, covey.lease_clock()
         silent = mirror.definitions.keys() - statuses.keys()
         self._silent_since = {name: self._silent_since.get(name, now) for name in silent}
         for name, since in self._silent_since.items():
@@ -233,7 +235,7 @@ class Manager:
         """Log, publish and record the changes on this node."""
         announced: Mapping[str, Status] = {}
         while True:
-            statuses = self._statuses()
+            statuses = self.statuses()
             for name, status in statuses.items():
                 before = announced.get(name)
                 for event, detail in describe_change(before, status) if before else ():

@@ -47,6 +47,9 @@ RETRY = (0.2, 1.0)
 RESTART_OVERDUE_SECONDS = 120.0
 """How long a service may be paused for a restart before it counts as down, if its node does not report."""
 
+RECENT_MOVE_SECONDS = 600.0
+"""How long a move after a failure is reported."""
+
 UNDEFINED = Definition(resources=())
 """Stands in for the definition of a service that is still being stopped."""
 
@@ -93,13 +96,9 @@ class Mirror:
         status = await call_dcm(self._bus).cluster_status()
         self.nodes = {node.name: node for node in status.nodes}
         self._addresses = {node.name: main_address(node.addresses) for node in status.nodes}
-        online = {node.number for node in status.nodes if node.state != "offline" and node.name not in lost}
-        voters = [server for server in status.registry.servers if server.voter]
-        working = {server.number for server in voters if server.state in ("primary", "follower")} & online
-        essential = [name for name, node in self.nodes.items() if 2 * len(working - {node.number}) <= len(voters)]
-        self.essential = frozenset(essential) if 2 * len(working) > len(voters) else None
-        absent = {server.number for server in voters} - working
-        self.absent_servers = tuple(name for name, node in self.nodes.items() if node.number in absent)
+        essential = frozenset(name for name in self.nodes if not status.has_quorum_without({name, *lost}))
+        self.essential = essential if status.has_quorum_without(lost) else None
+        self.absent_servers = tuple(name for name, works in status.voters().items() if not works or name in lost)
         return status
 
     @property
@@ -139,7 +138,8 @@ class Mirror:
         formers = {other for ref in definition.resources for other in self.users(ref)} - {name}
         unfenceable = self._unfenceable(name) if state.blocked else {}
         standby = frozenset(self.standby)
-        is_overdue = bool(state.paused_at) and covey.now().timestamp() > state.paused_at + RESTART_OVERDUE_SECONDS
+        wall_time = covey.now().timestamp()
+        is_overdue = bool(state.paused_at) and wall_time > state.paused_at + RESTART_OVERDUE_SECONDS
         return Situation(
             name,
             definition,
@@ -155,6 +155,7 @@ class Mirror:
             held=self.held,
             addresses=self._addresses,
             generation=self.generation,
+            recent_move=state.moved if abs(wall_time - state.moved_at) < RECENT_MOVE_SECONDS else "",
         )
 
     def target(self, node: str) -> Target:

@@ -1,4 +1,4 @@
-"""Suggests the `requires` line that a service with a floating address needs."""
+"""Suggests the `requires` line that a floating address needs, and finds the nodes that would not meet a new one."""
 
 from __future__ import annotations
 
@@ -6,11 +6,14 @@ from contextlib import suppress
 from ipaddress import ip_address, ip_interface
 
 import covey
+import msgspec
 
+from ...interfaces.resources import call_resources
 from ..model.messages import Definition, ResourceRef
-from ..model.resources import is_address
+from ..model.resources import interpret, is_address
 
 LIST_TIMEOUT_SECONDS = 3.0
+UNMET = ("stopped", "failed")
 
 
 async def suggest_requirement(bus: covey.Connection, name: str, definition: Definition) -> str:
@@ -23,6 +26,16 @@ async def suggest_requirement(bus: covey.Connection, name: str, definition: Defi
         interface = await _find_interface(bus, address) or interface
     line = f"requires: [{{class: Adapter, key: {interface}, when: Up}}]"
     return f"{name} stays on a node whose interface has lost its carrier; add `{line}`"
+
+
+async def find_unmet(bus: covey.Connection, ref: ResourceRef) -> set[int]:
+    """Return the nodes whose resource is known not to meet a requirement. Its `check` is not run."""
+    with suppress(covey.CoveyError):
+        description = msgspec.to_builtins(await call_resources(bus).class_(cls=ref.cls))
+        listed = await bus.resources.ls(ref.cls, timeout=LIST_TIMEOUT_SECONDS)
+        rows = [row for row in listed if list(row.key.values()) == [ref.identity[1]] and row.age_s is not None]
+        return {row.node for row in rows if interpret(ref, description, row.attributes, "require")[0] in UNMET}
+    return set()
 
 
 async def _find_interface(bus: covey.Connection, address: ResourceRef) -> str:

@@ -13,6 +13,7 @@ import covey
 import msgspec
 from msgspec.structs import asdict, replace
 
+from ...interfaces.cluster_file import Effect
 from ...interfaces.dcm import call_dcm
 from ...interfaces.hold import HELD, ServiceStep
 from ...interfaces.registry import call_registry
@@ -35,6 +36,7 @@ from ..model.settings import depends_on
 from . import explain, planned_stops
 from .device_checks import DeviceChecks, device_findings
 from .device_section import inspect_devices
+from .effects import Prediction, predict, without_nodes
 from .fencer import Fencer
 from .hazards import collect_hazards, inspect_host, inspect_settings, inspect_units
 from .history import new_event, read_history, record_event
@@ -62,8 +64,15 @@ class FailoverService:
     """Inspects and controls failover services. Define them with `dcm.cluster_apply`."""
 
     def __init__(
-        self, context: covey.ComponentContext, restart_pauses: RestartPauses, fencer: Fencer, checks: DeviceChecks
+        self,
+        context: covey.ComponentContext,
+        mirror: Mirror,
+        restart_pauses: RestartPauses,
+        fencer: Fencer,
+        checks: DeviceChecks,
     ) -> None:
+        self.own_statuses: Callable[[], dict[str, Status]] = dict
+        self._mirror = mirror
         self._context = context
         self._restart_pauses = restart_pauses
         self._fencer = fencer
@@ -75,7 +84,28 @@ class FailoverService:
         """List the services with their states and nodes."""
         mirror = await self._load()
         situations = await self._situations(mirror, _service_names(mirror))
-        return [explain.row(situation, mirror.essential) for situation in situations]
+        return [_row(mirror, situation) for situation in situations]
+
+    @covey.verb()
+    def last_known(self) -> list[Service]:
+        """List the services as this node last knew them. Unlike `ls`, this works without a quorum."""
+        mirror, me, own = self._mirror, self._context.local.node_name, self.own_statuses()
+        return [explain.outdated_row(mirror.situation(name), me, own.get(name)) for name in _service_names(mirror)]
+
+    @covey.verb()
+    async def predict(
+        self, *, absent: Sequence[str] = (), standby: Sequence[str] = (), loses_quorum: bool = False
+    ) -> list[Effect]:
+        """Return what would happen to the services if the nodes of these names left, or were put in standby."""
+        mirror, effects = await self._load(), []
+        for situation in await self._situations(mirror, sorted(mirror.definitions)):
+            state = situation.state
+            if loses_quorum and situation.holder and not state.paused:
+                predictions = [Prediction(state.owner, "stop", True, "it needs the quorum", is_hazard=True)]
+            else:
+                predictions = list(predict(situation, without_nodes(situation, absent, standby)))
+            effects += [Effect(situation.name, *each) for each in predictions]
+        return effects
 
     @covey.verb()
     async def why(self, *, name: str) -> ExplainedService:
@@ -92,7 +122,7 @@ class FailoverService:
             explanation += [f"Warning: {finding.message}; {finding.hint}." for finding in broken]
         if suggestion := await suggest_requirement(self._bus, name, situation.definition):
             explanation.append(f"Warning: {suggestion}.")
-        return ExplainedService(**asdict(explain.row(situation, mirror.essential)), explanation=explanation)
+        return ExplainedService(**asdict(_row(mirror, situation)), explanation=explanation)
 
     @covey.verb()
     async def history(self, *, name: str | None = None) -> list[ServiceEvent]:
@@ -205,8 +235,11 @@ class FailoverService:
                 raise covey.Failed(f"{name} is running on {where} instead", f"see `covey failover why {name}`")
             return False
 
+        before = (await self._load(name)).situation(name).state
         await self._change(request, "move", name, change, to=node)
-        return await self._wait_until(name, arrived if wait else lambda _: True)
+        service = await self._wait_until(name, arrived if wait else lambda _: True)
+        _check_not_fenced(service, before, (await self._load()).situation(name).state)
+        return service
 
     @covey.verb(covey.Role.ADMIN)
     async def promote(self, request: covey.Request, *, name: str, to: str | int, wait: bool = True) -> Service:
@@ -330,8 +363,8 @@ class FailoverService:
 
         for each in moving:
             await self._record(request, each, "standby", node)
-        for each in moving if wait else ():
-            await self._wait_until(each, settled)
+        for service in [await self._wait_until(each, settled) for each in moving if wait]:
+            _check_not_fenced(service, mirror.states[service.name], (await self._load()).situation(service.name).state)
         return await self.ls()
 
     @covey.verb(covey.Role.OPERATOR)
@@ -446,7 +479,9 @@ class FailoverService:
                 message = f"{situation.name} may still be running on {silent[0]}, which does not report"
                 raise covey.Refused(message, "bring that node back, or make sure that it is down and use --force")
             if force and (state.owner not in situation.members or (state.blocked and not situation.defined)):
-                state = state.ended()  # a lock that the owner still holds must expire all the same
+                state = state.ended(
+                    f"{state.owner} was lost"
+                )  # a lock that the owner still holds must expire all the same
             return replace(state.unblocked(), target="", fenced="", epoch=state.epoch + 1)
 
         names = [name] if name is not None else _service_names(await self._load())
@@ -542,7 +577,7 @@ class FailoverService:
             detail = f"to {about['to']}" if "to" in about else "for a restart" if "restart" in about else ""
             await self._record(request, name, what, detail)
         mirror = await self._load()  # The change may have removed all that was left of an undefined service.
-        return explain.row(mirror.situation(name), mirror.essential)
+        return _row(mirror, mirror.situation(name))
 
     async def _store(self, name: str, change: Callable[[Situation], State]) -> bool:
         """Change a service's state by compare-and-swap, and return whether the new one differs."""
@@ -561,7 +596,7 @@ class FailoverService:
             mirror = await self._load(name)
             situation = mirror.situation(name)
             if situation.held or holds(situation):
-                return explain.row(situation, mirror.essential)
+                return _row(mirror, situation)
             await asyncio.sleep(POLL_SECONDS)
 
     async def _record(self, request: covey.Request, name: str, command: str, argument: str) -> None:
@@ -583,6 +618,18 @@ class FailoverService:
             )
         except covey.CoveyError as error:  # The change has been made.
             log.warning("the audit log lacks `failover %s` by uid %d: %s", what, request.uid, error)
+
+
+def _row(mirror: Mirror, situation: Situation) -> Service:
+    return explain.row(situation, mirror.essential, mirror.absent_servers)
+
+
+def _check_not_fenced(service: Service, before: State, after: State) -> None:
+    """Raise Failed if a command has had its effect only by fencing a node."""
+    if after.fenced and not before.fenced:
+        outcome = f"it is {service.state}" + (f" on {service.node}" if service.node else "")
+        message = f"the stop of {service.name} failed, so {after.fenced} was fenced; {outcome}"
+        raise covey.Failed(message, f"see `covey failover history {service.name}`")
 
 
 def _format_time(seconds: float) -> str:

@@ -17,12 +17,12 @@ from ..model.resources import is_agent, is_unit, state_attribute
 from ..model.settings import compare_settings
 from .definition import MAX_SERVICES, ServiceEntry, as_file_entry, lease_fits, shortest_lease
 from .device_section import FencingSection
-from .effects import predict
+from .effects import predict, with_unmet
 from .explain import OLD_RELEASE, majority_hint, new_terms_hint, old_terms
 from .expressions import find_misspelling
 from .inspection import inspect_nodes
 from .mirror import UNDEFINED, Mirror
-from .requirements import suggest_requirement
+from .requirements import find_unmet, suggest_requirement
 
 Path = Sequence[str | int]
 
@@ -52,6 +52,8 @@ class FailoverSection(covey.Section):
         units = [ref.key for ref in definition.resources + definition.watched if is_unit(ref)]
         if any(unit.endswith(OTHER_UNIT_SUFFIXES) for unit in units):
             yield "failover.3", "a socket, mount or timer unit"
+        if not all(ref.running for ref in definition.requires):
+            yield "failover.5", "a requirement without `when`"
 
     async def require_feature(self, bus: covey.Client, feature: str, subject: str) -> None:
         await (await Mirror(self._bus).load()).require_version(int(feature.removeprefix("failover.")), subject)
@@ -65,7 +67,7 @@ class FailoverSection(covey.Section):
             return
         mirror = await Mirror(self._bus).load()
         _retire(draft, mirror, draft.before.keys() - draft.after.keys())
-        _announce_effects(draft, mirror)
+        await self._announce_effects(draft, mirror)
         changed = [name for name in draft.changed if name in draft.entries]
         if not changed:
             return
@@ -110,6 +112,29 @@ class FailoverSection(covey.Section):
                     _check_against_class(draft, path, ref, planned.description, managed=managed)
                 else:
                     draft.unverified((*path, "class"), f"the class '{ref.cls}'", _suggestion(ref.cls, [*draft.classes]))
+
+    async def _announce_effects(self, draft: covey.SectionDraft, mirror: Mirror) -> None:
+        """Say which services will stop, restart, move or start."""
+        for name in draft.changed:
+            definition = msgspec.convert(draft.after[name], Definition) if name in draft.after else UNDEFINED
+            formers = {other for ref in definition.resources for other in mirror.users(ref)} - {name}
+            current = mirror.situation(name)
+            planned = replace(current, definition=definition, formers=tuple(formers))
+            for ref in set(definition.requires).difference(current.definition.requires) if current.holder else ():
+                names = (await mirror.load_cluster()).node_names()
+                planned = with_unmet(planned, [names.get(each, "") for each in await find_unmet(self._bus, ref)], ref)
+            for each in predict(current, planned):
+                draft.effect(
+                    name,
+                    each.node,
+                    each.action,
+                    certain=each.certain,
+                    note=each.note,
+                    to=each.to,
+                    is_hazard=each.is_hazard,
+                )
+            for comparison in mirror.unchanged(name):
+                draft.effects_require(**comparison)
 
     async def _check_resource(
         self, draft: covey.SectionDraft, path: Path, ref: ResourceRef, classes: Sequence[str], *, managed: bool
@@ -161,12 +186,13 @@ def _check_against_class(
 ) -> None:
     if managed and not ref.replicated:
         _check_actions(draft, path, ref, described)
+    expression = "when" if path[1] == "requires" else "running"
     if ref.replicated:
         _check_replication(draft, path, ref, described.get("replication"))
     elif ref.running:
-        _check_expression(draft, (*path, "when" if path[1] == "requires" else "running"), ref, described)
+        _check_expression(draft, (*path, expression), ref, described)
     elif not state_attribute(described):
-        hint = "add `running:` with an expression that tells if it runs"
+        hint = f"add `{expression}:` with an expression that tells if it runs"
         if managed:
             draft.warn(f"{ref} is neither probed nor monitored, and its stop cannot be verified: {hint}")
         else:
@@ -204,18 +230,6 @@ def _retire(draft: covey.SectionDraft, mirror: Mirror, names: Iterable[str]) -> 
         else:
             draft.delete(STATES + name)
         draft.delete(HISTORY + name)
-
-
-def _announce_effects(draft: covey.SectionDraft, mirror: Mirror) -> None:
-    """Say which services will stop, restart, move or start."""
-    for name in draft.changed:
-        definition = msgspec.convert(draft.after[name], Definition) if name in draft.after else UNDEFINED
-        formers = {other for ref in definition.resources for other in mirror.users(ref)} - {name}
-        current = mirror.situation(name)
-        for each in predict(current.definition, replace(current, definition=definition, formers=tuple(formers))):
-            draft.effect(name, each.node, each.action, certain=each.certain, note=each.note, to=each.to)
-        for comparison in mirror.unchanged(name):
-            draft.effects_require(**comparison)
 
 
 def _service_on_silent_node(mirror: Mirror, name: str, ref: ResourceRef) -> str:

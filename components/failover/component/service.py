@@ -40,7 +40,7 @@ async def main(context: covey.ComponentContext) -> None:
             wake.clear()
             if mirror.definitions or mirror.leftovers(context.local.node_name) or orphans:
                 manager, orphans = Manager(context, mirror, fencer), False
-                listeners[1:] = [manager.changed]
+                listeners[1:], service.own_statuses = [manager.changed], manager.statuses
                 try:
                     await manager.run()
                 except NodeRenamed:
@@ -48,7 +48,7 @@ async def main(context: covey.ComponentContext) -> None:
                 wake.set()
 
     context.bus.relays_errors = True  # The commands report the errors of the registry and of other nodes as they are.
-    service = FailoverService(context, restart_pauses, fencer, checks)
+    service = FailoverService(context, mirror, restart_pauses, fencer, checks)
     offered_by = (await call_dcm(context.bus).components()).offered_by
     has_section = offered_by.get("section.fencing") == "failover"  # A plugin keeps its section of that name.
     async with (

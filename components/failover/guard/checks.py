@@ -45,7 +45,9 @@ class Check:
     def record(self, now: float, outcome: Outcome, problem: str, definition: Definition) -> None:
         self.pending, self.has_result = None, True
         interval = definition.monitor if self._operation == "monitor" else min(definition.monitor, RECHECK_SECONDS)
-        if outcome in ("running", "unknown"):
+        if outcome == "unknown" and self._operation == "require":
+            pass  # A unit is restarting. That must not hide a crash loop, so the earlier failures still count.
+        elif outcome in ("running", "unknown"):
             self._failures, self.problem, self.tripped = 0, "", False
         else:
             self._failing_since = self._failing_since if self._failures else self._began_at

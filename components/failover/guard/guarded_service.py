@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ import covey
 import psutil
 from msgspec.structs import replace
 
-from ..host.processes import Targets, cgroup_root, find_processes
+from ..host.processes import Targets, cgroup_root, find_processes, find_sessions
 from ..model.messages import Hazard, Order, Phase, Plan, ResourceRef, SlowStart, Source, Status
 from ..model.resources import is_unit, observed_hazards
 from ..model.steps import Cancel, Effect, Kill, Outcome, Step
@@ -81,6 +82,7 @@ class GuardedService:
         self._recovered = False
         self._preparation: asyncio.Future[Any] | None = None
         self._daemons_before: dict[ResourceRef, set[int]] = {}  # What was running when each resource was started.
+        self._sessions: dict[ResourceRef, set[int]] = {}  # Those of the daemons that each start has left.
         self._logged: Status | None = None
         self._last_start: tuple[float, SlowStart] | None = None  # With the time from which it is reported.
         self._replica = _new_replica(self._used)
@@ -375,6 +377,8 @@ class GuardedService:
             self._observe(step.ref, result)
             if step.operation == "start":
                 self._last_start = None
+                started = find_sessions(self._find_daemons(), self._daemons_before.get(step.ref, set()))
+                self._sessions[step.ref] = set(started.values())
             if step.operation == "stop" and result.unrunnable:
                 self._unrunnable_stops.add(step.ref)
             elif step.operation == "stop":
@@ -435,10 +439,8 @@ class GuardedService:
 
     def _targets(self, kill: Kill) -> Targets:
         keeper, worker = self._workers.pids
-        if kill.first is not None:  # The daemons can be told apart only if the earlier resources have none.
-            earlier = self._daemons_before.get(kill.first)
-            is_safe = earlier is not None and earlier.isdisjoint(self._find_daemons())
-            return Targets((), keeper, worker) if is_safe else Targets()
+        if kill.first is not None:
+            return self._leftovers(kill.first)
         cgroups = [*self._unit_cgroups, *([self._cgroup] if self._cgroup else [])]
         daemons = [unit for observation in self._observations.values() for unit in observation.daemons]
         mount_points = [each.mount_point for each in self._observations.values() if each.mount_point]
@@ -449,6 +451,17 @@ class GuardedService:
             cgroups = [path for path in self._unit_cgroups if path.name.removeprefix("_") in daemons]
             return Targets(cgroups, 0, worker, daemons, mount_points)
         return Targets(cgroups, keeper, worker, roots=roots)
+
+    def _leftovers(self, first: ResourceRef) -> Targets:
+        """Return what is left of a resource and those after it. An orphan keeps the session of its dead parent."""
+        daemons, earlier = self._find_daemons(), self._daemons_before.get(first)
+        if earlier is None:
+            return Targets()
+        if earlier.isdisjoint(daemons):
+            return Targets((), *self._workers.pids)
+        stopped = dropwhile(lambda ref: ref != first, self._used.definition.resources)
+        sessions = {session for ref in stopped for session in self._sessions.get(ref, ())}
+        return Targets(roots=[each for each, session in find_sessions(daemons, earlier).items() if session in sessions])
 
     def _find_daemons(self) -> set[int]:
         """Return the processes that the service's start actions have left behind."""

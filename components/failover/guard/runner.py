@@ -15,7 +15,7 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
-from ..model.messages import Definition, Order, Phase, ResourceRef, Status, common_prefix
+from ..model.messages import ORDERED, Definition, Order, Phase, ResourceRef, Status, common_prefix
 from ..model.steps import Effect, Kill, Operation, Outcome, Step
 from .checks import AdditionFailure, Check, Failures
 from .replica import Duty
@@ -374,7 +374,7 @@ class Runner:
             return ""
         if not self._is_before_deadline(now):
             return NO_RENEWAL
-        return "it was ordered to" if self.order.mode == "stop" else ""
+        return ORDERED if self.order.mode == "stop" else ""
 
     def _transition(self, now: float) -> None:
         match self.phase:

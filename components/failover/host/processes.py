@@ -211,6 +211,15 @@ def find_processes(cgroups: Collection[Path], keeper: int, worker: int) -> set[i
     return set(filter(_is_victim, _with_descendants(found - spared, spared)))
 
 
+def find_sessions(daemons: set[int], earlier: set[int]) -> dict[psutil.Process, int]:
+    """Return the session of each of the `daemons` that is neither one of the `earlier` ones nor descends from one."""
+    sessions = {}
+    for pid in daemons - _with_descendants(earlier & daemons):
+        with suppress(psutil.NoSuchProcess, ProcessLookupError):
+            sessions[psutil.Process(pid)] = os.getsid(pid)
+    return sessions
+
+
 def _with_descendants(pids: set[int], spared: Collection[int] = ()) -> set[int]:
     found, unvisited = set(pids), list(pids)
     while unvisited:

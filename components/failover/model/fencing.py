@@ -1,6 +1,6 @@
 """Whether and how a node is fenced, and what a fencing means for its services. Pure: no I/O.
 
-A fencing leaves no record of its own. It ends the claims that the node had when it began, as the node would by
+No decision depends on a record of a fencing. It ends the claims that the node had when it began, as the node would by
 confirming its stops. So no other service needs a second one, and a later run of the node makes claims that it does not
 cover.
 
@@ -194,5 +194,5 @@ def _state_after_fencing(node: str, before: State, state: State) -> State | None
     if set(state.blocked) == {node} and (node in before.blocked or has_same_claim):
         return state.after_fencing(node).resumed()
     if has_same_claim:
-        return state.ended().resumed()
+        return state.ended(f"{node} was lost, and has been fenced").resumed()
     return None

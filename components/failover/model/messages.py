@@ -24,11 +24,13 @@ STANDBY = PREFIX + "standby/"
 DEVICES = PREFIX + "devices/"
 """A `Device` for each entry of the section `fencing`."""
 HISTORY = "/failover-history/"
-"""A list of `Event` for each service. This prefix and the next two are outside `PREFIX`, which every node watches."""
+"""A list of `Event` for each service. This prefix and the next three are outside `PREFIX`, which every node watches."""
 VERSIONS = "/failover-versions/"
 """The `VERSION` with which each node last took part in failover. Only release 0.3.0 reads it."""
 DEVICE_PROBLEMS = "/failover-device-problems/"
 """For each node whose checks have failed, the errors by device and by the node to be fenced."""
+FENCED = "/failover-fenced/"
+"""A `Fenced` for each node that has not rejoined since. The node that evaluates the alerts deletes it."""
 LOCKS = "failover."
 """Prefix of the services' lock names."""
 FENCING = "fence:"
@@ -36,7 +38,7 @@ FENCING = "fence:"
 CHECKING = "check:"
 """After `LOCKS` and before a device's name: the lock under which that device is checked."""
 
-VERSION = 4
+VERSION = 5
 """The version of the registry values and of the guard's protocol. Each only adds fields, which older ones drop.
 
 A node advertises the feature `failover.N` for each version N that it understands.
@@ -57,7 +59,8 @@ OTHER_UNIT_SUFFIXES = (".socket", ".mount", ".timer")
 class ResourceRef(msgspec.Struct, frozen=True, omit_defaults=True):
     """A resource that a service runs or checks. Without a `running` expression, its attributes decide.
 
-    A `replicated` resource has an instance on each node. To start it is to promote it.
+    A `replicated` resource has an instance on each node. To start it is to promote it. A requirement's `check` is a
+    command that must succeed too.
     """
 
     cls: str = msgspec.field(name="class")
@@ -66,6 +69,7 @@ class ResourceRef(msgspec.Struct, frozen=True, omit_defaults=True):
     stop: str = "Stop"
     running: str = ""
     replicated: bool = False
+    check: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.cls} {self.key}"
@@ -214,6 +218,9 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     can run or stop. `paused_for` is the node that paused it for a restart, and is to resume it. It did so at
     `paused_at`, in seconds since the Unix epoch. `proven` names the resources that have worked on some node. `restart`
     is set by an operator, until the owner has stopped the service. Only a replicated service has a `roster`.
+
+    `failure` says why the owner's run has ended, unless that was planned. `moved` describes the last move that has
+    followed a failure, at `moved_at`. `fence_waiver` says why a failed stop has no `escalate`.
     """
 
     owner: str = ""
@@ -235,6 +242,10 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     proven: tuple[str, ...] = ()
     restart: bool = False
     roster: Roster | None = None
+    failure: str = ""
+    moved: str = ""
+    moved_at: float = 0.0
+    fence_waiver: str = ""
 
     def is_owned_by(self, node: str) -> bool:
         """Return whether a node has claimed the service, and has not confirmed its stop."""
@@ -248,16 +259,23 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the state without a pause, after which all nodes probe again."""
         return msgspec.structs.replace(self, paused=False, paused_for="", paused_at=0.0, epoch=self.epoch + self.paused)
 
-    def ended(self) -> State:
+    def ended(self, failure: str = "") -> State:
         """Return the state once the service is known to be stopped on its owner."""
-        resources = self.resources if self.blocked else ()
-        return msgspec.structs.replace(self, active=False, unguarded=False, restart=False, resources=resources)
+        state = msgspec.structs.replace(self, active=False, unguarded=False, restart=False, failure=failure)
+        return msgspec.structs.replace(state, resources=self.resources if self.blocked else ())
+
+    def following(self, before: State, wall_time: float) -> State:
+        """Return a state that replaces `before`, with the last move after a failure, which this may be."""
+        failure = f"{before.owner} was lost" if before.active else before.failure
+        if self.owner == before.owner or not failure:
+            return msgspec.structs.replace(self, moved=before.moved, moved_at=before.moved_at)
+        moved = f"from {before.owner} to {self.owner}, because {failure}"
+        return msgspec.structs.replace(self, moved=moved, moved_at=wall_time)
 
     def unblocked(self) -> State:
         """Return the state without its failed stops."""
-        return msgspec.structs.replace(
-            self, blocked={}, escalate=False, resources=self.resources if self.active else ()
-        )
+        resources = self.resources if self.active else ()
+        return msgspec.structs.replace(self, blocked={}, escalate=False, fence_waiver="", resources=resources)
 
     def blocking(self, node: str, problem: str, resources: tuple[ResourceRef, ...], escalate: bool = False) -> State:
         """Return the state after a stop of these resources has failed on a node."""
@@ -273,7 +291,7 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def after_fencing(self, node: str) -> State:
         """Return the state once the node whose stop failed has been fenced. If it is still alive, it probes again."""
-        state = self.ended() if self.owner == node else self
+        state = self.ended(f"its stop failed, and {node} was fenced") if self.owner == node else self
         return msgspec.structs.replace(state.unblocked(), fenced=node, epoch=self.epoch + 1)
 
     def retired(self) -> State | None:
@@ -421,6 +439,14 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
     generation: int = 0
 
 
+class Fenced(msgspec.Struct, frozen=True):
+    """A fencing of a node, which was in the view as `boot_id` unless that is None."""
+
+    definition_id: str
+    boot_id: str | None
+    detail: str
+
+
 class Event(msgspec.Struct, frozen=True):
     """An entry of a service's history. `at` is in seconds since the Unix epoch, by the clock of `node`."""
 
@@ -429,6 +455,9 @@ class Event(msgspec.Struct, frozen=True):
     event: str
     detail: str = ""
 
+
+ORDERED = "it was ordered to"
+"""The `stop_cause` that a guard reports for a *stop* order. Its component knows the reason for that order."""
 
 Mode = Literal["run", "keep", "stop", "leave"]
 """*keep* tolerates resources that were found active until the deadline. *leave* suspends all management."""

@@ -21,6 +21,8 @@ ACTIVITY = {
     "blocked": "could not stop it",
 }
 
+ONLY_A_STOP = "an operator asked only for a stop"
+
 
 @dataclass(frozen=True)
 class Situation:
@@ -31,7 +33,7 @@ class Situation:
     stop; it is None while that is unknown. `fenceable` are the nodes that have a fence device. `restart_overdue` means
     that a pause for a restart has lasted longer than a restart should. While the cluster is `held` after a restore, the
     definition and the state may be out of date, so they cause no start, stop or fencing. `addresses` and
-    `generation` are those of `Replication`.
+    `generation` are those of `Replication`. `recent_move` is the state's `moved`, unless that was long ago.
     """
 
     name: str
@@ -48,6 +50,7 @@ class Situation:
     held: bool = False
     addresses: dict[str, str] = field(default_factory=dict)
     generation: int = 0
+    recent_move: str = ""
 
     @cached_property
     def replication(self) -> Replication | None:
@@ -190,11 +193,10 @@ class Situation:
             return "the service is paused"
         if self.held:
             return "the cluster is held"
-        if state.stopped or not state.escalate:
-            return (
-                "an operator asked only for a stop, a restart or an edit, a resource is misconfigured, "
-                "or the node runs an older release"
-            )
+        if state.stopped or not self.defined:
+            return ONLY_A_STOP
+        if not state.escalate:
+            return state.fence_waiver or "a node of an older release has ruled that out"
         if len(state.blocked) > 1:
             return "the stop has failed on several nodes"
         if state.fenced:

@@ -112,6 +112,8 @@ def state_attribute(description: Values) -> str:
 
 def interpret(ref: ResourceRef, description: Values, values: Values, operation: Operation) -> tuple[Outcome, str]:
     """Return a resource's state and the reason."""
+    if operation == "require" and not ref.running:
+        return _read_unit_requirement(values) if is_unit(ref) else _read_state(description, values)
     if operation == "require":
         outcome, _ = _evaluate(ref, description, values)
         verdict = "is false" if outcome == "stopped" else "cannot be evaluated"
@@ -132,6 +134,16 @@ def interpret(ref: ResourceRef, description: Values, values: Values, operation: 
     if outcome == "stopped" and (is_unit(ref) or is_agent(ref)) and state[0] != "stopped":
         return "failed", reason  # It is active, although not in the state that the expression asks for.
     return outcome, reason
+
+
+def _read_unit_requirement(values: Values) -> tuple[Outcome, str]:
+    """Only a unit that has failed is certainly lost, because a restart passes through all other states."""
+    state = values["ActiveState"]
+    if state in RUNNING:
+        return "running", ""
+    if state in ("activating", "deactivating") and values["SubState"] != "auto-restart":
+        return "unknown", ""
+    return "stopped" if state == "failed" else "failed", f"it is {state} ({values['SubState']})"
 
 
 def _evaluate(ref: ResourceRef, description: Values, values: Values) -> tuple[Outcome, str]:

@@ -37,6 +37,9 @@ TEARDOWN_TIMEOUT_SECONDS = 5.0
 
 HELPER_TIMEOUT_SECONDS = 5.0
 
+CHECK_TIMEOUT_SECONDS = 5.0
+"""How long the `check` of a requirement may take."""
+
 MAX_REQUEST_BYTES = 64
 
 
@@ -137,6 +140,10 @@ class Worker:
             return Result(request.number, "stopped")
         values = await resource.read(probe=operation in ("probe", "verify"))
         outcome, reason = interpret(ref, resource.description, values, operation)
+        if outcome == "running" and ref.check:
+            result = await asyncio.to_thread(covey.run_command, ref.check, timeout=CHECK_TIMEOUT_SECONDS)
+            if result.code:
+                return Result(request.number, "failed", f"its check failed with {result.reason}")
         if is_unit(ref):
             observation = observe_unit(ref, values)
         else:

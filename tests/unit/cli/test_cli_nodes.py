@@ -91,7 +91,7 @@ def test_undefine_requires_confirmation(covey, nodes) -> None:
     assert "--yes" in result.stderr
     assert nodes.calls == []
     assert covey("node", "undefine", "2", "--yes").exit_code == 0
-    assert nodes.calls == [("dcm", "node_undefine", {"number": 2})]
+    assert nodes.calls[-1] == ("dcm", "node_undefine", {"number": 2})
 
 
 def test_verdict_prints_text_and_json(covey, nodes) -> None:
@@ -148,7 +148,7 @@ def test_move_waits_and_prints_each_step(covey, nodes) -> None:
     result = covey("node", "move", "--to", "B", "-o", "json")
     assert json.loads(result.stdout)["data"] == {"from": "A", "to": "B", "ms": 250.0, "steps": STEPS}
     arguments = {"to": "B", "force": False, "wait": False, "number": None}
-    assert [call for call in nodes.calls if call[1] != "node_moving"] == [("dcm", "node_move", arguments)]
+    assert [call for call in nodes.calls if call[1] == "node_move"] == [("dcm", "node_move", arguments)]
     lines = covey("node", "move", "--to", "B", "--no-wait").stdout.splitlines()
     assert lines[:3] == ["from  A", "to    B", "ms    8"]
     assert lines[4].split()[:2] == ["m1", "6"]

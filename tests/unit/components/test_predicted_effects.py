@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 import pytest
@@ -21,7 +22,10 @@ def predicted(definition: Definition, version: int = 3, **flags: Any) -> list[tu
     state = State("n1", 7, BEFORE.fingerprint, active=True, resources=BEFORE.resources, **flags)
     members = {"n1": Member({"web": Status("running", BEFORE.fingerprint)}, version=version)}
     situation = Situation("web", definition, state, members, "n1")
-    return [(each.action, each.certain, each.note) for each in predict(BEFORE, situation)]
+    return [
+        (each.action, each.certain, each.note)
+        for each in predict(dataclasses.replace(situation, definition=BEFORE), situation)
+    ]
 
 
 @pytest.mark.parametrize(

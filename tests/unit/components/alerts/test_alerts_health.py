@@ -72,7 +72,7 @@ class Evaluating:
 
 
 def nodes(state: str) -> Listing:
-    return node_listing([NodeAssessment(2, "n2", state, "")])
+    return node_listing([NodeAssessment(2, "n2", state, "")], {})
 
 
 def service(state: str, enabled: bool = True) -> Listing:

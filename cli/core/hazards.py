@@ -1,0 +1,173 @@
+"""Announces the hazards of a command before it acts, or with `--if-safe` refuses it.
+
+A *hazard* is a lasting outage that is not the command's purpose: the registry loses its quorum, a failover service has
+nowhere to run, or the commits of a replicated service wait.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator, Collection, Iterable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Any, Literal
+
+import click
+
+from ...errors import CoveyError, Failed, NoService, Refused
+from .output import print_note, print_warning
+from .session import Session
+
+if TYPE_CHECKING:
+    from ...components.interfaces.cluster_file import Effect
+    from ...components.interfaces.health import ClusterStatus
+
+Loss = Literal["node", "server", "services", "standby"]
+"""What a command takes from a node: everything, its registry server, its part in failover, or only its services."""
+
+COUNTDOWN_SECONDS = 10.0
+
+PREDICT_TIMEOUT_SECONDS = 5.0
+"""After this the effects count as unknown, since a command must also work in a cluster that does not."""
+
+LOCK_NAME = "covey.restart"
+"""Held while a node restarts or leaves, so that two commands at the same time do not each rely on the other's node."""
+
+LOCK_TTL_SECONDS = 10.0
+"""A node that has left cannot release the lock, so the next command waits this long."""
+
+IDLE_STATES = ("undefined", "offline", "failed")
+"""The states of a node in which it runs neither the registry nor failover."""
+
+EFFECT_PHRASES = {"run": "run an action", "pending_restart": "need a restart", "block_commits": "make commits wait"}
+
+if_safe_option = click.option(
+    "--if-safe",
+    is_flag=True,
+    help="Refuse (exit code 5) if this would cost the quorum, leave a service nowhere to run or make commits wait.",
+)
+
+
+def describe_action(effect: Effect) -> str:
+    """Return words such as "will stop"."""
+    verb = "will" if effect.certain else "may"
+    destination = f", probably to {effect.to}" if effect.to else ""
+    return f"{verb} {EFFECT_PHRASES.get(effect.action, effect.action)}{destination}"
+
+
+def describe_effects(effects: Iterable[Effect]) -> list[str]:
+    """Return a sentence for each effect."""
+    return [": ".join(filter(None, [f"{e.service} on {e.node} {describe_action(e)}", e.note])) for e in effects]
+
+
+def describe_lost_quorum(status: ClusterStatus, name: str) -> str:
+    """Return why the registry would be unavailable without a node, or ""."""
+    voters = status.voters()
+    missing = [node.name for node in status.nodes if node.state != "online" or not voters.get(node.name)]
+    missing = [each for each in missing if each in voters and each != name]
+    if name not in voters or status.has_quorum_without({name, *missing}):
+        return ""
+    if len(voters) == 1:
+        return f"{name} is the only registry server"
+    cause = f"it already lacks {', '.join(missing)}" if missing else f"it has only {len(voters)} servers"
+    return f"the registry would lose its quorum without {name}, because {cause}"
+
+
+async def announce(hazards: Sequence[str], if_safe: bool) -> None:
+    """Raise Refused with `if_safe`. Otherwise warn, and on a terminal give the user time to cancel."""
+    import asyncio
+
+    if hazards and if_safe:
+        raise Refused(f"this is not safe: {'; '.join(hazards)}", "nothing was changed; see `covey cluster status`")
+    for hazard in hazards:
+        print_warning(hazard)
+    if hazards and sys.stdin.isatty():
+        print_note(f"going ahead in {COUNTDOWN_SECONDS:g} s; press Ctrl-C to cancel")
+        await asyncio.sleep(COUNTDOWN_SECONDS)
+
+
+@asynccontextmanager
+async def guarding(
+    session: Session, if_safe: bool, loss: Loss, nodes: Collection[int | str | None]
+) -> AsyncIterator[None]:
+    """Announce the hazards of a block that takes something from nodes, given by number or name. None is the local one.
+
+    Afterwards, raise Failed if the stop of a service has failed on one of them meanwhile.
+    """
+    status = await session.dcm().cluster_status()
+    wanted = {str(session.bus.node.number if node is None else node) for node in nodes}
+    numbers = {node.name: node.number for node in status.nodes if not wanted.isdisjoint((node.name, str(node.number)))}
+    is_local = session.bus.node.number in numbers.values()
+    async with AsyncExitStack() as stack:
+        hazards: list[str] = []
+        effects: list[Effect] = []
+        if if_safe and status.quorate:
+            await _take_turn(session, stack, can_release=not (is_local and loss == "node"))
+            status = await session.dcm().cluster_status()
+        if status.quorate:
+            hazards, effects = await _predict(session, status, loss, list(numbers))
+        elif if_safe and not (is_local and status.node_state in IDLE_STATES):
+            hazards = ["this node has no quorum, so the effects are unknown"]
+        session.restart_timeout(session.timeout + COUNTDOWN_SECONDS)
+        await announce(hazards, if_safe)
+        session.restart_timeout(session.timeout)
+        session.warnings += hazards if session.settings.output in ("json", "yaml") else ()
+        failures: list[str] = []
+        for name in numbers.keys() & {effect.node for effect in effects}:
+            await _follow_stops(session, stack, name, failures)
+        yield
+    if failures:
+        raise Failed("; ".join(failures), "see `covey failover ls` on another node")
+
+
+async def _take_turn(session: Session, stack: AsyncExitStack, *, can_release: bool) -> None:
+    from ...components.client.connection import connect
+
+    bus = await stack.enter_async_context(connect(session.settings.state_directory))
+    lock = bus.lock(LOCK_NAME, ttl=LOCK_TTL_SECONDS, value=bus.node.name)
+    session.timeout_message = f"another command holds the lock {LOCK_NAME}; nothing was changed"
+    await lock.acquire()
+
+    async def end(kind: type[BaseException] | None, *_: object) -> None:
+        await (lock.release() if can_release or kind is Refused else lock.abandon())
+
+    stack.push_async_exit(end)
+
+
+async def _predict(
+    session: Session, status: ClusterStatus, loss: Loss, names: list[str]
+) -> tuple[list[str], list[Effect]]:
+    """Return the hazards, and all effects on failover services."""
+    from ...components.failover.interface import call_failover
+    from ...components.failover.model.messages import SERVICES
+
+    others = [node.number for node in status.nodes if node.state == "online" and node.name not in names]
+    has_quorum_to_lose = loss == "server" or (loss == "node" and others)
+    hazards = [text for name in names if has_quorum_to_lose and (text := describe_lost_quorum(status, name))]
+    arguments: dict[str, Any] = {"standby" if loss == "standby" else "absent": [] if loss == "server" else names}
+    timeout = min(PREDICT_TIMEOUT_SECONDS, session.remaining_seconds / 3)
+    try:
+        if not (await session.registry(timeout=timeout).ls(prefix=SERVICES, limit=1, consistency="stale")).items:
+            return hazards, []
+        for node in (None, *others):  # Failover may be blocked on some nodes.
+            with suppress(NoService):
+                failover = call_failover(session, node=node, timeout=timeout)
+                effects = await failover.predict(loses_quorum=bool(hazards), **arguments)
+                return hazards + describe_effects(each for each in effects if each.is_hazard), effects
+        problem = "no node runs the failover component"
+    except CoveyError as error:
+        problem = error.message
+    return [*hazards, f"the effects on failover services are unknown: {problem}"], []
+
+
+async def _follow_stops(session: Session, stack: AsyncExitStack, node: str, failures: list[str]) -> None:
+    """Collect the failed stops that a node publishes. It cannot be asked once it has left, or has been fenced."""
+    import asyncio
+
+    async def follow() -> None:
+        async for event in events:
+            if event.body["phase"] == "blocked":
+                failure = f"the stop of {event.body['name']} failed on {node} ({event.body['problem']})"
+                failures.append(f"{failure}, so {node} is fenced if that is possible, or else the service is blocked")
+
+    events = await stack.enter_async_context(session.bus.subscribe("failover.service", node=node))
+    stack.callback(asyncio.create_task(follow()).cancel)

@@ -1,0 +1,143 @@
+"""What commands say before an outage, and what alerts and explanations say after one, on in-process nodes."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from covey.components.failover.component import mirror
+from covey.testing import clock, cluster
+from support.failover.devices import Devices
+from support.failover.flags import failover
+from support.failover.hosted_flags import start_flags
+from support.failover.ledger import ledger
+from support.failover.pumps import SERVICE, pumps, wait_for_state
+from support.nodes.hosted_commands import with_commands
+
+__all__ = ["clock", "cluster", "ledger", "pumps", "start_flags"]  # fixtures
+
+pytestmark = pytest.mark.slow
+
+
+def apply(node, text):
+    return node.call("dcm", "cluster_apply", text=text, timeout=60)
+
+
+def three_servers(cluster, controller):
+    nodes = with_commands(cluster(3, controllers={controller: {}}))
+    for number in (2, 3):
+        nodes[1].call("dcm", "registry_define_server", number=number, timeout=60)
+        nodes[1].wait("a vote", lambda status, n=number: status["registry"]["servers"][n - 1]["state"] == "follower")
+    return nodes
+
+
+def refusal(node, *words):
+    refused = node.covey(*words, "--if-safe", "-o", "json")
+    assert refused.code == 5, refused
+    return refused.error["message"]
+
+
+def fired(node, name):
+    """Return the values with which a condition has fired, for each of its alerts."""
+    records = node.call("resources", "condition_show", name=name)["records"]
+    return [record["last"][-1]["values"] for record in records if record["state"] == "fired"]
+
+
+def until(node, holds, seconds=30):
+    for _ in range(seconds):
+        if result := holds():
+            return result
+        node.clock.advance("1s")
+    raise AssertionError(node.call("resources", "condition_ls"))
+
+
+def test_hazards_are_refused_or_announced_and_a_lost_quorum_is_explained(pumps, cluster, tmp_path: Path) -> None:
+    first, second, third = three_servers(cluster, "pumps")
+    apply(first, f"{SERVICE}    nodes: [n1, n2]\n")
+    assert wait_for_state(first, "running") == "n1"
+    failover(first, "standby", "n2", "--if-safe")
+    nowhere = "water on n1 will stop: no node can run it now"
+    (tmp_path / "c.yaml").write_text(f"{SERVICE}    nodes: [n2]\n")
+    for words in ("failover standby n1", "plugin block failover --reason x", f"cluster apply {tmp_path}/c.yaml"):
+        assert nowhere in refusal(first, *words.split())
+    assert first.covey("node", "offline", "n3", "--if-safe").code == 0
+    message = refusal(second, "node", "offline")
+    assert "without n2, because it already lacks n3; water on n1 will stop: it needs the quorum" in message
+    assert pumps.journal == ["Start n1"]
+
+    warned = second.covey("node", "offline", "--wait", "-o", "json")
+    assert warned.code == 0 and "water on n1 will stop" in str(json.loads(warned.out)["warnings"])
+    (alert,) = until(first, lambda: [each for each in first.call("resources", "health_alerts_local") if each["last"]])
+    values = alert["last"][-1]["values"]
+    assert "stopped on all nodes without a quorum: water" in values["Reason"]
+    assert f"`covey registry force {first.state}`" in values["Hint"]
+    assert pumps.running == set()
+    for words in (["ls"], ["why", "water"]):
+        shown = first.covey("failover", *words)
+        assert shown.code == 6 and "it has stopped here" in shown.out
+        assert "may be outdated" in shown.err and "covey registry force" in shown.err
+    assert third.covey("node", "offline", "--if-safe").code == 0, "it is offline already"
+
+
+def test_a_node_whose_copy_the_commits_need_is_kept(ledger, cluster) -> None:
+    ledger.create("n1", ["a"], "primary")
+    first, _, _ = with_commands(cluster(3, controllers={"ledger": {}}))
+    apply(first, "covey: 1\nfailover:\n  db:\n    replicated: {class: Ledger, key: main, copies: 3}\n")
+    until(first, lambda: first.call("failover", "ls")[0]["replication"]["commits_wait"] is False, 60)
+    assert "db on n1 may make commits wait: they need 3 copies" in refusal(first, "node", "offline", "n3")
+    assert first.call("failover", "predict", standby=["n3"]) == [], "its replica runs on while it is needed"
+
+
+def test_a_lost_requirement_is_the_cause_of_a_stop_and_of_an_alert(start_flags, monkeypatch) -> None:
+    flags = start_flags(2)
+    first, _ = flags.cluster
+    for node in ("n1", "n2"):
+        (flags.folder / f"on/{node}.link").touch()
+    link = {"class": "Flag", "key": "link", "check": ["test", "-d", str(flags.folder)]}
+    failover(first, "define", flags.file(requires=[link], lease="10m"))
+    flags.wait(first, "running", "n1")
+    flags.wait_standby(first, "n2")
+    assert first.call("dcm", "cluster_dump")["failover"]["web"]["requires"] == [link]
+    unmet = flags.file(requires=[link, {"class": "Flag", "key": "query"}], lease="10m")
+    assert "web on n1 will stop: no node can run it now" in refusal(first, "failover", "define", unmet)
+    assert failover(first, "move", "web", "--to", "n2")["moved"] == ""
+
+    (flags.folder / "on/n2.link").unlink()
+    cause = "because a requirement was lost (Flag link: Running is false)"
+    assert until(first, lambda: fired(first, "service-moved"))[0]["Moved"] == f"from n2 to n1, {cause}"
+    flags.wait(first, "running", "n1")
+    stops = [each["detail"] for each in first.call("failover", "history") if each["event"] == "stopped"]
+    assert [detail.partition(", ")[2] for detail in stops] == ["because an operator moved it", cause]
+    monkeypatch.setattr(mirror, "RECENT_MOVE_SECONDS", 1.0)
+    until(first, lambda: not fired(first, "service-moved"))
+
+
+def test_a_service_without_a_spare_is_unprotected_unless_that_is_planned(pumps, cluster) -> None:
+    first, _, _ = three_servers(cluster, "pumps")
+    apply(first, f"{SERVICE}    nodes: [n1, n2]\nconditions: {{service-unprotected: {{for: 5s}}}}\n")
+    assert wait_for_state(first, "running") == "n1"
+    first.call("dcm", "node_offline", number=2)
+    assert "bring back the registry server on n2" in str(until(first, lambda: fired(first, "service-unprotected")))
+    first.call("failover", "standby", name="n2")
+    until(first, lambda: not fired(first, "service-unprotected"))
+
+
+def test_a_command_that_gets_a_node_fenced_says_so_and_the_alerts_follow(pumps, cluster, tmp_path: Path) -> None:
+    (first, second), devices = with_commands(cluster(2, controllers={"pumps": {}})), Devices(tmp_path)
+    (tmp_path / "broken.bmc").touch()
+    fencing = json.dumps({"bmc": devices.entry("bmc", ["n2"], monitor="1h")})
+    apply(first, f"{SERVICE}    nodes: [n2, n1]\n    kill: false\nfencing: {fencing}\n")
+    assert wait_for_state(first, "running") == "n2"
+    until(first, lambda: fired(first, "fence-device-broken"), 5)
+    (tmp_path / "broken.bmc").unlink()
+    pumps.stuck.add("n2")
+    failed = second.covey("node", "offline", "--wait")
+    assert failed.code == 1 and "the stop of water failed on n2" in failed.err and "n2 is fenced" in failed.err
+    assert until(first, lambda: fired(first, "node-fenced"))[0]["Fenced"] == "n1 fenced n2, turned off by bmc"
+    until(first, lambda: not fired(first, "fence-device-broken"), 5)
+    pumps.stuck.clear()
+    pumps.running.discard("n2")
+    second.call("dcm", "node_online")
+    until(first, lambda: not fired(first, "node-fenced"))
+    assert first.call("registry", "ls", prefix="/failover-fenced/")["items"] == []
