@@ -105,15 +105,15 @@
 
     - name: Apply the cluster settings
       ansible.builtin.command:
-        cmd: "{{ covey }} -o json cluster apply -"
+        cmd: "{{ covey }} -o json cluster apply - --if-safe"
         stdin: "{{ lookup('ansible.builtin.file', covey_settings | default('cluster.yaml')) }}"
       run_once: true
       register: applied
       changed_when: applied.rc == 0 and (applied.stdout | from_json).data.changed
 
   handlers:
-    # One node at a time, so that the registry keeps its quorum.
+    # This keeps the node's services running, and fails if the registry would lose its quorum.
     - name: Restart covey
-      ansible.builtin.shell: systemctl restart covey && {{ covey }} --timeout 3m cluster wait-for online
+      ansible.builtin.command: "{{ covey }} node restart --if-safe"
       throttle: 1
       when: started is not changed

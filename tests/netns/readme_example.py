@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
-from support.nodes.debian_cluster import ROOT, Hosts, debian_cluster, on_all, unavailable, wait_for
+from support.nodes.debian_cluster import ROOT, Hosts, debian_cluster, manual, on_all, unavailable, wait_for
+from support.nodes.web_clients import WEBHOOK_URL, Observations, web_clients
 
 pytestmark = pytest.mark.skipif(bool(unavailable()), reason=unavailable())
 
 ADDRESS = "10.0.0.100"
 SITE = "/etc/nginx/sites-enabled/shop"
+FETCH = "curl -s -H 'Host: shop.example' http://localhost/"
+RESPONSE = {"webhook": {"url": WEBHOOK_URL}, "on": "both", "built_in_conditions": True}
 
 
 def apply(hosts: Hosts, status: int, text: str) -> tuple[int, str]:
-    site = f'server {{ listen 80; server_name localhost {ADDRESS}; return {status} "{text} $hostname"; }}\n'
+    site = f'server {{ listen 80; server_name shop.example; return {status} "{text} $hostname"; }}\n'
     (hosts[0].files / "root/shop.conf").write_text(site)
     return hosts[0].attempt("covey cluster apply cluster.yaml --wait")
 
@@ -25,7 +30,16 @@ def apply(hosts: Hosts, status: int, text: str) -> tuple[int, str]:
 def fetch(hosts: Hosts) -> str:
     """Return what a client gets from the service's address."""
     command = [*hosts[0].enter_client, "curl", "--silent", "--noproxy", "*", "--max-time", "1", f"http://{ADDRESS}/"]
+    command += ["--header", "Host: shop.example"]
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+
+def alerts(seen: Observations, condition: str) -> list[dict]:
+    return [each["values"] for each in seen.alerts if (each["condition"], each["state"]) == (condition, "fired")]
+
+
+def wait_for_spares(hosts: Hosts) -> None:
+    wait_for(lambda: hosts[0].attempt("covey failover why shop")[1].count("can take it over") == 2, "two spares")
 
 
 def holders(hosts: Hosts) -> Hosts:
@@ -37,7 +51,15 @@ def hosts() -> Iterator[Hosts]:
     (cluster_file,) = re.findall(r"^covey: 1\n.*?(?=^```)", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
     with debian_cluster() as hosts:
         (hosts[0].files / "root/cluster.yaml").write_text(cluster_file.replace("192.0.2.100", ADDRESS))
+        (hosts[0].files / "root/alerts.yaml").write_text(json.dumps({"covey": 1, "responses": {"hook": RESPONSE}}))
+        hosts[0].run("covey cluster apply alerts.yaml")
         yield hosts
+
+
+@pytest.fixture
+def seen(hosts: Hosts) -> Iterator[Observations]:
+    with web_clients(hosts, 80, "/", ADDRESS) as observations:
+        yield observations
 
 
 def test_every_host_has_the_site_and_one_has_the_address(hosts: Hosts) -> None:
@@ -47,7 +69,7 @@ def test_every_host_has_the_site_and_one_has_the_address(hosts: Hosts) -> None:
     wait_for(lambda: fetch(hosts).startswith("shop"), "the address")
     (holder,) = holders(hosts)
     assert fetch(hosts) == f"shop {holder.name}"
-    assert on_all(hosts, "curl -s http://localhost/") == [f"shop {host.name}" for host in hosts]
+    assert on_all(hosts, FETCH) == [f"shop {host.name}" for host in hosts]
 
 
 def test_an_edit_by_hand_is_undone(hosts: Hosts) -> None:
@@ -61,11 +83,81 @@ def test_a_site_that_fails_the_check_is_taken_back(hosts: Hosts) -> None:
     print(output)
     assert code == 1 and "halted" in output
     served = [f"shop {host.name}" for host in hosts]
-    wait_for(lambda: on_all(hosts, "curl -s http://localhost/") == served, "the earlier site")
+    wait_for(lambda: on_all(hosts, FETCH) == served, "the earlier site")
     assert on_all(hosts, f"grep -c broken {SITE} || true") == ["0", "0", "0"]
 
 
+def test_the_address_stays_during_a_reload_and_a_slow_restart(hosts: Hosts, seen: Observations) -> None:
+    (holder,) = holders(hosts)
+    drop_in = "/etc/systemd/system/nginx.service.d/slow.conf"
+    holder.run(f"mkdir -p $(dirname {drop_in}); printf '[Service]\\nExecStartPre=/bin/sleep 13\\n' >{drop_in}")
+    holder.run("systemctl daemon-reload; for i in $(seq 15); do systemctl reload nginx; sleep 0.2; done")
+    holder.run(f"systemctl restart nginx; rm {drop_in}; systemctl daemon-reload")
+    holder.run("for i in 1 2 3; do systemctl restart nginx; sleep 1; done")
+    assert "stopped" not in holder.run("covey failover history shop")
+    assert (holders(hosts), seen.alerts) == ([holder], [])
+
+
+def test_the_hosts_reboot_in_turn_without_an_outage_or_an_alarm(hosts: Hosts, seen: Observations) -> None:
+    leave, come_back = manual("Maintain a host", "failover.md")
+    moves = 0
+    for host, following in zip(hosts, [*hosts[1:], hosts[0]], strict=True):
+        moves += holders(hosts) == [host]
+        host.run(leave)
+        code, output = following.attempt("covey node offline --if-safe")
+        assert code == 5 and "shop on" in output
+        host.attempt("systemctl poweroff")
+        wait_for(lambda host=host: not Path(f"/proc/{host.pid}").exists(), "the shutdown")
+        host.power_off()
+        host.power_on()
+        wait_for(lambda host=host: host.attempt("systemctl is-active covey")[0] == 0, "the boot")
+        host.run(come_back)
+    print(f"{moves} moves, and outages of {seen.outages()} s")
+    assert len(seen.outages()) <= moves and max(seen.outages(), default=0) < 10
+    assert {alert["condition"] for alert in seen.alerts} <= {"registry-at-risk"}
+
+
+@pytest.mark.parametrize("signal", ["KILL", "STOP"])
+def test_the_address_leaves_an_nginx_that_dies_or_hangs(hosts: Hosts, seen: Observations, signal: str) -> None:
+    wait_for_spares(hosts)
+    (holder,) = holders(hosts)
+    holder.run(f"systemctl kill --signal={signal} nginx")
+    lost_at = time.monotonic()
+    wait_for(lambda: fetch(hosts) not in ("", f"shop {holder.name}"), "the move")
+    print(f"the site was unavailable for {time.monotonic() - lost_at:.1f} s")
+    assert holder not in holders(hosts)
+    assert "because a requirement was lost (Service nginx" in holder.run(
+        "covey failover history shop | grep stopped | tail -1"
+    )
+    if signal == "KILL":  # The alert then lasts for ten minutes.
+        assert f"from {holder.name}" in wait_for(lambda: alerts(seen, "service-moved"), "the alert")[0]["Moved"]
+    holder.run("systemctl kill --signal=KILL nginx || true; systemctl restart nginx")
+
+
+def test_the_orphans_of_a_crashed_agent_are_killed_and_earlier_daemons_are_not(hosts: Hosts) -> None:
+    host = hosts[0]
+    (host.files / "root/own.conf").write_text("pid /run/own.pid; events {} http { server { listen 8081; } }")
+    agents = {
+        "first": {"agent": "ocf:heartbeat:anything", "parameters": {"binfile": "/bin/sleep", "cmdline_options": "999"}},
+        "own": {"agent": "ocf:heartbeat:nginx", "parameters": {"configfile": "/root/own.conf", "port": 8081}},
+    }
+    settings = json.loads(host.run("covey cluster dump -o json"))["data"]
+    settings["controllers"]["ocf"]["options"]["agents"] |= agents
+    resources = [{"class": "OcfHeartbeatAnything", "key": "first"}, {"class": "OcfHeartbeatNginx", "key": "own"}]
+    settings["failover"]["pair"] = {"nodes": [host.name], "resources": resources}
+    (host.files / "root/pair.yaml").write_text(json.dumps(settings))
+    host.run("covey cluster apply pair.yaml")
+    wait_for(lambda: "pair is running" in host.run("covey failover why pair"), "the service")
+    first, master = host.run("pgrep -fx '/bin/sleep 999'; cat /run/own.pid").split()
+    host.run(f"kill -KILL {master}")
+    wait_for(lambda: host.run("covey failover history pair").count("started") == 2, "the restart")
+    assert host.run("pgrep -fx '/bin/sleep 999'") == first
+    assert host.run("covey failover history pair").count("  failed  ") == 1
+    host.run("covey failover undefine pair --yes")
+
+
 def test_another_host_takes_the_address_over(hosts: Hosts) -> None:
+    wait_for_spares(hosts)
     (holder,) = holders(hosts)
     survivors = [host for host in hosts if host is not holder]
     holder.power_off()
@@ -74,3 +166,18 @@ def test_another_host_takes_the_address_over(hosts: Hosts) -> None:
     print(f"the address was unavailable for {time.monotonic() - lost_at:.1f} s")
     (successor,) = holders(survivors)
     assert answer == f"shop {successor.name}"
+
+
+def test_a_lone_survivor_serves_again_by_following_its_alert(hosts: Hosts, seen: Observations) -> None:
+    running = [host for host in hosts if Path(f"/proc/{host.pid}").exists()]
+    (holder,) = holders(running)
+    (survivor,) = (host for host in running if host is not holder)
+    holder.power_off()
+    (values,) = wait_for(lambda: alerts(seen, "quorum-lost"), "the alert")
+    print(values, survivor.attempt("covey failover ls; true")[1], sep="\n")
+    assert values["Reason"].endswith(": shop")
+    stop, force, start = re.findall(r"`(.*?)`", values["Hint"])[:3]
+    began_at = time.monotonic()
+    survivor.run(f"{stop}; {force} --yes; {start}")
+    assert wait_for(lambda: fetch(hosts), "the service") == f"shop {survivor.name}"
+    print(f"it served again after {time.monotonic() - began_at:.1f} s")

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -47,6 +48,12 @@ class Observations:
     def responses(self, host: DebianHost) -> list[Response]:
         return [response for response in self._responses if response.address == host.address]
 
+    def outages(self) -> list[float]:
+        """Return the length in seconds of each series of failed requests to the only address."""
+        served = [index for index, each in enumerate(self._responses) if each.status == 200]
+        gaps = [(before, after) for before, after in pairwise(served) if after > before + 1]
+        return [self._responses[after].time - self._responses[before].time for before, after in gaps]
+
     def failures(self, host: DebianHost) -> list[Response]:
         return [response for response in self.responses(host) if response.status != 200]
 
@@ -63,10 +70,10 @@ class Observations:
 
 
 @contextmanager
-def web_clients(hosts: list[DebianHost], port: int, path: str) -> Iterator[Observations]:
-    """Request a path from each host, and receive webhooks at `WEBHOOK_URL`."""
+def web_clients(hosts: list[DebianHost], port: int, path: str, address: str = "") -> Iterator[Observations]:
+    """Request a path from each host, or else from `address`, and receive webhooks at `WEBHOOK_URL`."""
     command = [*hosts[0].enter_client, sys.executable, "-m", __name__, str(port), path]
-    command += [host.address for host in hosts]
+    command += [address] if address else [host.address for host in hosts]
     observations, pipe = Observations(), subprocess.PIPE
     with subprocess.Popen(command, cwd=Path(__file__).parents[2], stdin=pipe, stdout=pipe, text=True) as child:
         reader = threading.Thread(target=observations.read, args=(child.stdout,))

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from covey.bus.messages import NodeInfo
-from support.status import cluster_status, node_definition, node_status
+from support.status import cluster_status, node_definition, node_status, registry_keys
 
 NODES = [node_status(1), node_status(2, "offline", name="db"), node_status(3, name="db")]
 
@@ -16,6 +16,7 @@ NODES = [node_status(1), node_status(2, "offline", name="db"), node_status(3, na
 def nodes(bus: Any) -> Any:
     bus.responses["dcm", "node_ls"] = NODES
     bus.responses["dcm", "cluster_status"] = cluster_status(NODES)
+    bus.responses["registry", "ls"] = registry_keys()
     bus.responses["dcm", "node_show"] = lambda number: NODES[number - 1]
     return bus
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from covey.errors import NoQuorum, Refused
 from support.registry import results
-from support.status import node_status, server_status
+from support.status import cluster_status, node_status, server_status
 
 CHANGED = {"index": 9, "servers": [1], "learners": [2], "stopped": []}
 
@@ -65,10 +65,11 @@ def test_command_sends_its_request_and_lists_the_servers(
     words: list[str], verb: str, arguments: dict[str, Any], covey, bus
 ) -> None:
     bus.responses["dcm", verb] = CHANGED
+    bus.responses["dcm", "cluster_status"] = cluster_status(quorate=False)
     bus.responses["registry", "status"] = registry_status("primary", "learner", lag=3)
     result = covey("registry", *words)
     assert result.exit_code == 0, result.output
-    assert bus.calls[0] == ("dcm", verb, arguments)
+    assert ("dcm", verb, arguments) in bus.calls
     lines = [line.split() for line in result.stdout.splitlines()]
     assert lines == [
         ["SERVER", "STATE", "INCARNATION", "LAG"],

@@ -320,6 +320,18 @@ def test_a_standby_gets_the_values_and_proves_nothing() -> None:
     assert (host.log, host.outcomes) == (["set site"], [Outcome(absent=frozenset({"site"}))])
 
 
+def test_a_correction_waits_for_the_end_of_a_pause_instead_of_being_given_up() -> None:
+    state = {"active": True, "owner": "n1", "paused": True}
+    host = serving(managed=[ManagedResource("shop", "web", "Start", "Stop", state)], faults={"Reload"})
+    host.assign(site("new"))
+    host.run(60)
+    assert (host.log, host.node.given_up(), host.node.failing(host.now)) == (["set site"], {}, {})
+    host.faults.clear()
+    state["paused"] = False
+    host.run(5)
+    assert (host.live, host.items()) == ("new", {})
+
+
 def test_a_failure_holds_its_dependants_and_nothing_else() -> None:
     host = serving(faults={"refuse bad", "slow Unit"})
     host.run(1)
