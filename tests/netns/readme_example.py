@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.nodes.debian_cluster import ROOT, Hosts, debian_cluster, manual, on_all, unavailable, wait_for
+from support.nodes.debian_cluster import ROOT, Hosts, debian_cluster, manual, on_all, query, unavailable, wait_for
 from support.nodes.web_clients import WEBHOOK_URL, Observations, web_clients
 
 pytestmark = pytest.mark.skipif(bool(unavailable()), reason=unavailable())
@@ -85,6 +85,8 @@ def test_a_site_that_fails_the_check_is_taken_back(hosts: Hosts) -> None:
     served = [f"shop {host.name}" for host in hosts]
     wait_for(lambda: on_all(hosts, FETCH) == served, "the earlier site")
     assert on_all(hosts, f"grep -c broken {SITE} || true") == ["0", "0", "0"]
+    assert apply(hosts, 200, "shop")[0] == 0
+    wait_for(lambda: not any(each["fired"] for each in query(hosts[0], "condition ls")), "the end of the alert")
 
 
 def test_the_address_stays_during_a_reload_and_a_slow_restart(hosts: Hosts, seen: Observations) -> None:
@@ -147,7 +149,7 @@ def test_the_orphans_of_a_crashed_agent_are_killed_and_earlier_daemons_are_not(h
     settings["failover"]["pair"] = {"nodes": [host.name], "resources": resources}
     (host.files / "root/pair.yaml").write_text(json.dumps(settings))
     host.run("covey cluster apply pair.yaml")
-    wait_for(lambda: "pair is running" in host.run("covey failover why pair"), "the service")
+    wait_for(lambda: "started" in host.run("covey failover history pair"), "the service")
     first, master = host.run("pgrep -fx '/bin/sleep 999'; cat /run/own.pid").split()
     host.run(f"kill -KILL {master}")
     wait_for(lambda: host.run("covey failover history pair").count("started") == 2, "the restart")

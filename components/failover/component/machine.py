@@ -17,8 +17,8 @@ from typing import Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from ..model.messages import VERSION, Member, Mode, State, Status
-from ..model.placement import ONLY_A_STOP, Situation
+from ..model.messages import ONLY_A_STOP, VERSION, Member, Mode, State, Status
+from ..model.placement import Situation
 
 PREPARE_TIMEOUT_SECONDS = 1.0
 """How long a healthy owner goes on serving while its successor loads the controllers."""

@@ -204,6 +204,9 @@ class Roster(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.synced | self.joining
 
 
+ONLY_A_STOP = "an operator asked only for a stop"
+
+
 class State(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the cluster must remember about a service.
 
@@ -298,7 +301,8 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return what must outlast the definition: the knowledge that the service may still be running."""
         if not (self.active or self.blocked):
             return None
-        return msgspec.structs.replace(self.resumed(), stopped=False, escalate=False, target="", roster=None)
+        state = msgspec.structs.replace(self.resumed(), stopped=False, escalate=False, target="", roster=None)
+        return msgspec.structs.replace(state, fence_waiver=ONLY_A_STOP) if self.escalate else state
 
 
 Phase = Literal["probing", "stopped", "found", "starting", "running", "stopping", "blocked"]

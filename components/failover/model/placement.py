@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from .messages import Definition, Member, Mode, Order, State, Status
+from .messages import ONLY_A_STOP, Definition, Member, Mode, Order, State, Status
 from .replication import Replication
 
 ACTIVITY = {
@@ -20,8 +20,6 @@ ACTIVITY = {
     "stopping": "is stopping it",
     "blocked": "could not stop it",
 }
-
-ONLY_A_STOP = "an operator asked only for a stop"
 
 
 @dataclass(frozen=True)
@@ -193,7 +191,7 @@ class Situation:
             return "the service is paused"
         if self.held:
             return "the cluster is held"
-        if state.stopped or not self.defined:
+        if state.stopped:
             return ONLY_A_STOP
         if not state.escalate:
             return state.fence_waiver or "a node of an older release has ruled that out"
