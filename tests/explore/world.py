@@ -128,6 +128,8 @@ class World:
         self.violations: dict[str, Violation] = {}
         self.disturbed = Timeline(self.now)
         """The hosts that a fault or a command has taken out of service."""
+        self.dismissed = Timeline(self.now)
+        """Those of them that were asked to hand their services over."""
         self.slowed = Timeline(self.now)
         """The hosts with slow disks, which may delay anything but must not stop it."""
         self.recovered = Timeline(self.now)

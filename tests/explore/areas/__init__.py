@@ -9,6 +9,7 @@ from .edits import Edits
 from .events import Events
 from .faults import Faults
 from .files import Files
+from .hazards import Hazards
 from .holds import Holds
 from .keys import Keys
 from .locks import Locks
@@ -28,6 +29,7 @@ AREAS = (
     Alerts,
     Edits,
     Services,
+    Hazards,
     Replicas,
     Declared,
     Rollouts,

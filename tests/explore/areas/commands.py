@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from ..sites import NODES
 from ..steps import step
+from ..terminal import Outcome
 from ..world import TARGETS, Area, World
 from .declared import Declared
 from .services import Services, units_of
@@ -143,12 +144,13 @@ class Commands(Area):
         self._undos: list[tuple[str, str]] = []
         self._all_undos: list[tuple[str, str]] = []
 
-    async def run(self, on: str, line: str) -> None:
+    async def run(self, on: str, line: str) -> Outcome:
         world, command, services = self.world, _find(line), self.world.area(Services)
         words = [await world.resolve(word) for word in line.split()]
         named, cause = words[-1], object()
         hosts = {"node": [named], "local": [on], "all": NODES}.get(command.disturbs, ())
         world.disturbed.begin(cause, hosts)
+        world.dismissed.mark(hosts)
         if command.stops == "service":
             services.announced.begin(cause, units_of(services.definitions.get(named)))
         elif command.stops == "node":
@@ -158,7 +160,7 @@ class Commands(Area):
         if outcome.is_refused:
             world.disturbed.cancel(cause)
             services.announced.cancel(cause)
-            return
+            return outcome
         if command.undo:
             undo = named if command.name == "node offline" else on, command.undo.format(named)
             self._undos.append(undo)
@@ -166,6 +168,7 @@ class Commands(Area):
             world.disturbed.begin(self, hosts)
         world.disturbed.end(cause)
         services.announced.end(cause)
+        return outcome
 
     def forget_undos(self) -> None:
         """Note that the registry has gone back in time, so that any command may have to be undone again."""

@@ -144,7 +144,7 @@ class Faults(Area):
     @step("hosts", weight=2, node=TARGETS, seconds=DURATIONS)
     async def stop_daemon(self, node: str, seconds: float | None) -> None:
         name = await self.world.resolve(node)
-        with self.world.disturbed.during([name]):
+        with self.world.disturbed.during([name]), self.world.dismissed.during([name]):
             await self.shut_down(name)
             if self.world.site.is_running(name):
                 await self.turn_off(name)

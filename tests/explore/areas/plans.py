@@ -105,7 +105,7 @@ class Plans(Area):
             old, new = (
                 units_of(each.get("failover", {}).get(name)) for each in (baseline.settings, self.world.settings)
             )
-            if not (old or new):
+            if not (old or new) or action == "block_commits":
                 continue  # The journal has no entries for a service that consists of a replicated resource.
             stopped = {each.host for each in entries if each.event == "stop" and each.subject in old}
             started = {each.host for each in entries if each.event == "start" and each.subject in new}

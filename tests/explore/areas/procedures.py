@@ -50,6 +50,7 @@ class Procedures(Area):
     async def undefine_and_readmit(self, seconds: float) -> None:
         if await self._prepare():
             self.world.tags.add("node-undefined")
+            self.world.dismissed.mark([SPARE_NODE])
             with self.world.disturbed.during([SPARE_NODE]), self.world.moved.during([SPARE_NODE]):
                 if (await self.world.covey(f"node undefine {SPARE_NODE} --yes", "n1")).is_refused:
                     return
@@ -81,7 +82,8 @@ class Procedures(Area):
             return
         pools = {"covey": 1, "pools": {"batch": {"nodes": [visitor], "clusters": {CLUSTER_NAME: 0, "night": 1}}}}
         (world.site.folder / "pools.yaml").write_text(json.dumps(pools))
-        with world.disturbed.during([SPARE_NODE, visitor]), world.moved.during([SPARE_NODE, visitor]):
+        both = [SPARE_NODE, visitor]
+        with world.disturbed.during(both), world.moved.during(both), world.dismissed.during(both):
             await self._follow("node offline --wait", "cluster define night --wait", on=SPARE_NODE)
             token = (await world.covey("node prepare", visitor)).data["token"]
             await self._follow(f"node define {world.site.nodes[visitor].address} --token {token}", on=SPARE_NODE)
@@ -94,7 +96,7 @@ class Procedures(Area):
     async def rename_node(self, node: str, seconds: float) -> None:
         """Rename a node, and then take that back. Services may move, since definitions name their nodes."""
         if await self._prepare():
-            with self.world.disturbed.during([node]):
+            with self.world.disturbed.during([node]), self.world.dismissed.during([node]):
                 if (await self.world.covey(f"node modify {node} --name renamed --force")).code == 0:
                     await asyncio.sleep(seconds)
                     await self._follow(f"node modify renamed --name {node} --force")

@@ -234,7 +234,7 @@ class Services(Area):
         row = self._rows.get(name)
         return row is not None and row["enabled"] and not row["paused"]
 
-    def _serves(self, name: str) -> bool:
+    def serves(self, name: str) -> bool:
         units = units_of(self.definitions.get(name))
         return any(all(map(host.serves, units)) for host in self.world.hosts.values())
 
@@ -242,7 +242,7 @@ class Services(Area):
         world = self.world
         while True:
             await asyncio.sleep(1)
-            down = [name for name in self.definitions if self._should_serve(name) and not self._serves(name)]
+            down = [name for name in self.definitions if self._should_serve(name) and not self.serves(name)]
             self._down_since = {name: self._down_since.get(name, world.now()) for name in down}
             for name, since in list(self._down_since.items()):
                 if world.now() > since + ALERT_WITHIN_SECONDS + ALERT_POLL_SECONDS:
@@ -255,8 +255,9 @@ class Services(Area):
         await self._read_rows()
         if conditions is None or not world.has_quorum_since(since - GRACE_SECONDS) or world.slowed.since(since):
             return
-        if not self._should_serve(name) or self._serves(name):
+        if not self._should_serve(name) or self.serves(name):
             return
+        conditions = [each for each in conditions if each["name"] not in ("service-moved", "service-unprotected")]
         if not any(alert["key"] == {"Name": name} for condition in conditions for alert in condition["fired"]):
             row = self._rows[name]
             hung = any(host.has(f"hung.{unit}") for host in world.hosts.values() for unit in units_of(row))
@@ -275,7 +276,7 @@ class Services(Area):
         await self._read_rows()
         for name, service in self.definitions.items():
             row = self._rows.get(name, {})
-            if not self._serves(name) or row.get("state") != "running":
+            if not self.serves(name) or row.get("state") != "running":
                 suffix = self._edit_suffix(units_of(service), 0)
                 detail = f"{name} is {row.get('state')}: {row.get('reason')}"
                 yield Unsettled(f"service-stays-down{suffix}", detail, MAX_BACKOFF_SECONDS + 100, OUTAGE_SYMPTOMS)
