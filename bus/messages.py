@@ -186,7 +186,7 @@ class Hello(msgspec.Struct, frozen=True):
     `read_only` asks for the read-only role, whatever role the user has. `workers` has the options of shared services.
     With `cancellable`, the client is sent `CANCEL` when a caller gives up. `accepts` lists the optional control
     messages that the sender understands. `draining` lists shared services that are no longer in `services`, but whose
-    waiting requests the client still takes if no other worker can.
+    waiting requests the client still takes if no other worker can. `uncompressed` declines compressed bodies.
     """
 
     name: str = ""
@@ -201,6 +201,7 @@ class Hello(msgspec.Struct, frozen=True):
     cancellable: bool | msgspec.UnsetType = msgspec.UNSET
     accepts: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     draining: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    uncompressed: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Welcome(msgspec.Struct, frozen=True):
@@ -303,6 +304,8 @@ SUBSCRIBED = "subscribed"
 UNSUBSCRIBE = "unsubscribe"
 TALLY = "tally"
 """A list of `Tally`, sent after a loss and after retained events. Counted events that have not arrived never will."""
+BACKLOG = "backlog"
+"""The broker's question, and the client's answer: for each pattern, the events that it has queued and has lost."""
 RESOLVE = "resolve"
 CANCEL = "cancel"
 """A caller no longer waits for the request in `ids`. The broker tells the provider, with the caller as `source`."""
@@ -321,8 +324,8 @@ above what was sent are ignored.
 """
 
 WORKERS_FEATURE = "workers"
-FEATURES = (CANCEL, WORKERS_FEATURE)
-"""What this broker announces in a `Welcome`: it knows `CANCEL`, and `Hello.workers`."""
+FEATURES = (CANCEL, WORKERS_FEATURE, "uncompressed")
+"""What this broker announces in a `Welcome`: it knows `CANCEL`, `Hello.workers` and `Hello.uncompressed`."""
 
 # The topics of the events that every broker publishes about itself.
 CLIENT_TOPIC = "bus.party"

@@ -257,7 +257,7 @@ def _version_option() -> click.Option:
 
 root = _make_root(
     "covey",
-    help="Keep the hosts of a cluster configured, and their services running.\n\n"
+    help="A ZeroMQ message bus with plugins for small Linux clusters, with configuration and failover.\n\n"
     "Commands connect to the local node through its state directory (--state or COVEY_STATE). The --output, "
     "--state, --timeout and --cluster options can appear anywhere on the command line. To try a cluster on "
     "this host:\n\n"

@@ -38,6 +38,7 @@ MAX_TIME = 253_370_764_800
 """The latest Unix time in a recording: the start of the year 9999, which can be shown in any time zone."""
 
 _LENGTH_BYTES = 2
+_UNDELIVERED = "undelivered: "  # It begins the comment of an event that reached nobody.
 
 
 class _Field(msgspec.Struct):
@@ -184,9 +185,8 @@ class Segments:
         # The original length includes a body that was not captured, so that a reader still learns its size.
         size = len(data) + max(record.size - len(body), 0)
         direction: pcapng.Direction = "in" if record.direction == "in" else "out"
-        self._write(
-            pcapng.packet(pcapng.Packet(self._interfaces[record.node], record.at, data, size, direction, record.lost))
-        )
+        interface, comment = self._interfaces[record.node], record.undelivered and _UNDELIVERED + record.undelivered
+        self._write(pcapng.packet(pcapng.Packet(interface, record.at, data, size, direction, record.lost, comment)))
 
     def _write(self, block: bytes) -> None:
         assert self._file is not None
@@ -248,6 +248,8 @@ def _decode_packet(packet: pcapng.Packet, node: int) -> RecordedMessage | None:
             return None  # A client's retained event has the same topic as one of the recorder's.
         _check_metadata(header, body)
     message = CapturedMessage(packet.at, node, packet.direction, header, header.source, body, packet.size - body_start)
+    if packet.comment.startswith(_UNDELIVERED):
+        message.undelivered = packet.comment.removeprefix(_UNDELIVERED)
     return RecordedMessage(message, packet.lost, header.welcome)
 
 

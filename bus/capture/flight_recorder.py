@@ -41,6 +41,7 @@ class Entry(msgspec.Struct, gc=False, array_like=True):
     header_frame: bytes
     source: str
     body: Any
+    undelivered: str
 
 
 class Block(msgspec.Struct, frozen=True, gc=False):
@@ -79,7 +80,14 @@ class Replay:
         body, size = (None, entry.body) if type(entry.body) is int else (entry.body, len(entry.body))
         header = codec.decode_header(entry.header_frame)
         return CapturedMessage(
-            self._clock_offset + entry.at, self._node, entry.direction, header, entry.source, body, size
+            self._clock_offset + entry.at,
+            self._node,
+            entry.direction,
+            header,
+            entry.source,
+            body,
+            size,
+            entry.undelivered,
         )
 
 
@@ -93,12 +101,14 @@ class Recorder:
         self._compressed_bytes = 0  # The part of that which is in blocks.
         self._has_evicted = False
 
-    def record(self, at: float, direction: str, header_frame: bytes, source: str, body: Any) -> None:
+    def record(
+        self, at: float, direction: str, header_frame: bytes, source: str, body: Any, undelivered: str = ""
+    ) -> None:
         """Store a message, evicting the oldest if necessary."""
         size = len(body)
         if size > MAX_STORED_BODY_BYTES:
             body, size = size, 0
-        self._ring.append(Entry(at, direction, header_frame, source, body))
+        self._ring.append(Entry(at, direction, header_frame, source, body, undelivered))
         self._bytes += len(header_frame) + size + ENTRY_OVERHEAD_BYTES
         while self._bytes > CAPACITY_BYTES:
             if self._blocks:

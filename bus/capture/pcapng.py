@@ -62,6 +62,7 @@ class Packet(NamedTuple):
     size: int
     direction: Direction = ""
     lost: int = 0
+    comment: str = ""
 
 
 class Cut(NamedTuple):
@@ -98,7 +99,7 @@ def packet(captured: Packet) -> bytes:
     rest = data + bytes(-len(data) % 4) + _packet_options.pack(_PACKET_FLAGS, 4, _DIRECTION_BITS[captured.direction])
     if captured.lost:
         rest += _packet_lost.pack(_PACKET_DROP_COUNT, 8, captured.lost)
-    rest += _END_OF_OPTIONS
+    rest += _encode_options((_COMMENT, captured.comment.encode())) or _END_OF_OPTIONS
     total = _packet_header.size + len(rest) + 4
     header = _packet_header.pack(
         _PACKET, total, captured.interface, time >> 32, time & 0xFFFFFFFF, len(data), captured.size
@@ -173,7 +174,8 @@ def _parse_block(kind: int, body: bytes, order: str, ticks: list[int]) -> Block 
     flags = struct.unpack(f"{order}I", options[_PACKET_FLAGS])[0] if _PACKET_FLAGS in options else 0
     lost = struct.unpack(f"{order}Q", options[_PACKET_DROP_COUNT])[0] if _PACKET_DROP_COUNT in options else 0
     at = (high << 32 | low) / (ticks[number] if number < len(ticks) else 10**6)
-    return Packet(number, at, rest[:captured], size, _DIRECTIONS.get(flags & 3, ""), lost)
+    comment = options.get(_COMMENT, b"").decode(errors="replace")
+    return Packet(number, at, rest[:captured], size, _DIRECTIONS.get(flags & 3, ""), lost, comment)
 
 
 def _encode_options(*options: tuple[int, bytes]) -> bytes:

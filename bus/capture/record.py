@@ -16,12 +16,15 @@ from ..messages import Header, Kind, NodeInfo
 Key = tuple[Kind, str, str, str, str]
 """What all items of a message have in common: kind, topic, source, destination, direction."""
 
+MAX_ERROR_CHARACTERS = 2000
+
 
 class Record(msgspec.Struct, frozen=True):
     """One captured item. `at` is wall-clock seconds and `size` its bytes on the wire.
 
     `id` is the request's number (0: none), `cause` the trace id, and `budget` the caller's remaining timeout in seconds
     (0: none). `lost` counts the matching items dropped just before this one.
+    `undelivered` says why an event reached nobody. `error` has an error's code, and for an admin its message and hint.
     """
 
     at: float
@@ -38,6 +41,16 @@ class Record(msgspec.Struct, frozen=True):
     compressed: bool = False
     budget: float = 0.0
     lost: int = 0
+    undelivered: str = ""
+    error: dict[str, str] | None = None
+
+    def read_error(self) -> dict[str, str] | None:
+        """Return the code, message and hint of an error, as far as they were captured."""
+        if self.kind == "error" and self.body is not None:
+            with suppress(Malformed):
+                body = codec.decode_error_body(codec.unpack_body(bytes(self.body), self.compressed))
+                return {name: getattr(body, name)[:MAX_ERROR_CHARACTERS] for name in ("code", "message", "hint")}
+        return self.error
 
 
 class TapCounters(msgspec.Struct, frozen=True):
@@ -65,7 +78,15 @@ class CapturedMessage:
     """A message captured on `node`. If it was too large to keep, `body` is None and only `size` is known."""
 
     def __init__(
-        self, at: float, node: int, direction: str, header: Header, source: str, body: Any, size: int = 0
+        self,
+        at: float,
+        node: int,
+        direction: str,
+        header: Header,
+        source: str,
+        body: Any,
+        size: int = 0,
+        undelivered: str = "",
     ) -> None:
         self.at = at
         self.node = node
@@ -74,6 +95,7 @@ class CapturedMessage:
         self.source = source
         self.body = body
         self.size = size
+        self.undelivered = undelivered
         self.memory_bytes = len(body) if body is not None else 0
         self.count = header.count if 0 < header.count <= codec.MAX_BATCH_ITEMS else 1
 
@@ -127,6 +149,7 @@ class CapturedMessage:
                     body=item,
                     compressed=compressed,
                     budget=timeout if 0 < timeout < float("inf") else 0.0,
+                    undelivered=self.undelivered,
                 )
             )
         return records

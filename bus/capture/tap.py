@@ -197,6 +197,8 @@ class Tap:
     ) -> None:
         self.owner = owner
         self.payload = options.payload
+        self.is_admin = False
+        """Whether the reader may see the messages of errors, which are part of their bodies."""
         self.last_fetch_at = now
         self.buffer = options.buffer
         self.lease = min(max(options.lease, DEFAULT_LEASE_SECONDS), MAX_LEASE_SECONDS)
@@ -231,7 +233,9 @@ class Tap:
         if not self._matcher.options.payload and (
             matching is not message or self._buffered_bytes + matching.memory_bytes > self._max_bytes
         ):
-            matching = matching.with_records([_without_body(record) for record in matching.records])
+            matching = matching.with_records(
+                [record if _is_short_error(record) else _without_body(record) for record in matching.records]
+            )
         if self._buffered_bytes + matching.memory_bytes > self._max_bytes:
             self._drop(matching.count)
             return
@@ -266,9 +270,12 @@ class Tap:
 
     def _prepare_record(self, record: Record) -> Record:
         """Return a record with its body redacted, or without it if it was not requested or is too large."""
-        if not self._matcher.options.payload or len(record.body or b"") > MAX_SHOWN_BODY_BYTES:
-            return _without_body(record)
-        return _redact_record(record, self._redact)
+        if self.payload and len(record.body or b"") <= MAX_SHOWN_BODY_BYTES:
+            return _redact_record(record, self._redact)
+        if _is_short_error(record) and (error := _redact_record(record, self._redact).read_error()):
+            error = error if self.is_admin else {**error, "message": "", "hint": ""}
+            return msgspec.structs.replace(record, body=None, error=error)
+        return _without_body(record)
 
     async def take(self, limit: int, wait: float, now: float) -> list[Record]:
         """Return up to `limit` records. A live tap waits up to `wait` seconds for the first."""
@@ -389,6 +396,10 @@ class Taps:
         """Show a message to every tap."""
         for tap in self._taps.values():
             tap.offer(message)
+
+
+def _is_short_error(record: Record) -> bool:
+    return record.kind == "error" and codec.uncompressed_size(bytes(record.body or b""), record.compressed) < 8192
 
 
 def _without_body(record: Record) -> Record:

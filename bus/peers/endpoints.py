@@ -111,9 +111,11 @@ class LocalClient(Endpoint):
 
     `pending` holds its requests in flight by id. `source` is its current wire name and `sources` all it has had.
     `published` and `served` record whether it ever did so. A `read_only` client has given up its user's role.
+    `backlogs` is its last answer to `BACKLOG`.
     """
 
     __slots__ = (
+        "backlogs",
         "cancellable",
         "channel",
         "follows_nodes",
@@ -136,6 +138,7 @@ class LocalClient(Endpoint):
     def __init__(self, connection: Connection, name: str, role: Role, uid: int, pid: int, number: int) -> None:
         super().__init__(connection, Window())
         self.follows_nodes = False  # Whether it is told when nodes are defined or undefined.
+        self.backlogs: dict[str, tuple[int, int]] | None = None
         self.name = name
         self.channel = b""
         self.role = role

@@ -38,6 +38,7 @@ from .. import codec, models
 from ..codec import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
 from ..messages import (
     ANY_NODE,
+    BACKLOG,
     CANCEL,
     GOODBYE,
     HELLO,
@@ -45,9 +46,7 @@ from ..messages import (
     MAX_NAME_LENGTH,
     MAX_TIMEOUT_SECONDS,
     READ,
-    RESOLVE,
     SUBSCRIBE,
-    SUBSCRIBED,
     TALLY,
     WELCOME,
     WORKERS_FEATURE,
@@ -55,10 +54,7 @@ from ..messages import (
     Hello,
     Kind,
     NodeInfo,
-    Resolve,
     Subscribe,
-    Subscribed,
-    Tally,
     Welcome,
     WorkerOptions,
 )
@@ -509,7 +505,7 @@ class Client:
             workers=shared or msgspec.UNSET,
             cancellable=bool(self._dispatcher.services) or msgspec.UNSET,
             draining=self._registrar.draining() or msgspec.UNSET,
-            accepts=(TALLY,),
+            accepts=(TALLY, BACKLOG),
         )
         if self.wants_read_only:
             hello = msgspec.structs.replace(hello, read_only=True)
@@ -636,20 +632,14 @@ class Client:
         elif header.topic == CANCEL:
             for call_id in header.ids:
                 self._dispatcher.cancel(header.source, call_id)
-        elif header.topic == RESOLVE:
-            self._subscriptions.handle_resolved(msgspec.msgpack.decode(body, type=Resolve))
-        elif header.topic == SUBSCRIBED:
-            self._subscriptions.handle_confirmation(msgspec.msgpack.decode(body, type=Subscribed))
-        elif header.topic == TALLY:
-            self._subscriptions.handle_tallies(msgspec.msgpack.decode(body, type=list[Tally]))
+        elif header.topic != HELLO_WANTED:
+            self._subscriptions.handle_control(header.topic, body)
         # The broker sends this for every message from a client that it does not know. Only the first one starts a
         # registration, and the others are ignored while a hello is unanswered.
-        elif header.topic == HELLO_WANTED and (
-            self._is_registered or not (self._pending_hellos or self._is_reregistering)
-        ):
+        elif self._is_registered or not (self._pending_hellos or self._is_reregistering):
             self._calls.fail_all("the broker was restarted")
             self._reregister()
-        elif header.topic == HELLO_WANTED and not self._pending_hellos:
+        elif not self._pending_hellos:
             self._calls.fail_all("the broker refused the reconnection")
 
     def _reregister(self) -> None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-from collections.abc import Callable
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast
 
@@ -12,6 +15,7 @@ from ..annotations import evaluate_annotation
 from .large_results import fetch_complete
 
 Methods = TypeVar("Methods")
+Result = TypeVar("Result")
 
 
 class CallOptions(TypedDict, total=False):
@@ -34,6 +38,14 @@ class Caller(Protocol):
         """Call a method and return its result as plain data."""
 
 
+class BlockingCaller(ABC):
+    """A connection whose calls block, since its event loop runs in another thread."""
+
+    @abstractmethod
+    def run_async(self, function: Callable[[Any], Awaitable[Result]], /) -> Result:
+        """Run a coroutine function with the asyncio connection behind this one, and return its result."""
+
+
 class _Sender(Protocol):
     async def send(self, service: str, verb: str, /, *arguments: Any, **keywords: Any) -> None: ...
 
@@ -54,6 +66,7 @@ class Interface(Generic[Methods]):
 
     `methods` is a class, usually a `Protocol`, with an annotated `async def` for each method. A trailing underscore is
     dropped from a method's name, so `class_` stands for `class`. Only the arguments that a call passes are sent.
+    On a blocking connection a call returns its result, which a plain `def` declares.
 
     The result is converted to the return annotation, as with `Client.call_as`. If it does not fit, the call raises
     Malformed, and the method has run.
@@ -92,7 +105,19 @@ class _Stub:
         self._options = options
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        return partial(self._call, _read_declaration(self._methods, name))
+        method = _read_declaration(self._methods, name)
+        if not isinstance(self._caller, BlockingCaller):
+            return partial(self._call, method)
+        blocking = partial(self._call_blocking, self._caller, method)
+        if inspect.iscoroutinefunction(getattr(self._methods, name)):
+            with suppress(RuntimeError):
+                asyncio.get_running_loop()
+                return partial(asyncio.to_thread, blocking)  # It is declared as a coroutine, and can be awaited here.
+        return blocking
+
+    def _call_blocking(self, caller: BlockingCaller, method: _Method, /, *positional: Any, **arguments: Any) -> Any:
+        stub = partial(_Stub, self._methods, service=self._service, options=self._options)
+        return caller.run_async(lambda bus: stub(bus)._call(method, *positional, **arguments))
 
     async def _call(self, method: _Method, /, *positional: Any, **arguments: Any) -> Any:
         if positional:

@@ -22,7 +22,9 @@ def check_interface(interface: Interface[Any], *classes: type) -> None:
     if not all(map(inspect.isclass, classes)):
         raise TypeError("check_interface takes the classes that have the handlers, not instances or dicts")
     problems = []
-    for name, declared in inspect.getmembers(interface.methods, inspect.iscoroutinefunction):
+    for name, declared in inspect.getmembers(interface.methods, inspect.isfunction):
+        if name.startswith("_") and not inspect.iscoroutinefunction(declared):
+            continue
         candidates = (getattr(cls, each, None) for cls in classes for each in (name, name.removesuffix("_")))
         handler = next((each for each in candidates if hasattr(each, "__covey_role__")), None)
         with explaining_unresolved(f"an argument or the result of {interface.service}.{name}"):

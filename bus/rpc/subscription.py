@@ -21,8 +21,11 @@ from ...errors import CoveyError, Malformed, Timeout, UnknownNode, WrongCluster
 from .. import codec, models
 from ..messages import (
     ALL_NODES,
+    BACKLOG,
     RESOLVE,
     SUBSCRIBE,
+    SUBSCRIBED,
+    TALLY,
     UNSUBSCRIBE,
     Header,
     Resolve,
@@ -174,6 +177,11 @@ class Subscription:
         """The number of events that this subscription has lost so far, on any topic."""
         # The blocking client reads this from another thread, so the values are copied first.
         return self._discarded + sum(losses.total for losses in list(self.losses.values()))
+
+    @property
+    def backlog(self) -> int:
+        """The number of events that have arrived and wait to be read."""
+        return self._queued_events
 
     @property
     def missed_is_exact(self) -> bool:
@@ -447,6 +455,17 @@ class Subscriptions:
             self._unresolved[subscription] = node
         return subscription
 
+    def handle_control(self, topic: str, body: bytes | memoryview) -> None:
+        """Handle the broker's control message, if it is about subscriptions."""
+        if topic == RESOLVE:
+            self.handle_resolved(msgspec.msgpack.decode(body, type=Resolve))
+        elif topic == SUBSCRIBED:
+            self.handle_confirmation(msgspec.msgpack.decode(body, type=Subscribed))
+        elif topic == TALLY:
+            self.handle_tallies(msgspec.msgpack.decode(body, type=list[Tally]))
+        elif topic == BACKLOG:
+            self._report_backlogs()
+
     def handle_resolved(self, node: Resolve) -> None:
         """Start the subscriptions that were waiting for a node's number, and update those to all nodes."""
         for subscription in [subscription for subscription, name in self._unresolved.items() if name == node.name]:
@@ -570,6 +589,13 @@ class Subscriptions:
             for node in {tally.node, tally.node or self._local_node}:
                 for subscription in self._by_spec.get(Subscribe(tally.topic, node), ()):
                     subscription.losses[self._node_key(node)].compare(tally)
+
+    def _report_backlogs(self) -> None:
+        totals: dict[str, tuple[int, int]] = {}
+        for subscription in self._iterate():
+            queued, lost = totals.get(subscription.spec.topic, (0, 0))
+            totals[subscription.spec.topic] = queued + subscription.backlog, lost + subscription.missed
+        self._send_control(BACKLOG, codec.encode(totals))
 
     def _node_key(self, node: int) -> str:
         return "" if node in (0, self._local_node) else str(node)

@@ -26,6 +26,7 @@ from ..capture.record import CapturedMessage, Record
 from ..capture.redaction import Redaction
 from ..capture.tap import Taps
 from ..messages import (
+    BACKLOG,
     HELLO,
     HELLO_WANTED,
     INVITE,
@@ -43,7 +44,16 @@ from ..messages import (
     SubnetRoute,
 )
 from ..peers.authorization import Authorizer
-from ..peers.endpoints import Lane, LinkKey, Output, count_malformed, node_of, split_link_address
+from ..peers.endpoints import (
+    Lane,
+    LinkKey,
+    LocalClient,
+    Output,
+    broker_message,
+    count_malformed,
+    node_of,
+    split_link_address,
+)
 from ..peers.inbound import InboundLinks
 from ..peers.join_port import JoinPort
 from ..peers.outbound import Links, endpoint, parse_endpoint
@@ -57,7 +67,7 @@ from .interface import Security
 from .local_sockets import LocalSockets
 from .names import read_names
 from .open_files import OpenFiles
-from .router import Router
+from .router import NO_SUBSCRIBER, Router
 
 SWEEP_SECONDS = 1.0
 """Seconds between checks for expired requests and taps."""
@@ -68,7 +78,7 @@ MIN_SAVE_INTERVAL_SECONDS = 0.1
 
 log = logging.getLogger(__name__)
 
-CONTROL, ERROR = Kind.CONTROL, Kind.ERROR
+CONTROL, ERROR, EVENT = Kind.CONTROL, Kind.ERROR, Kind.EVENT
 RESPONSES = (Kind.REPLY, Kind.ERROR)
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _inproc_names = itertools.count(1)
@@ -245,6 +255,11 @@ class Broker:
         """Record the capacity of each balanced service on another node."""
         self._send(self.router.exchange.set_capacities(node, capacities, time.monotonic()))
 
+    def ask_for_backlogs(self, clients: Iterable[LocalClient]) -> None:
+        """Ask clients to set their `backlogs`."""
+        for client in clients:
+            self._send(broker_message(client, Header(CONTROL, topic=BACKLOG)))
+
     def replay(self, name: str, topic: str, body: bytes, cause: str = "") -> None:
         """Publish an event on behalf of a source that is not connected."""
         header = self.router.next_event_header(name, topic, cause)
@@ -294,7 +309,10 @@ class Broker:
         router, now = self.router, time.monotonic()
         client = router.clients.get(key)
         if client is not None:
-            self._capture("out", header, header_frame, client.source, body, now)
+            undelivered = router.explain_undelivered(client, header.topic) if header.kind is EVENT else ""
+            if undelivered == NO_SUBSCRIBER and self.plain_subscribers:  # Only libzmq knows their topics.
+                undelivered += ", unless it is a plain SUB socket"
+            self._capture("out", header, header_frame, client.source, body, now, undelivered)
         self._outputs += router.from_client(key, header, body, now)
 
     def _handle_local_control(self, key: int, header: Header, body: bytes | memoryview) -> None:
@@ -323,6 +341,8 @@ class Broker:
             return
         body, now = frames[1], time.monotonic()
         self._capture("in", header, frames[0], header.source, body, now)
+        if header.compressed:
+            header, body = self._unpack_if_declined(header, body)
         self._outputs += self.router.from_inbound_peer(key, header, body, now, public_key or "")
 
     def _end_if_impostor(self, key: bytes, public_key: str | None, number: int) -> bool:
@@ -356,11 +376,19 @@ class Broker:
         caller = self.router.exchange.waiting_client(header) if header.kind is ERROR else None
         if caller is None:
             self._capture("in", header, frames[0], header.source, body, now)
-        outputs = self.router.from_link(key, header, body, now)
+        routed, routed_body = self._unpack_if_declined(header, body) if header.compressed else (header, body)
+        outputs = self.router.from_link(key, routed, routed_body, now)
         # If a request goes elsewhere after a node has declined it, a tap must not pair it with that error.
         if caller and any(output.connection == caller.connection and output.kind in RESPONSES for output in outputs):
             self._capture("in", header, frames[0], header.source, body, now)
         self._outputs += outputs
+
+    def _unpack_if_declined(self, header: Header, body: Any) -> tuple[Header, Any]:
+        """Decompress another node's message if any client here needs that. Its recipients reject a malformed one."""
+        if self.router.uncompressed_clients:
+            with suppress(Malformed):
+                return msgspec.structs.replace(header, compressed=False), codec.unpack_body(body, compressed=True)
+        return header, body
 
     def _decode_header(self, frames: list[bytes]) -> Header | None:
         try:
@@ -428,13 +456,23 @@ class Broker:
         self._flush()
         self._save_retained()
 
-    def _capture(self, direction: str, header: Header, header_frame: bytes, source: str, body: Any, now: float) -> None:
+    def _capture(
+        self,
+        direction: str,
+        header: Header,
+        header_frame: bytes,
+        source: str,
+        body: Any,
+        now: float,
+        undelivered: str = "",
+    ) -> None:
         """Pass a message to the flight recorder and the taps, unless it is a tap's own."""
         if header.kind is CONTROL or (header.topic.startswith(TAP_TOPIC_PREFIX) and not header.abouts):
             return
-        self.recorder.record(now, direction, header_frame, source, body)
+        self.recorder.record(now, direction, header_frame, source, body, undelivered)
         if self.taps:
-            self.taps.offer(CapturedMessage(time.time(), self.router.node.number, direction, header, source, body))
+            node = self.router.node.number
+            self.taps.offer(CapturedMessage(time.time(), node, direction, header, source, body, 0, undelivered))
 
     def _capture_error(self, header: Header, body: bytes) -> None:
         self._capture("in", header, codec.encode_header(header), header.source, body, time.monotonic())

@@ -23,8 +23,9 @@ from ..rpc.service import Request, Seconds, verb
 from .broker import Broker, BrokerSettings
 from .fanout import check_topic
 from .grants import Grant
-from .interface import BrokerStatus, ClientStatus, LatencyHistogram, Side, TapAttached, TapBatch
+from .interface import BrokerStatus, ClientStatus, LatencyHistogram, Side, SubscriptionList, TapAttached, TapBatch
 from .router import is_loss
+from .subscription_list import list_subscriptions
 
 MAX_RECORDS_PER_FETCH = 1000
 """Tap records in one response: about 200 KiB without payload."""
@@ -47,6 +48,11 @@ class BrokerService:
     def status(self) -> BrokerStatus:
         """Return the clients, links, pending requests, and counters of refusals and losses."""
         return _build_status(self._broker)
+
+    @verb()
+    async def subscriptions(self, *, topic: str = "") -> SubscriptionList:
+        """Return the subscriptions of this node's clients, or those that match a topic."""
+        return await list_subscriptions(self._broker, topic)
 
     @verb()
     def retained(self, *, topic: str) -> list[dict[str, Any]]:
@@ -189,6 +195,11 @@ class BrokerService:
         return self._broker.router.exchange.labels.names
 
     @verb()
+    def tap_status(self) -> BrokerStatus:
+        """Like `status`, for a tap that names the clients."""
+        return _build_status(self._broker)
+
+    @verb()
     def tap_classes(self) -> list[dict[str, Any]]:
         """Return the resource classes that taps use to format values."""
         return self._broker.taps.redact.classes
@@ -241,6 +252,7 @@ class BrokerService:
         attached = self._broker.taps.get(number, self._tap_owner(request))
         if attached.payload:
             _require_admin(request)
+        attached.is_admin = request.role >= Role.ADMIN
         return attached
 
     @verb()

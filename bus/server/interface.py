@@ -82,6 +82,34 @@ class BrokerStatus(Result, frozen=True, kw_only=True):
     losses: dict[str, int]
 
 
+class SubscriptionStatus(Result, frozen=True):
+    """A client's subscriptions to one pattern.
+
+    It has subscribed to the events of `nodes`, of which the `unreachable` ones have not confirmed that.
+    `backlog` counts the events that it has yet to read. If it did not answer, that is None, and `lost` covers all its
+    patterns.
+    """
+
+    client: str
+    services: list[str]
+    pid: int
+    builtin: bool
+    pattern: str
+    nodes: list[int]
+    all_nodes: bool
+    unreachable: list[int]
+    backlog: int | None
+    lost: int
+
+
+class SubscriptionList(Result, frozen=True):
+    """A broker's subscriptions. `is_published` means that it retains an event of the topic that was asked for."""
+
+    subscriptions: list[SubscriptionStatus]
+    is_published: bool
+    plain_subscribers: int
+
+
 class LatencyHistogram(Result, frozen=True):
     """The responses to one method. `steps` are pairs of a bucket and its count."""
 
@@ -111,6 +139,7 @@ class BrokerMethods(Protocol):
     """The handlers are in `broker_service.py`."""
 
     async def status(self) -> BrokerStatus: ...
+    async def subscriptions(self, *, topic: str = ...) -> SubscriptionList: ...
     async def traffic(self) -> list[TrafficCounters]: ...
     async def latencies(self, *, side: Side = ...) -> dict[str, LatencyHistogram]: ...
     async def echo(self, *, data: bytes) -> bytes: ...
@@ -133,6 +162,7 @@ class BrokerMethods(Protocol):
     async def reserve(self, *, names: list[str]) -> None: ...
     async def vouch(self, *, nodes: list[int], seconds: float) -> None: ...
     async def count(self, *, grown: dict[str, int]) -> None: ...
+    async def tap_status(self) -> BrokerStatus: ...
     async def tap_names(self) -> dict[int, str]: ...
     async def tap_classes(self) -> list[dict[str, Any]]: ...
     async def tap_attach(

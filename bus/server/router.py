@@ -20,6 +20,7 @@ from ...errors import CoveyError, Denied, Malformed, TooLarge, UnknownNode, Usag
 from .. import codec
 from ..messages import (
     ALL_NODES,
+    BACKLOG,
     CANCEL,
     CLIENT_TOPIC,
     COUNTERS_TOPIC,
@@ -71,9 +72,14 @@ from .requests import MAX_IN_FLIGHT, Exchange
 TRAFFIC_COUNTERS = frozenset({"requests", "replies", "events", "events_delivered", "events_told_again"})
 """Counters of normal traffic, in items."""
 
+NO_SUBSCRIBER = "no subscriber"
+
+MAX_BACKLOGS_BYTES = 2 * MAX_SUBSCRIPTIONS * MAX_NAME_LENGTH
+
 REQUEST, REPLY, ERROR, EVENT, CONTROL = Kind  # Looking up an enum member costs as much as a function call.
 _subscribe_decoder = msgspec.msgpack.Decoder(Subscribed)
 _tallies_decoder = msgspec.msgpack.Decoder(list[Tally])
+_backlogs_decoder = msgspec.msgpack.Decoder(dict[str, tuple[int, int]])
 
 
 class _SubscriptionRequest(msgspec.Struct):
@@ -100,6 +106,7 @@ class Router:
         self.clients: dict[Hashable, LocalClient] = {}
         self.inbound_peers: dict[Hashable, InboundPeer] = {}  # Brokers that have connected to the peer port.
         self.join_peers: dict[Hashable, InboundPeer] = {}  # Callers on the join port.
+        self.uncompressed_clients: set[Hashable] = set()  # Those that have declined compressed bodies.
         self.counters: Counter[str] = Counter()
         self.grants = Grants(self.is_reserved_topic)
         self.exchange = Exchange(self.counters, self.clients.get, self.grants)
@@ -143,6 +150,8 @@ class Router:
             check_names(self.clients.values(), self._reserved, client, hello, role, self.grants, uid)
         except CoveyError as error:
             return outputs + self.reject_hello(key, error)
+        if hello.uncompressed:
+            self.uncompressed_clients.add(key)
         if client is not None:
             # The welcome comes last: it tells a draining worker that it has been sent all of its requests.
             return self._set_services(client, hello) + self._make_welcome(client)
@@ -180,6 +189,7 @@ class Router:
         client = self.clients.pop(key, None)
         if client is None:
             return []
+        self.uncompressed_clients.discard(key)
         if client.published:
             self.fanout.retained.mark_disconnected(client.name)
         event = {"party": client.name, "state": "gone", "reason": reason, "pid": client.pid}
@@ -297,6 +307,10 @@ class Router:
             return self._resolve_name(client, body)
         if header.topic == CANCEL:
             return [output for number in header.ids for output in self.exchange.cancel(client.source, number)]
+        if header.topic == BACKLOG:
+            with suppress(*codec.DECODE_ERRORS):
+                client.backlogs = _backlogs_decoder.decode(body[:MAX_BACKLOGS_BYTES])
+            return []
         if header.topic == GOODBYE:
             return self.remove_client(key, "goodbye")
         self.counters["unexpected"] += 1
@@ -556,17 +570,27 @@ class Router:
                 count_malformed(self.counters, "content", undecodable)
         return self.fanout.catch_up(client) if client.missed or client.unreported else []
 
+    def explain_undelivered(self, client: LocalClient, topic: str) -> str:
+        """Return why a client's event will reach no subscriber, or "" if it has one."""
+        try:
+            self._check_publish(client, topic)
+        except CoveyError as error:
+            return f"refused: {error.message}"
+        return "" if self.fanout.subscribers(0, topic) else NO_SUBSCRIBER
+
+    def _check_publish(self, client: LocalClient, topic: str) -> None:
+        if not 0 < len(topic) <= MAX_NAME_LENGTH:
+            raise UsageError(f"an event topic must have 1 to {MAX_NAME_LENGTH} characters")
+        if client.role is not Role.COMPONENT and self.is_reserved_topic(topic):
+            raise Denied(f"publishing '{topic}' needs the role component, you have {client.role.name.lower()}")
+        if client.role < Role.OPERATOR:
+            self.grants.check_topic(client, topic)
+
     def _publish(self, client: LocalClient, header: Header, body: Any) -> list[Output]:
         """Publish a client's event if its role allows it."""
         topic = header.topic
-        required = Role.COMPONENT if self.is_reserved_topic(topic) else Role.OPERATOR
         try:
-            if not 0 < len(topic) <= MAX_NAME_LENGTH:
-                raise UsageError(f"an event topic must have 1 to {MAX_NAME_LENGTH} characters")
-            if client.role < required:
-                if required is Role.COMPONENT:
-                    raise Denied(f"publishing '{topic}' needs the role component, you have {client.role.name.lower()}")
-                self.grants.check_topic(client, topic)
+            self._check_publish(client, topic)
             self.counters["events"] += header.count
             client.published = True
             return self.fanout.publish(

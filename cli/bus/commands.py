@@ -15,6 +15,7 @@ from ..core.output import Block, Fields, Table, to_plain
 from ..core.session import Session, run_query
 from ..tap.brokers import fetch_names
 from .services import list_services, render_services
+from .subscriptions import list_subscriptions, render_subscriptions
 
 if TYPE_CHECKING:
     from ...bus.counters import LinkStatus, SessionStatus
@@ -59,6 +60,27 @@ def services(node: str, duration: float) -> int:
     if duration <= 0:
         raise click.UsageError("--for must be longer than 0 s")
     return run_query(lambda session: list_services(session, node, duration), render_services, timeout=10.0 + duration)
+
+
+@command.subcommand("subscriptions", examples=["covey bus subscriptions", "covey bus subscriptions shop.ordered"])
+@click.argument("topic", default="", required=False)
+@click.option(
+    "--node", type=NODE, default="all", metavar="NODE|all", help="The subscribers' node (default: all members)."
+)
+@click.option("--all", "built_in", is_flag=True, help="Also list the subscriptions of covey's own components.")
+def subscriptions(topic: str, node: str, built_in: bool) -> int:
+    """List the subscriptions in the cluster, or tell who would receive the events of TOPIC.
+
+    A subscription covers the events that are published on its own node, unless it names another node or all. The
+    backlog counts the events that a client has yet to read. It is unknown if the client does not answer within a
+    second, as when its event loop is blocked, or does not use this release's Python library.
+    """
+    if "*" in topic:
+        raise click.UsageError("TOPIC is the topic of an event, not a pattern")
+    return run_query(
+        lambda session: list_subscriptions(session, node, topic, built_in),
+        lambda rows: render_subscriptions(rows, topic),
+    )
 
 
 # The columns that fit a terminal; JSON output has all fields.

@@ -10,6 +10,7 @@ from ..core.session import Session
 from ..tap.brokers import Brokers, Histograms, Measurement
 from ..tap.latency import latency_rows
 from ..tap.long_polls import is_long_poll
+from ..tap.processes import is_built_in
 
 if TYPE_CHECKING:
     from ...bus.messages import NodeInfo
@@ -69,7 +70,9 @@ def _sharing_of(shares: list[_Share]) -> str | None:
 def _service_row(name: str, shares: list[_Share]) -> dict[str, Any]:
     return {
         "service": name,
-        "builtin": all(client.role == "component" for share in shares for client in share.clients),
+        "builtin": all(
+            client.role == "component" and is_built_in(client.name) for share in shares for client in share.clients
+        ),
         "shared": _sharing_of(shares),
         **_figures(shares),
         "nodes": [

@@ -256,6 +256,9 @@ answers:
   bus.services: [{<<: &served {requests: int, errors: int, unanswered: int, rate: number, error_rate: number,
       p50_ms~: number, p99_ms~: number}, service: text, builtin: bool, shared~: node|cluster, queued: int,
     nodes: [{<<: *served, node: int, name: text, queued: int, providers: [{client: text, pid~: int}]}]}]
+  bus.subscriptions: [{name: text, node: int, node_name: text, client: text, services: [text], pid: int, builtin: bool,
+    pattern: text, scope: text, nodes: [int], all_nodes: bool, unreachable: [int], backlog~: int, lost: int,
+    (receives): bool, (reason): text, (published_on): [int]}]
   components: plugins:ComponentOverview
   call: any
   publish: {topic: text}
@@ -313,11 +316,12 @@ lines:
   tap: &message {at: time, node: int, direction: in|out, kind: request|reply|error|event|control, source: text,
     destination: text, topic: text, id: int, cause: text, size: int, (skew_ms): number, (body): any,
     (classes): {<class>: int}, (undecodable): text, (binary): *binary, (lost): int, (latency_ms): number,
+    from: text, to: text, (undelivered): text, (error): *error, (expected): bool,
     (gap): &gap {node: int, since: time, until: time, reason: text, counted: bool, (node_name): text}, (node_name): text}
   tap --pairs: &pair {<<: [*message, &answered {(late): bool, (answer_size): int,
     (answer_body): any}], answer: &how reply|error|none|awaited|unseen}
-  tap --trace: &step {<<: [*message, *answered], (answer): *how, depth: int, nodes: [int], from: text, to: text,
-    (error): *error, node_names: [text]}
+  tap --trace: &step {<<: [*message, *answered], (answer): *how, depth: int, nodes: [int], (internal): bool,
+    node_names: [text]}
   tap (summary): &summary {summary: {passed: int, matched: int, shown: int, dropped: int, undecodable: int,
     sampled_out: int, (unread): int}, (gaps): [*gap]}
   tap.read: *message

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Unpack
 import click
 
 from ...errors import (
+    ConnectionLost,
     CoveyError,
     KeyChanged,
     LocalDamaged,
@@ -19,7 +20,10 @@ from ...errors import (
     NoQuorum,
     NoService,
     NotOnline,
+    Overloaded,
+    ServiceDied,
     Timeout,
+    Unreachable,
     WrongCluster,
     from_wire,
 )
@@ -64,6 +68,10 @@ RECONNECT_DELAY_SECONDS = 0.2
 
 T = TypeVar("T")
 Render = Callable[[T], Iterable[Block]]
+
+
+OUTAGES = (ConnectionLost, Unreachable, Timeout, NoService, ServiceDied, Overloaded)
+"""The errors that a stream waits out."""
 
 
 class Session:

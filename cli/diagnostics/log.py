@@ -16,7 +16,7 @@ from ..core.log_lines import format_entry, render_log, traceback_lines
 from ..core.node_names import NODE, node_number
 from ..core.options import settings
 from ..core.output import Block, Stream, Table, fields_of, print_note
-from ..core.session import Session, print_local_result, run_in_session, run_query
+from ..core.session import OUTAGES, Session, print_local_result, run_in_session, run_query
 from ..registry.commands import value_text
 
 if TYPE_CHECKING:
@@ -150,11 +150,22 @@ def show(select: str, level: str, node: str | None, last: int, follow: bool) -> 
     cause (the trace id); see `covey tap --help` for the syntax. Requires the operator role.
     """
 
+    silent: set[_Source] = set()
+
     async def fetch_entries(session: Session, cursors: dict[_Source, str]) -> list[LogLine]:
         lines = []
         for source, after in cursors.items():
             dcm = session.dcm(node=source.target, timeout=session.timeout)
-            response = await dcm.log_show(select=select, level=level, last=last, after=after)
+            try:
+                response = await dcm.log_show(select=select, level=level, last=last, after=after)
+            except OUTAGES as error:
+                if not follow:
+                    raise
+                if source not in silent:
+                    print_note(f"warning: lost the log of {source.name or 'this node'}: {error.message}; reconnecting")
+                silent.add(source)
+                continue
+            silent.discard(source)
             lines += source.label(response.lines)
             cursors[source] = response.next
         return sorted(lines, key=lambda line: line.at)

@@ -11,6 +11,7 @@ from ...errors import CoveyError
 from ..core.command_types import CommandGroup
 from ..core.hazards import guarding, if_safe_option
 from ..core.log_lines import render_log
+from ..core.node_names import NODE, node_number
 from ..core.output import Block, Fields, Table, fields_of
 from ..core.session import Session, run_query
 from . import authoring
@@ -31,13 +32,16 @@ command = CommandGroup(
     "exception, hangs or has a duplicate name is isolated and listed with the reason.",
 )
 
+node_option = click.option("--node", type=NODE, metavar="NODE", help="Node number or name (default: the local node).")
+
 for subcommand in (*authoring.COMMANDS, dev, purge):
     command.add_command(subcommand)
 
 
 @command.subcommand("ls", examples=["covey plugin ls", "covey plugin ls -o json"])
-def ls() -> int:
-    """List this node's plugins and their states.
+@node_option
+def ls(node: str | None) -> int:
+    """List a node's plugins and their states.
 
     The states are running, blocked (by an operator), failed, shadowed (another plugin has the same name), incompatible
     and found (installed, but not required to run). See `covey plugin why NAME` for details.
@@ -47,12 +51,16 @@ def ls() -> int:
         rows = [(each.name, each.package, each.version, each.state, each.classes, each.reason) for each in plugins]
         return [Table(("name", "package", "version", "state", "classes", "reason"), rows, "no plugins")]
 
-    return run_query(lambda session: session.dcm().plugins(), render)
+    async def request(session: Session) -> list[PluginRow]:
+        return await session.dcm(node=await node_number(session, node) if node else None).plugins()
+
+    return run_query(request, render)
 
 
 @command.subcommand("why", examples=["covey plugin why filesystem"])
 @click.argument("name")
-def why(name: str) -> int:
+@node_option
+def why(name: str, node: str | None) -> int:
     """Explain a plugin's state: where it was found, any errors and how to fix them.
 
     For a controller, it also shows the latest warnings and errors in the log, which requires the operator role.
@@ -63,12 +71,13 @@ def why(name: str) -> int:
 
         from ...config.expressions.expression import quote
 
-        plugin = await session.dcm().plugin_why(name=name)
+        target = await node_number(session, node) if node else None
+        plugin = await session.dcm(node=target).plugin_why(name=name)
         if plugin.group != "covey.controllers":
             return plugin
         select = f"component == {quote(f'controller:{name}')} || message =~ {quote(f'controller {name}: *')}"
         try:
-            logged = await session.dcm().log_show(select=select, level="warning", last=MAX_RECENT_ERRORS)
+            logged = await session.dcm(node=target).log_show(select=select, level="warning", last=MAX_RECENT_ERRORS)
         except CoveyError as error:
             session.warnings.append(f"recent errors are not shown: {error.message}")
             return plugin

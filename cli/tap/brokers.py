@@ -14,7 +14,7 @@ from ..core.node_names import node_number
 from ..core.session import Session
 
 if TYPE_CHECKING:
-    from ...bus.server.interface import BrokerMethods, BrokerStatus, LatencyHistogram, Side
+    from ...bus.server.interface import BrokerMethods, BrokerStatus, LatencyHistogram, Side, SubscriptionList
 
 T = TypeVar("T")
 
@@ -69,6 +69,10 @@ class Brokers:
     async def statuses(self) -> dict[int, BrokerStatus]:
         """Return `bus.status` by node."""
         return await self._gather(lambda number: self._broker(number).status())
+
+    async def subscriptions(self, topic: str) -> dict[int, SubscriptionList]:
+        """Return `bus.subscriptions` by node."""
+        return await self._gather(lambda number: self._broker(number).subscriptions(topic=topic))
 
     async def histograms(self, side: Side) -> dict[int, Histograms]:
         """Return the histograms by node."""

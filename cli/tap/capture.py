@@ -12,19 +12,13 @@ from typing import Any, TypeVar
 from ...bus.server.interface import BrokerMethods, TapAttached, TapBatch
 from ...errors import (
     BadArguments,
-    ConnectionLost,
     CoveyError,
     Denied,
-    NoService,
     NotFound,
-    Overloaded,
-    ServiceDied,
-    Timeout,
-    Unreachable,
 )
 from ..core.node_names import node_number
 from ..core.output import print_error
-from ..core.session import Session
+from ..core.session import OUTAGES, Session
 from .body_filter import BodyFilter
 from .broker_tap import BrokerTap
 from .brokers import fetch_names
@@ -45,7 +39,6 @@ NAMES_INTERVAL_SECONDS = 5.0
 GIVE_UP_SECONDS = 300.0
 """Default for --timeout: a live capture fails once no broker has responded for this long."""
 
-_OUTAGES = (ConnectionLost, Unreachable, Timeout, NoService, ServiceDied, Overloaded)
 _BUFFER_ARGUMENTS = ("buffer", "lease")
 """Arguments that the brokers of the first release reject."""
 
@@ -151,7 +144,7 @@ class Capture:
                 await self._attach(tap, self.session.remaining_seconds)
             except CoveyError as error:
                 errors.append(error)
-                tap.outage, tap.gone = error, not (self._live and isinstance(error, _OUTAGES))
+                tap.outage, tap.gone = error, not (self._live and isinstance(error, OUTAGES))
                 self.view.warn(f"warning: cannot tap {self._label(tap)}: {error.message}")
                 return
             self.view.skews[tap.node] = round(tap.clock_offset * 1000, 1)
@@ -199,7 +192,7 @@ class Capture:
         responses = {}
 
         async def call(tap: BrokerTap) -> None:
-            with suppress(*_OUTAGES):  # The tap's own task handles the outage.
+            with suppress(*OUTAGES):  # The tap's own task handles the outage.
                 responses[tap.node] = await method(self.session.broker(node=tap.target, timeout=CALL_TIMEOUT_SECONDS))
 
         await asyncio.gather(*(call(tap) for tap in self.taps if tap.connected))
@@ -225,7 +218,7 @@ class Capture:
         if self.view.output_failed:
             raise error
         self.timeline.remove_node(tap.node)
-        if not (self._live and isinstance(error, (*_OUTAGES, NotFound))):
+        if not (self._live and isinstance(error, (*OUTAGES, NotFound))):
             if len(self.taps) == 1:
                 raise error
             self.view.warn(f"warning: the tap at {self._label(tap)} ended: {error.message}")

@@ -18,12 +18,8 @@ from ..core.output import Stream, print_note
 from ..core.session import Session, print_local_result, run_in_session
 from .latency import hist
 from .options import TapOptions, with_tap_options
-from .routine import is_terminal, routine_option
+from .routine import is_terminal
 from .view import View
-
-ERROR_HINT = (
-    "-- some errors are normal, such as a missing key; see why with `covey tap --last 5m --kind error --payload`"
-)
 
 TRACE_HISTORY_SECONDS = 86_400.0
 """Default look-back for a trace, in seconds; longer than a flight recorder holds."""
@@ -258,7 +254,6 @@ def dissector() -> int:
     short_help="Capture, record and replay bus traffic.",
 )
 @with_tap_options
-@routine_option
 @node_option
 @click.option("--for", "duration", type=DURATION, metavar="TIME", help="Stop after this time, e.g. 5s.")
 @click.option("--last", type=DURATION, metavar="TIME", help="Show past messages instead, e.g. the last 5m.")
@@ -272,7 +267,6 @@ def dissector() -> int:
 )
 def command(
     options: TapOptions,
-    routine: bool,
     node: str | None,
     duration: float | None,
     last: float | None,
@@ -288,7 +282,7 @@ def command(
     --destination are shortcuts. A message must match all filters; if an option is repeated, any of its values.
     In an address, a node is given by name or number, as in --source '*@n2'.
 
-    On a terminal, covey's routine traffic, such as heartbeats, long polls and periodic checks, is only counted. Errors
+    On a terminal, covey's routine traffic, such as heartbeats, long polls and periodic checks, is only counted. Faults
     are always shown, and so is everything that matches a filter on a topic, a trace or one of covey's components.
 
     Headers are filtered in the broker, and bodies in this command. A slow reader misses messages instead of slowing the
@@ -319,10 +313,8 @@ def command(
         from .filters import names_traffic
 
         view = options.view()
-        asked_for = routine or options.slower is not None or names_traffic(options.filter)
+        asked_for = options.routine or options.slower is not None or names_traffic(options.filter)
         view.hides_routine = is_terminal(view.stream) and not asked_for
-        if is_terminal(view.stream) and not options.payload and options.trace is None:
-            view.error_hint = ERROR_HINT
         return _run_capture(view, arguments, node, duration)
     if options.pairs or options.trace is not None:
         raise click.UsageError("--pairs and --trace cannot be used with --write; pass them to `covey tap read`")

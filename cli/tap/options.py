@@ -13,6 +13,7 @@ from ..core.command_types import command_summary
 from ..core.options import DURATION, Converter, settings
 from ..core.output import Fields, Stream, print_note
 from .long_polls import is_long_poll, long_polls_option
+from .routine import routine_option
 from .view import View
 
 
@@ -42,6 +43,7 @@ class TapOptions:
     sample: int
     slower: float | None = None
     long_polls: bool = False
+    routine: bool = False
 
     @property
     def arguments(self) -> dict[str, Any]:
@@ -61,7 +63,10 @@ class TapOptions:
         if self.pairs:
             slower = self.slower or 0.0
             return PairView(Stream(settings()), self.payload, self.count, slower=slower, hidden=self._hides_topic)
-        return (TraceView if self.trace is not None else View)(Stream(settings()), self.payload, self.count)
+        stream = Stream(settings())
+        if self.trace is None:
+            return View(stream, self.payload, self.count)
+        return TraceView(stream, self.payload, self.count, folds=stream.output_format == "table" and not self.routine)
 
     def _hides_topic(self, topic: str) -> bool:
         """Whether --slower leaves out a topic: a long poll that neither --long-polls nor the filter asks for."""
@@ -94,6 +99,7 @@ _OPTIONS = [
     click.option("--pairs", is_flag=True, help="Show each request with its response and latency on one line."),
     click.option("--slower", type=DURATION, metavar="TIME", help="With --pairs: show only responses slower than TIME."),
     long_polls_option,
+    routine_option,
     click.option("--trace", metavar="CAUSE", help="Show the trace with this id (the `cause` field) as a tree."),
     click.option("--story", "trace", hidden=True),  # The name of --trace in earlier releases.
     click.option("--sample", type=Sample(), default=1, metavar="1/N", help="Show one in N traces, each in full."),
@@ -117,6 +123,7 @@ def with_tap_options(function: Callable[..., int]) -> Callable[..., int]:
         trace: str | None,
         slower: float | None,
         long_polls: bool,
+        routine: bool,
         sample: int,
         explain: bool,
         **others: Any,
@@ -133,9 +140,8 @@ def with_tap_options(function: Callable[..., int]) -> Callable[..., int]:
         if pairs and trace is not None:
             raise click.UsageError("--pairs and --trace cannot be used together; a trace already includes responses")
         patterns = {"topic": topic, "source": source, "destination": destination}
-        options = TapOptions(
-            _combine_filters(filter, kind, patterns, trace), payload, count, pairs, trace, sample, slower, long_polls
-        )
+        expression = _combine_filters(filter, kind, patterns, trace)
+        options = TapOptions(expression, payload, count, pairs, trace, sample, slower, long_polls, routine)
         return _explain_filter(options) if explain else function(options, **others)
 
     for option in reversed(_OPTIONS):

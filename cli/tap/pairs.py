@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from ..core.output import one_line
 from .open_requests import latency_ms
-from .view import View, format_message, format_route, format_sighting
+from .view import View, format_ending, format_message, format_route, format_sighting
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -88,6 +88,8 @@ class PairView(View):
         """Count a request and its response, either of which may be missing; return them with `fields`, and as text."""
         first = request or response
         assert first is not None
+        if request and response:
+            self.processes.add_call(request, response)
         line, body = self.account_for(first)
         line |= fields or {}
         if request is None:
@@ -102,21 +104,19 @@ class PairView(View):
         line["answer_size"] = response.size
         if "body" in response_line:
             line["answer_body"] = response_line["body"]
-        if "undecodable" in response_line:
-            line["undecodable"] = response_line["undecodable"]
+        line |= {
+            name: response_line[name] for name in ("undecodable", "gap", "error", "expected") if name in response_line
+        }
         for pointer, encoding in response_line.get("binary", {}).items():
             line.setdefault("binary", {})[pointer.replace("/body", "/answer_body", 1)] = encoding
-        if "gap" in response_line:
-            line["gap"] = response_line["gap"]
         if "classes" in response_line:
             line["classes"] = {**line.get("classes", {}), **response_line["classes"]}
-        outcome = ("ok" if response.kind == "reply" else "error") + f" {seconds * 1000:.2f} ms"
+        outcome = ("ok" if response.kind == "reply" or line.get("expected") else "error") + f" {seconds * 1000:.2f} ms"
         return line, self._format_pair(line, first.at, outcome + (", late" if late else "")) + body + response_body
 
     def _format_pair(self, line: dict[str, Any], at: float, outcome: str) -> str:
         sighting, route = format_sighting(line, at, self.labels), format_route(line, self.labels)
-        cause = f"  cause {line['cause']}" if line["cause"] else ""
-        return one_line(f"{sighting} {route}  {line['topic']}  {outcome}{cause}")
+        return one_line(f"{sighting} {route}  {line['topic']}  {outcome}{format_ending(line)}")
 
 
 def _is_late(request: Record, response: Record) -> bool:

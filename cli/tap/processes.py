@@ -9,6 +9,8 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, TypeVar
 
+from .routine import COMPONENTS
+
 if TYPE_CHECKING:
     from ...bus.capture.record import Record
     from ...bus.server.interface import BrokerStatus
@@ -30,6 +32,11 @@ Value = TypeVar("Value")
 def service_of(request: Record) -> str:
     """Return the service that a request is addressed to."""
     return request.destination.partition("@")[0]
+
+
+def is_built_in(client: str) -> bool:
+    """Whether a client with the role `component` is covey's own. A third-party plugin has that role too."""
+    return client in COMPONENTS or bool(_ASSIGNED_NAME.fullmatch(client))
 
 
 def is_from_broker(response: Record) -> bool:
@@ -90,6 +97,14 @@ class Processes:
         if services and own not in services:
             return "+".join(sorted(services))
         return ANONYMOUS if _ASSIGNED_NAME.fullmatch(own) else own
+
+    def label(self, client: str) -> str:
+        """Return an address, with an assigned name such as `client-7` replaced by that of its process."""
+        if not (self.provides(client) and _ASSIGNED_NAME.fullmatch(client.partition("@")[0])):
+            return client
+        provider = self.process_of(client)
+        name, _, node = provider.partition("@")
+        return f"{self.name(client)}@{node}" if _ASSIGNED_NAME.fullmatch(name) else provider
 
     def provider_name(self, service: str) -> str:
         """Name the process that provides a service."""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...errors import Cancelled, KeyNotFound, NoService
 from ..core.polling import POLL_PREFIX
 from .long_polls import is_long_poll
 
@@ -29,7 +30,7 @@ _UPKEEP = {
 # These methods only read. They are routine in a trace that a component has begun.
 _CHECKS = {
     "bus": ("latencies", "traffic"),
-    "controller": ("discover", "next_page", "read", "revision"),
+    "controller": ("discover", "next_page", "ping", "read", "revision"),
     "dcm": (
         *("cluster_status", "contributions", "controller_is_current", "doctor_report", "features", "health", "local"),
         *("network_traffic", "node_assess", "plugins", "drift_report", "settings_status"),
@@ -46,13 +47,23 @@ _CHECKS = {
 }
 
 routine_option = click.option(
-    "--routine", is_flag=True, help="On a terminal, also show covey's routine traffic, such as heartbeats."
+    "--routine",
+    is_flag=True,
+    help="Also show covey's routine traffic, such as heartbeats, and its own steps of a trace.",
 )
 
 
+def is_expected(record: Record) -> bool:
+    """Whether a message is an error that reports no fault: a cancelled long poll, a missing key or a failed probe."""
+    code = (record.read_error() or {}).get("code")
+    if record.topic.endswith(".ping"):
+        return code == NoService.code
+    return code == Cancelled.code if is_long_poll(record.topic) else code == KeyNotFound.code
+
+
 def is_routine(record: Record) -> bool:
-    """Whether a message is routine. An error never is."""
-    if record.kind == "error":
+    """Whether a message is routine. A real error or a refused event never is."""
+    if (record.kind == "error" and not is_expected(record)) or record.undelivered.startswith("refused"):
         return False
     if record.cause.startswith(POLL_PREFIX):
         return True

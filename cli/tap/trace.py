@@ -8,19 +8,20 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ...errors import CoveyError, Malformed, NoService
-from ..core.output import one_line, print_note
+from ...errors import NoService
+from ..core.output import print_note
 from .pairs import PairView
-from .payload import decode_payload
 from .processes import ANONYMOUS, Processes, is_from_broker, service_of
-from .view import CallAll, format_message
+from .routine import COMPONENTS, is_expected
+from .view import format_message
 
 if TYPE_CHECKING:
     from ...bus.capture.record import Record
+
+LONG_WAIT_SECONDS = 0.5
 
 
 @dataclass
@@ -49,7 +50,7 @@ class Span:
     @property
     def found_no_provider(self) -> bool:
         """Whether a broker is known to have rejected the request because the service was absent."""
-        error = _error_of(self.response) if self.response and is_from_broker(self.response) else None
+        error = self.response.read_error() if self.response and is_from_broker(self.response) else None
         return error is not None and error["code"] == NoService.code
 
     @property
@@ -66,23 +67,15 @@ class TraceView(PairView):
 
     prefers_bodies = True  # They have the errors.
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, folds: bool = False, **kwargs: Any) -> None:
+        """`folds` leaves out covey's own steps."""
         super().__init__(*args, **kwargs)
+        self.folds = folds
         self._records: list[Record] = []
-        self._processes = Processes()
-        self._has_statuses = False
         self._lanes: dict[str, str] = {}  # By process.
 
     def report_short_history(self, node: str, seconds: float) -> None:
         """Say nothing, because a trace asks for more than any recorder holds."""
-
-    async def fetch_context(self, call_all: CallAll) -> None:
-        await super().fetch_context(call_all)
-        if not self._has_statuses:
-            self._has_statuses = True
-            with suppress(CoveyError):
-                for node, status in (await call_all(lambda broker: broker.status())).items():
-                    self._processes.add_status(node, status)
 
     def take(self, record: Record) -> None:
         self.report_missed(record.lost)
@@ -91,15 +84,38 @@ class TraceView(PairView):
     def end(self) -> None:
         if not self._records:
             print_note("no recent messages have this trace id: it is mistyped or no longer in the flight recorder")
-        for depth, span in _walk(build_trace(self._records, self._processes)):
+        roots = build_trace(self._records, self.processes)
+        own = {id(span) for root in roots for span in self._own_steps(root, is_root=True)}
+        if all(id(root) in own for root in roots):
+            own = set()  # There would be nothing else to see.
+        for depth, span in _walk(roots):
             line, text = self._step(span)
+            if id(span) in own:
+                line["internal"] = True
+                if self.folds:
+                    continue
             indent = "  " * depth
             names = [self.labels.names.get(node, "") for node in span.nodes]
             line |= {"depth": depth, "nodes": span.nodes, "node_names": names}
             self.print(line, indent + text.replace("\n", f"\n{indent}"))
+        if own and self.folds:
+            self.stream.print_status(f"{len(own)} of covey's own steps are folded; --routine shows them")
         # One line may stand for several messages.
         self.summary.shown = len(self._records) - self.summary.undecodable
         super().end()
+
+    def _own_steps(self, span: Span, is_root: bool) -> list[Span]:
+        """Return the steps of a subtree that go to covey's components, and have nothing notable in or below them.
+
+        A fault or a long wait is notable, and so is the call with which a program has begun the trace.
+        """
+        own = [step for child in span.children for step in self._own_steps(child, is_root=False)]
+        first, last = span.first, span.response or span.first
+        has_failed = (last.kind == "error" and not is_expected(last)) or first.undelivered.startswith("refused")
+        is_origin = is_root and self.processes.name(first.source) not in COMPONENTS
+        is_notable = has_failed or is_origin or last.at - first.at >= LONG_WAIT_SECONDS
+        is_own = first.topic.partition(".")[0] in COMPONENTS and not is_notable
+        return [span, *own] if is_own and len(own) == len(list(_walk(span.children))) else own
 
     def _step(self, span: Span) -> tuple[dict[str, Any], str]:
         """Return a span as data and as text."""
@@ -111,34 +127,19 @@ class TraceView(PairView):
             line, body = self.account_for(first)
             line |= lanes | {"to": first.destination and self._lane(first.destination)}
             text = format_message(line, first.at, self.labels) + body
-        if error := _error_of(span.response or first):
-            line["error"] = error
-            heading, _, bodies = text.partition("\n")
-            text = "\n".join(filter(None, [heading, one_line(f"    {error['code']}: {error['message']}"), bodies]))
         return line, text
 
     def _lane(self, client: str) -> str:
         """Return the label of a client's process, such as `shop@2`. A second one of that name is `shop/2@2`."""
-        process = self._processes.process_of(client)
+        process = self.processes.process_of(client)
         if process not in self._lanes:
-            name, node, number = self._processes.name(client), _node_of(client), 1
+            name, node, number = self.processes.name(client), _node_of(client), 1
             label = process if name == ANONYMOUS else f"{name}@{node}"
             while label in self._lanes.values():
                 number += 1
                 label = f"{name}/{number}@{node}"
             self._lanes[process] = label
         return self._lanes[process]
-
-
-def _error_of(record: Record) -> dict[str, str] | None:
-    """Return the code, message and hint of an error whose body was captured."""
-    if record.kind != "error" or record.body is None:
-        return None
-    with suppress(Malformed, RecursionError):
-        body = decode_payload(record)
-        if isinstance(body, dict) and "code" in body:
-            return {name: str(body.get(name, "")) for name in ("code", "message", "hint")}
-    return None
 
 
 def build_trace(records: Iterable[Record], processes: Processes) -> list[Span]:

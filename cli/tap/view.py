@@ -4,27 +4,33 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ...config.node_labels import NodeLabels
 from ...config.timestamps import format_time
-from ..core.output import Stream, one_line, print_note
+from ...errors import CoveyError, NoVerb
+from ..core.output import Stream, one_line, print_note, truncate
 from .open_requests import OpenRequests, latency_ms
 from .payload import Payloads
-from .routine import is_routine
+from .processes import Processes
+from .routine import is_expected, is_routine
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from ...bus.capture.record import CapturedMessage, Record, TapCounters
-    from ...bus.server.interface import BrokerMethods
+    from ...bus.server.interface import BrokerMethods, BrokerStatus
 
 T = TypeVar("T")
 
 KIND_ABBREVIATIONS = {"request": "req", "reply": "rep", "error": "err", "event": "evt", "control": "ctl"}
 CLASS_FETCH_INTERVAL_SECONDS = 5.0
 """Minimum interval between requests for missing class descriptions."""
+
+STATUS_INTERVAL_SECONDS = 5.0
+"""Interval between requests for the brokers' clients."""
 
 MAX_GAPS = 1000
 """Gaps listed with the summary; the latest are kept."""
@@ -109,8 +115,7 @@ class View:
         """The clock offset in milliseconds by which each node's timestamps were corrected."""
         self.lines = 0
         self.hides_routine = False
-        self.error_hint = ""
-        """A note to print once, after the first error."""
+        self.processes = Processes()
         self.output_failed = False
         """Whether output has failed, e.g. on a full disk."""
         self.labels = NodeLabels()
@@ -119,7 +124,7 @@ class View:
         self._max_lines = max_lines
         self._gaps: deque[Gap] = deque(maxlen=MAX_GAPS)
         self._unmarked: dict[int, Gap] = {}  # By node, the gap to mark on its next message.
-        self._next_class_fetch = 0.0
+        self._next_class_fetch = self._next_status_fetch = 0.0
 
     @property
     def full(self) -> bool:
@@ -128,6 +133,11 @@ class View:
 
     async def fetch_context(self, call_all: CallAll) -> None:
         """Fetch what is needed to show messages. It is called before the first message and periodically."""
+        if time.monotonic() >= self._next_status_fetch:
+            self._next_status_fetch = time.monotonic() + STATUS_INTERVAL_SECONDS
+            for node, status in (await call_all(_fetch_status)).items():
+                if status:
+                    self.processes.add_status(node, status)
         if self.payloads is None or time.monotonic() < self._next_class_fetch or not self.payloads.needs_classes:
             return
         self._next_class_fetch = time.monotonic() + CLASS_FETCH_INTERVAL_SECONDS
@@ -149,7 +159,8 @@ class View:
     def take(self, record: Record) -> None:
         """Process the next message."""
         self.report_missed(record.lost)
-        request = self._open_requests.take(record)
+        if request := self._open_requests.take(record):
+            self.processes.add_call(request, record)
         if self.hide(record):
             return
         line, body = self.account_for(record)
@@ -207,6 +218,11 @@ class View:
         at = format_time(record.at, "microseconds")
         line = {"at": at, **{name: getattr(record, name) for name in _FIELDS}}
         line |= self.labels.field(record.node)
+        line |= {"from": self.processes.label(record.source), "to": self.processes.label(record.destination)}
+        if record.undelivered:
+            line["undelivered"] = record.undelivered
+        if error := record.read_error():
+            line |= {"error": error, "expected": is_expected(record)}
         if record.lost:
             line["lost"] = record.lost
         if record.node in self._unmarked and record.at > self._unmarked[record.node].since:
@@ -231,9 +247,16 @@ class View:
         """Print a record. Only the line breaks of the layout may be left unescaped in `text`."""
         self.lines += 1
         self.stream.line(line, text.split("\n"))
-        if self.error_hint and "error" in (line["kind"], line.get("answer")):
-            self.stream.print_status(self.error_hint)
-            self.error_hint = ""
+
+
+async def _fetch_status(broker: BrokerMethods) -> BrokerStatus | None:
+    """Return a broker's status. Without it, processes are named only from their responses."""
+    with suppress(CoveyError):
+        try:
+            return await broker.tap_status()
+        except NoVerb:  # The broker is older.
+            return await broker.status()
+    return None
 
 
 def format_clock(at: float) -> str:
@@ -249,9 +272,8 @@ def format_sighting(line: dict[str, Any], at: float, labels: NodeLabels) -> str:
 
 
 def format_route(line: dict[str, Any], labels: NodeLabels) -> str:
-    """Format a message's sender and recipient. A trace names their processes."""
-    sender = labels.address(line.get("from", line["source"]))
-    recipient = labels.address(line.get("to", line["destination"]))
+    """Format a message's sender and recipient."""
+    sender, recipient = labels.address(line["from"]), labels.address(line["to"])
     return f"{sender} > {recipient}" if recipient else sender
 
 
@@ -259,9 +281,19 @@ def format_message(line: dict[str, Any], at: float, labels: NodeLabels) -> str:
     """Format a message's time, kind, endpoints, topic and size."""
     route = format_route(line, labels)
     mark = "???" if "undecodable" in line else KIND_ABBREVIATIONS.get(line["kind"], line["kind"])
+    if line.get("expected"):
+        mark = KIND_ABBREVIATIONS["reply"]
     text = f"{format_sighting(line, at, labels)} {mark}  {route}  {line['topic']}  {line['size']} B"
     if line["kind"] in ("request", "reply", "error"):
         text += f"  id {line['id']}"
     if "latency_ms" in line:
         text += f"  {line['latency_ms']:.2f} ms"
-    return one_line(text + (f"  cause {line['cause']}" if line["cause"] else ""))
+    return one_line(text + format_ending(line))
+
+
+def format_ending(line: dict[str, Any]) -> str:
+    """Format a message's trace id, and what went wrong."""
+    reason = line.get("undelivered", "")
+    if error := line.get("error"):
+        reason = f"{error['code']}: {error['message']}" if error["message"] else error["code"]
+    return (f"  cause {line['cause']}" if line["cause"] else "") + (f"  [{truncate(reason, 300)}]" if reason else "")

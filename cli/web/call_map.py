@@ -11,6 +11,7 @@ from ...bus.capture.record import Record
 from ..tap.long_polls import is_long_poll
 from ..tap.open_requests import OpenRequests, latency_ms
 from ..tap.processes import ANONYMOUS, Processes, service_of
+from ..tap.routine import is_expected
 
 MAX_EDGES = 200
 """Pairs of caller and service. Calls between further pairs are counted as `unmapped`."""
@@ -66,7 +67,7 @@ class CallMap:
         if request := self._open_requests.take(record):
             self.processes.add_call(request, record)
             if self._is_counted(request) and (edge := self._edge(request)):
-                edge.errors += record.kind == "error"
+                edge.errors += record.kind == "error" and not is_expected(record)
                 if not is_long_poll(request.topic):
                     edge.latencies.append(latency_ms(request, record))
             return latency_ms(request, record)

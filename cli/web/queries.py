@@ -18,7 +18,7 @@ from .paging import Paging
 
 COMMANDS = {
     "address": ("ls",),
-    "bus": ("services", "status"),
+    "bus": ("services", "status", "subscriptions"),
     "cluster": ("diff", "drift", "history", "ls", "rollout/status", "status", "views"),
     "components": ("",),
     "condition": ("ls", "show", "silences"),
@@ -38,7 +38,7 @@ COMMANDS = {
 }
 """The commands that change nothing. What a visitor may read of them is up to the services, by role."""
 
-LOCAL_ONLY = frozenset({"components", "node/verdict", "plugin/ls", "plugin/why"})
+LOCAL_ONLY = frozenset({"components", "node/verdict"})
 """Commands without --node that the API can send to another node."""
 
 UNPAGED = frozenset({"resource/actions"})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -15,7 +14,7 @@ from ...errors import Malformed
 from ..core.options import Settings
 from ..core.output import Stream, to_json, truncate
 from ..tap.trace import TraceView
-from ..tap.view import CallAll, View
+from ..tap.view import View
 from .call_map import CallMap
 
 MAX_BATCH_MESSAGES = 200
@@ -35,9 +34,6 @@ MAX_TRACE_RECORDS = 2000
 
 RATE_WINDOW_SECONDS = 30
 """Seconds over which a live call map averages its rates."""
-
-STATUS_INTERVAL_SECONDS = 10.0
-"""Seconds between a live tap's requests for the brokers' clients."""
 
 
 class _Collector(Stream):
@@ -68,14 +64,7 @@ class BatchView(View):
         self._batch: deque[tuple[int, Record, float | None]] = deque(maxlen=MAX_BATCH_MESSAGES)
         self._warnings: deque[str] = deque(maxlen=20)
         self._seen = self._sent = self._dropped = 0
-        self._next_status_fetch = 0.0
-
-    async def fetch_context(self, call_all: CallAll) -> None:
-        await super().fetch_context(call_all)
-        if time.monotonic() >= self._next_status_fetch:
-            self._next_status_fetch = time.monotonic() + STATUS_INTERVAL_SECONDS
-            for node, status in (await call_all(lambda broker: broker.status())).items():
-                self._calls.processes.add_status(node, status)
+        self.processes = self._calls.processes
 
     def take(self, record: Record) -> None:
         self.report_missed(record.lost)
@@ -87,7 +76,11 @@ class BatchView(View):
         self._seen += 1
         if self._offset is None or self._offset < self._seen <= self._offset + MAX_BATCH_MESSAGES:
             large = self.payloads is None or len(record.body or b"") > MAX_BODY_BYTES
-            self._batch.append((self._seen, replace(record, body=None) if large else record, latency))
+            if large:  # A recording has all bodies, whatever the visitor may see.
+                code = (record.read_error() or {}).get("code")
+                error = record.error or (code and {"code": code, "message": "", "hint": ""}) or None
+                record = replace(record, body=None, error=error)
+            self._batch.append((self._seen, record, latency))
 
     def until(self, at: float) -> None:
         if at:
@@ -106,7 +99,7 @@ class BatchView(View):
             size = _unpacked_size(record) if remaining else 0
             decode = record.body is not None and 0 < size <= min(remaining, MAX_BODY_BYTES)
             message = self._message(number, record if decode else replace(record, body=None))
-            messages.append(message | {"latency_ms": latency, **self._process_names(record)})
+            messages.append(message | {"latency_ms": latency})
             remaining = max(remaining - size, 0)
         self._sent += len(messages)
         counts = {"seen": self._seen, "skipped": self._seen - self._sent, "dropped": self._dropped}
@@ -116,16 +109,6 @@ class BatchView(View):
         self._batch.clear()
         self._warnings.clear()
         return batch
-
-    def _process_names(self, record: Record) -> dict[str, str]:
-        """Return `from` and `to`: the ends of a message, with a provider named after its service."""
-        names = {}
-        for end, address in (("from", record.source), ("to", record.destination)):
-            is_provider = self._calls.processes.provides(address)
-            names[end] = (
-                f"{self._calls.processes.name(address)}@{address.rpartition('@')[2]}" if is_provider else address
-            )
-        return names
 
     def _message(self, number: int, record: Record) -> dict[str, Any]:
         line, text = self.account_for(record)

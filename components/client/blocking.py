@@ -11,7 +11,7 @@ import atexit
 import logging
 import os
 import threading
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial, update_wrapper
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Ty
 from ...bus.messages import NodeInfo
 from ...bus.rpc.client import find_endpoint
 from ...bus.rpc.handler_threads import HandlerThreads
+from ...bus.rpc.interface import BlockingCaller
 from ...bus.rpc.service import Offloaded, Service, Sharing, check_concurrency
 from ...bus.rpc.subscription import Event, Subscription
 from ...errors import ConnectionLost, CoveyError
@@ -270,7 +271,7 @@ class _Session:
         return self.opened
 
 
-class SyncConnection:
+class SyncConnection(BlockingCaller):
     """The blocking form of `covey.Connection`, which documents the options. Threads may share it.
 
     As a context manager, it closes on exit. It also closes once neither it nor anything that it has returned is in use.
@@ -316,6 +317,11 @@ class SyncConnection:
     ) -> Any:
         """Call a method of a service and return its result."""
         return self._loop.run(self._bus.call, service, verb, arguments, **keywords)
+
+    def run_async(self, function: Callable[[Connection], Awaitable[T]], /) -> T:
+        """Run a coroutine function with the asyncio connection behind this one, and return its result."""
+        result: T = self._loop.run(function, self._bus)
+        return result
 
     def call_as(
         self,

@@ -102,6 +102,9 @@ def try_controller(request: TrialRequest) -> Trial:
         return Trial(problems=[OptionProblem((), scrub(reason))], validated=validated)
 
 
+NOT_LOADED = "its classes, which cannot be loaded here: "
+
+
 def inspect_controller(request: TrialRequest) -> Trial:
     """Like `try_controller`, but run and open nothing that the options name. `problems` say what is left unknown."""
     try:
@@ -119,7 +122,7 @@ def inspect_controller(request: TrialRequest) -> Trial:
         return Trial(problems=problems, classes=trial.classes, keys=trial.keys)
     except Exception as error:
         reason = error.message if isinstance(error, CoveyError) else format_error(error)
-        return Trial(problems=[OptionProblem((), f"its classes, which cannot be loaded here: {scrub(reason)}")])
+        return Trial(problems=[OptionProblem((), NOT_LOADED + scrub(reason))])
 
 
 def validate_without_node(

@@ -122,6 +122,11 @@ def test_faulty_controllers_fail_alone_and_are_listed_with_their_reason(
         assert [row["state"] for row in rows[name] if row["package"] == "covey"] == ["running"]
     assert [row["state"] for row in rows["host"] if row["package"] == "covey-impostor"] == ["shadowed"]
     assert node.covey("plugin", "why", "nobody").code == 4
+    assert "no_such_module" in node.covey("plugin", "why", "void", "--node", "1").out
+    (site / "void.yaml").write_text("{covey: 1, resources: {a: {class: Void, values: {Name: a}}}}")
+    for verb in ("apply", "check"):
+        result = node.covey("cluster", verb, str(site / "void.yaml"))
+        assert "no_such_module" in result.out + result.err
 
     blocked = ["fine", "filesystem"]  # one has its own process, and one shares it
     for name in blocked:

@@ -180,6 +180,7 @@ config show $file --origin
 config schema
 bus status
 bus services --for 10ms
+bus subscriptions --all
 log audit --node all
 log show --last 1000
 components

@@ -4,7 +4,7 @@ import { callMap } from "./call_map.js";
 import { follow, withQuery } from "./client.js";
 import { h } from "./dom.js";
 import { bytes, clock, count, json, ms, some } from "./format.js";
-import { app, changed, nodeName, query, use, withNodeName } from "./state.js";
+import { app, changed, href, nodeName, query, use, withNodeName } from "./state.js";
 import { badge, choice, empty, facts, failure, filters, heading, loaded, muted, nodeOptions, pager, panel, searchField, tabs, traceLink, warnings } from "./widgets.js";
 
 const MOST_MESSAGES = 200;
@@ -110,6 +110,8 @@ function latencies(messages) {
   return new Map([...responses.map((one) => [one, one.latency_ms]), ...requests.filter(([, latency]) => latency != null)]);
 }
 
+const reason = ({ error, undelivered }) => undelivered ?? (error && [error.code, error.message].filter(Boolean).join(": "));
+
 /** `onclick` pauses a live list, so that the opened message stays where it is. */
 function messageList(messages, nothing, onclick) {
   if (!messages.length) return empty(nothing);
@@ -120,14 +122,16 @@ function messageList(messages, nothing, onclick) {
       h("summary", { onclick },
         h("span.time.muted", clock(message.at, true)),
         h("span.place.muted", nodeName(message.node)),
-        h("span.kind", badge(message.kind, KINDS[message.kind] ?? "plain")),
+        h("span.kind", message.expected ? badge("reply", "plain") : badge(message.kind, KINDS[message.kind] ?? "plain")),
         h("span.topic", oneLine(message.topic)),
         h("span.way", withNodeName(message.from), message.to && [muted(" → "), withNodeName(message.to)]),
-        h("span.preview.muted", oneLine(message.text.slice(0, 120))),
+        h("span.preview.muted", oneLine((reason(message) || message.text).slice(0, 120))),
         h("span.latency.number", { title: "From request to response, at this broker" }, latency.has(message) && ms(latency.get(message))),
         h("span.size.number.muted", bytes(message.size))),
       facts([
         ["Trace", message.cause ? traceLink(message.cause) : null],
+        reason(message) && [message.error ? "Reason" : "Not delivered", reason(message)],
+        message.undelivered && ["Subscriptions", h("a", { href: href("services", { topic: message.topic }) }, "Who would receive it")],
         ["Addresses", [message.source, message.destination && ` → ${message.destination}`]],
         ["Seen", `${message.at}, ${message.direction === "in" ? "entering" : "leaving"} the broker of ${nodeName(message.node)}`],
         message.text && ["Body", h("pre", "body" in message && !message.classes ? json(message.body, 2) : message.text)],

@@ -3,11 +3,11 @@
 import { h } from "./dom.js";
 import { count, ms, number, plural } from "./format.js";
 import { href, query, use } from "./state.js";
-import { badge, choice, filters, heading, loaded, muted, nodeLink, nodeOptions, panel, sample, sparkline, table } from "./widgets.js";
+import { badge, choice, filters, heading, loaded, muted, nodeLink, nodeOptions, panel, sample, searchField, sparkline, table } from "./widgets.js";
 
 const MOST_NAMED = 6;
 
-export function services({ node }) {
+export function services({ node, topic }) {
   const found = query("bus/services", { node }, 2);
   const part = (builtin, nothing) => (rows) => serviceTable(found, rows.filter((row) => row.builtin === builtin), nothing);
   return [
@@ -16,9 +16,22 @@ export function services({ node }) {
       below: "Rates are measured for one second. Totals and latency cover the time since each provider's broker started.",
     }),
     panel("Programs", loaded(found, part(false, "No program provides a service")), h("a", { href: href("bus", { view: "map", node: "all" }) }, "Call map")),
+    panel("Subscriptions", loaded(query("bus/subscriptions", { node, topic }, 2), subscriptionTable(topic)),
+      filters(searchField("topic", topic, "Topic", "Who receives this topic?"))),
     panel("Built in", found.data ? part(true)(found.data) : loaded(found)),
   ];
 }
+
+const subscriptionTable = (topic) => (rows) =>
+  table([
+    ["Client", (row) => h("span", { title: `${row.client}, process ${row.pid}` }, row.name), "strong"],
+    ["Node", (row) => nodeLink(row.node)],
+    ["Pattern", (row) => row.pattern],
+    ["Events of", (row) => row.scope, "wrap"],
+    ["Backlog", (row) => (row.backlog == null ? "unknown" : count(row.backlog)), "number"],
+    ["Lost", (row) => h("span", { class: row.lost && "loss" }, count(row.lost)), "number"],
+    ...(topic ? [["Receives it", (row) => h("span", { class: !row.receives && "loss" }, row.receives ? "yes" : `no: ${row.reason}`), "wrap"]] : []),
+  ], rows, topic ? "No subscription matches this topic" : "No program has a subscription");
 
 /** Record the rates of all services, for their charts. */
 function rateHistory(found) {

@@ -2,21 +2,23 @@
 
 import { h, svg } from "./dom.js";
 import { bytes, clip, json, ms, plural } from "./format.js";
-import { app, href, nodeName, query } from "./state.js";
+import { app, changed, href, nodeName, query } from "./state.js";
 import { badge, command, empty, facts, heading, loaded, muted, panel, scrolling } from "./widgets.js";
 
 const [GUTTER, HEAD, ROW] = [76, 84, 32];
 const OUTCOMES = { reply: "ok", none: "no response", awaited: "no response yet" };
 
-export function trace({ cause = "" }) {
+export function trace({ cause = "", routine }) {
   const { recording } = app.about;
   const draw = (lines) => {
     if (!lines.length) return empty(`No messages have this trace id${recording ? "" : "; it may have left the flight recorders"}`);
-    const steps = stepsOf(lines);
+    const steps = stepsOf(lines.filter((line) => routine || !line.internal));
+    const own = lines.filter((line) => line.internal).length;
+    const fold = own > 0 && h("a", { href: changed({ routine: !routine }) }, `${routine ? "Fold" : "Show"} ${plural(own, "step")} within covey`);
     const nodes = new Set(lines.flatMap((line) => line.nodes));
     return h(".stack",
       panel("Sequence", scrolling(diagram(steps)), h("span.muted", `${plural(steps.length, "step")} on ${plural(nodes.size, "node")}`)),
-      panel("Steps", [stepList(steps), h(".inset", command("tap", recording ? ["read", recording] : [], "--trace", cause))]));
+      panel("Steps", [stepList(steps), h(".inset", command("tap", recording ? ["read", recording] : [], "--trace", cause))], fold));
   };
   return [heading(`Trace ${cause}`, { parents: [["Bus", href("bus")]] }), loaded(query("trace", { cause }, 0), draw)];
 }
@@ -38,7 +40,7 @@ function arrowsOf(steps) {
     const call = { step, at, from: step.from, to: step.to, text: step.topic, kind: step.kind };
     if (step.latency_ms == null) return [call];
     const text = `${step.error?.code ?? OUTCOMES[step.answer] ?? step.answer} · ${ms(step.latency_ms)}`;
-    return [call, { step, at: at + step.latency_ms, from: step.to, to: step.from, text, kind: step.answer, call }];
+    return [call, { step, at: at + step.latency_ms, from: step.to, to: step.from, text, kind: step.expected ? "reply" : step.answer, call }];
   }).sort((a, b) => a.at - b.at);
 }
 
@@ -80,8 +82,9 @@ function diagram(steps) {
     groups.map(band), lanes.map(lifeline), arrows.filter((one) => one.call).map(activity), arrows.map(arrow));
 }
 
-function outcome({ kind, id, answer, latency_ms }) {
-  if (kind !== "request") return kind;
+function outcome({ kind, id, answer, latency_ms, expected, undelivered }) {
+  if (kind !== "request") return undelivered?.split(/[:,]/)[0] ?? kind;
+  if (expected) return OUTCOMES.reply;
   return id || latency_ms != null ? OUTCOMES[answer] ?? answer : "one-way";
 }
 
@@ -104,7 +107,7 @@ function stepList(steps) {
         [step.kind === "request" ? "Request" : "Body", body(step, "body", step.size)],
         step.answer_size != null && ["Response", body(step, "answer_body", step.answer_size)],
       ]));
-  const unexplained = steps.some((step) => step.answer === "error" && !step.error);
+  const unexplained = steps.some((step) => step.answer === "error" && !step.error?.message);
   return [
     h("div", unexplained && h("p.notice.plain", "Error messages and bodies need the URL with the token, and the admin role.")),
     h("div", steps.map(item)),

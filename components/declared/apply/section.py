@@ -63,6 +63,8 @@ PREVIEW_TIMEOUT_SECONDS = 10.0
 CONFIGURED_RESOURCES = {"exec": "`exec.resources` in its class", "ocf": "`controllers.ocf.options.agents`"}
 """Where these controllers list their resources. Only their classes that require an admin have `define` or `set`."""
 
+NO_CLASS = "no online node has a class"
+
 MAX_RENDERED_DIFFS = 20
 """The templates of each node for which a plan shows the difference."""
 
@@ -203,6 +205,14 @@ class DeclarationSection(SectionOwner):
                 ]
         known = [*self._variants.table.variants(), *file.classes]
         found = await asyncio.to_thread(list, _find_problems(declarations, changed, classes, known, list(nodes)))
+        is_class_missing = any(problem.message.startswith(NO_CLASS) for problem in found)
+        if is_class_missing and (failures := await self._variants.describe_failed_controllers()):
+            found = [
+                each._replace(hint=f"{failures}\nif it is another class, {each.hint}")
+                if each.message.startswith(NO_CLASS)
+                else each
+                for each in found
+            ]
         for cls in classes.keys() - file.classes.keys():  # A running controller lacks the settings of this file.
             # A validator runs as the daemon's user, so it gets only what the caller could also define.
             may_define = file.role >= Role.ADMIN or not any(requires_admin(each) for each, _ in classes[cls])
@@ -421,7 +431,7 @@ def _find_problems(
         problems = _check_resources(name, declaration, classes.get(declaration.cls, []), nodes, owners)
         if name in is_changed:
             if not classes.get(declaration.cls):
-                message = f"no online node has a class '{declaration.cls}'"
+                message = f"{NO_CLASS} '{declaration.cls}'"
                 yield _problem((name, "class"), message, _suggest(declaration.cls, known_classes))
             elif place := _configured_place(classes[declaration.cls][0][0]):
                 message = f"the class {declaration.cls} cannot create or change a resource; list it under {place}"

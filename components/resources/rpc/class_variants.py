@@ -20,6 +20,7 @@ from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.queries import Row
 from ....controllers.schema.selection import compile_selection
 from ....errors import BadExpression, CoveyError, ResourceNotFound
+from ...interfaces.dcm import call_dcm
 from ...interfaces.resources import call_resources
 from ..effects import EffectRunner
 from ..local.validation import units_of
@@ -73,6 +74,21 @@ class ClassVariants:
             hint += "\n`covey plugin ls` shows stopped controllers, whose classes are missing"
             raise ResourceNotFound(f"no node has a class '{cls}'", hint)
         return nodes
+
+    async def describe_failed_controllers(self) -> str:
+        """Return a line for each controller that has failed before it could name its classes."""
+        failures: dict[str, str] = {}
+
+        async def ask(node: int) -> None:
+            with suppress(CoveyError):
+                for each in await call_dcm(self._bus, node=node, timeout=2.0).plugins():
+                    if each.group == "covey.controllers" and each.state == "failed" and not each.classes:
+                        failures[each.name] = (
+                            f"the controller {each.name} failed on {self.table.names[node]}: {each.reason}"
+                        )
+
+        await asyncio.gather(*map(ask, self.table.nodes))
+        return "\n".join(sorted(failures.values()))
 
     async def describe(self, cls: str, of_node: int | None = None) -> ClassDescription:
         """Return the description that `of_node` has, or else preferably this node's."""

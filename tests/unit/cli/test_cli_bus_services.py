@@ -80,3 +80,34 @@ def test_hist_leaves_out_long_polls_unless_asked(covey: Any, readings: Scripts, 
     readings[1] = [dict.fromkeys(("registry.watch", "controller.host.reports", "app.watch"), histogram(1))]
     topics = [row["topic"] for row in run(covey, "tap", "hist", *words)["data"]]
     assert (topics[0], len(topics)) == ("app.watch", count)
+
+
+def test_the_service_of_a_third_party_plugin_is_not_built_in(covey: Any, bus: Any, readings: Scripts) -> None:
+    readings |= {1: [{}, {}], 2: [{}, {}]}
+    parties = [
+        party("tally", 8, "tally", role="component"),
+        party("controllers", 9, "controller.host", role="component"),
+    ]
+    bus.responses["bus", "status"] = broker_status(1, parties=parties)
+    rows = run(covey, "bus", "services", "--for", "1ms")["data"]
+    assert {row["service"]: row["builtin"] for row in rows} == {"tally": False, "controller.host": True}
+
+
+def test_subscribers_that_match_a_topic_but_would_miss_it_are_named(covey: Any, bus: Any, readings: Scripts) -> None:
+    readings[1] = []
+
+    def entry(client: str, nodes: list[int], unreachable: list[int]) -> dict[str, Any]:
+        same = {"services": [], "pid": 7, "builtin": False, "pattern": "app.*", "backlog": None, "lost": 0}
+        return {"client": client, "nodes": nodes, "all_nodes": len(nodes) > 1, "unreachable": unreachable, **same}
+
+    def subscriptions(topic: str) -> dict[str, Any]:
+        is_local = bus.options[-1]["node"] is None
+        entries = [] if is_local else [entry("cut", [1, 2], [1]), entry("far", [1, 2], []), entry("near", [2], [])]
+        return {"subscriptions": entries, "is_published": is_local, "plain_subscribers": 0}
+
+    bus.responses |= {("bus", "subscriptions"): subscriptions, ("bus", "tap_names"): {1: "n1", 2: "n3"}}
+    assert {row["name"]: row["reason"] for row in run(covey, "bus", "subscriptions", "app.order")["data"]} == {
+        "cut": "its broker cannot reach n1",
+        "far": "",
+        "near": 'it would miss the events published on n1; subscribe with node="all"',
+    }

@@ -39,12 +39,46 @@ def test_a_terminal_shows_errors_changes_and_what_users_cause(terminal: None, co
     assert "8 matched = 4 shown + 4 routine" in summary
 
 
-@pytest.mark.parametrize(("words", "hints"), [([], 1), (["--pairs"], 1), (["--payload"], 0), (["-o", "json"], 0)])
-def test_a_terminal_says_once_where_the_reasons_of_errors_are(
-    terminal: None, covey: Any, bus: Any, words: list[str], hints: int
+def failure(number: int, topic: str, code: str, **fields: Any) -> dict[str, Any]:
+    return record(number, kind="error", topic=topic, error={"code": code, "message": "why", "hint": ""}, **fields)
+
+
+def test_a_cancelled_poll_and_a_missing_key_are_no_errors(terminal: None, covey: Any, bus: Any) -> None:
+    errors = [
+        failure(1, "registry.watch", "resource.cancelled"),
+        failure(2, "registry.get", "registry.not_found", cause="dcm@1#2"),
+        failure(3, "registry.get", "registry.not_found"),
+        failure(4, "registry.watch", "registry.compacted"),
+    ]
+    FakeTap(errors).put_on(bus)
+    miss, fault, summary = covey("tap", "-o", "table").stdout.splitlines()
+    assert " rep " in miss and miss.endswith("[registry.not_found: why]")
+    assert " err " in fault and fault.endswith("[registry.compacted: why]")
+    assert "2 shown + 2 routine" in summary
+
+
+@pytest.mark.parametrize(("words", "shown"), [([], 3), (["--routine"], 5)])
+def test_a_trace_folds_the_steps_within_covey_unless_they_fail(
+    covey: Any, bus: Any, words: list[str], shown: int
 ) -> None:
-    FakeTap([record(number, kind="error") for number in (1, 2)]).put_on(bus)
-    assert covey("tap", "-o", "table", *words).stderr.count("--kind error --payload") == hints
+    def call(
+        number: int, topic: str, source: str, provider: str, start: float, end: float, kind: str = "reply"
+    ) -> list:
+        request = record(number, topic=topic, source=source, destination=topic.partition(".")[0], at=start)
+        return [request, record(number, topic=topic, kind=kind, source=provider, destination=source, at=end)]
+
+    steps = [
+        *call(1, "shop.order", "client-1@1", "client-2@1", 1.00, 1.09),
+        *call(2, "registry.put", "client-2@1", "registry@1", 1.01, 1.04),
+        *call(3, "dcm.local", "registry@1", "dcm@1", 1.02, 1.03),
+        *call(4, "registry.txn", "client-2@1", "registry@1", 1.05, 1.06, "error"),
+        *call(5, "pay.charge", "client-2@1", "client-3@1", 1.07, 1.08),
+    ]
+    FakeTap(sorted(steps, key=lambda step: step["at"])).put_on(bus)
+    result = covey("tap", "--trace", "abc", "--node", "0", "-o", "table", *words)
+    *tree, _ = result.stdout.splitlines()
+    assert (len(tree), "registry.put" in result.stdout, "registry.txn" in result.stdout) == (shown, bool(words), True)
+    assert ("2 of covey's own steps are folded" in result.stderr) != bool(words)
 
 
 @pytest.mark.parametrize("words", [["--routine"], ["registry.*"]])

@@ -45,6 +45,8 @@ def test_ctrl_c_prints_the_summary_after_the_messages(covey, bus) -> None:
     assert result.exit_code == 0
     assert [line["id"] for line in shown] == [1, 2, 3]
     assert shown[0] == {
+        "from": "client-1@1",
+        "to": "registry",
         "at": "2023-11-14T22:13:20.250000Z",
         "node": 1,
         "direction": "in",

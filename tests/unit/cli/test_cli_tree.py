@@ -34,7 +34,7 @@ GROUPS = {
     "response": "define undefine ls show test",
     "plugin": "ls why restart log-level dev block unblock purge new check test docs types schema",
     "config": "check show schema",
-    "bus": "services status",
+    "bus": "services status subscriptions",
     "log": "audit show",
     "tap": "read play snap hist dissector",
 }
@@ -87,6 +87,7 @@ def is_command(line: str) -> bool:
 def test_pages_name_commands_that_exist() -> None:
     """Check the commands in prose and tables; other tests execute those in code blocks."""
     pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
+    pages.remove(ROOT / "docs/reference/commands.md")  # It is generated from the commands.
     mentions = [(page.name, line) for page in pages for line in re.findall(r"`(covey [a-z][^`]*)`", page.read_text())]
     assert len(mentions) > 100
     assert not [(page, line) for page, line in mentions if not is_command(line)]

@@ -11,6 +11,8 @@ covey liveness status
 covey liveness paths
 covey bus status
 covey bus services
+covey bus subscriptions
+covey bus subscriptions shop.ordered
 covey components
 covey ping registry
 covey doctor

@@ -1,0 +1,68 @@
+"""The data of `covey bus subscriptions`: who listens to which events, and who would miss those of a topic."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any
+
+from ...config.node_labels import NodeLabels
+from ..core.output import Block, Table, fields_of, one_line
+from ..core.session import Session
+from ..tap.brokers import Brokers, fetch_names
+from ..tap.processes import is_built_in
+
+if TYPE_CHECKING:
+    from ...bus.server.interface import SubscriptionStatus
+
+
+async def list_subscriptions(session: Session, node: str, topic: str, built_in: bool) -> list[dict[str, Any]]:
+    """Return one row for each client and pattern. With a topic, return those that match it, each with a verdict."""
+    labels = NodeLabels(await fetch_names(session))
+    lists = await (await Brokers.select(session, "all" if topic else node)).subscriptions(topic)
+    origins = [number for number, each in lists.items() if each.is_published]
+    if topic and not origins:
+        origins = [session.bus.node.number]
+        session.warnings.append("no broker remembers an event of this topic, so this node is taken as its publisher")
+    if plain := [labels.node(number) for number, each in lists.items() if each.plain_subscribers]:
+        session.warnings.append(f"plain SUB sockets on {', '.join(plain)} are not listed")
+    rows = []
+    for number, each in lists.items():
+        for entry in each.subscriptions if node in ("all", str(number), labels.node(number)) or not topic else ():
+            name = "+".join(entry.services) if entry.client.startswith("client-") else ""
+            row = {**fields_of(entry), "node": number, "node_name": labels.node(number), "name": name or entry.client}
+            row["builtin"] = entry.builtin and is_built_in(entry.client)
+            row["scope"] = "all nodes" if entry.all_nodes else _format_nodes(entry.nodes, labels)
+            if topic:
+                reason = _explain_miss(entry, origins, labels)
+                row |= {"receives": not reason, "reason": reason, "published_on": origins}
+            rows.append(row)
+    rows.sort(key=lambda row: (row["builtin"], row["pattern"], row["node"], row["name"]))
+    return [row for row in rows if built_in or topic or not row["builtin"]]
+
+
+def _explain_miss(entry: SubscriptionStatus, origins: Collection[int], labels: NodeLabels) -> str:
+    if missed := [node for node in origins if node not in entry.nodes]:
+        return f'it would miss the events published on {_format_nodes(missed, labels)}; subscribe with node="all"'
+    if missed := [node for node in origins if node in entry.unreachable]:
+        return f"its broker cannot reach {_format_nodes(missed, labels)}"
+    return ""
+
+
+def _format_nodes(nodes: Collection[int], labels: NodeLabels) -> str:
+    return ", ".join(map(labels.node, nodes))
+
+
+def render_subscriptions(rows: list[dict[str, Any]], topic: str) -> list[Block]:
+    """Render the table, and below it the reason of each subscriber that would miss the topic."""
+    columns = ["client", "node", "pid", "pattern", "events of", "backlog", "lost", *(["receives"] if topic else [])]
+    lines = [
+        [
+            *(one_line(row["name"]), row["node_name"], row["pid"] or None, one_line(row["pattern"]), row["scope"]),
+            *("unknown" if row["backlog"] is None else row["backlog"], row["lost"]),
+            *([row["receives"]] if topic else []),
+        ]
+        for row in rows
+    ]
+    empty = "no subscription matches; omit the topic to see all" if topic else "no program has a subscription"
+    reasons = [one_line(f"{row['name']}@{row['node_name']}: {row['reason']}") for row in rows if row.get("reason")]
+    return [Table(columns, lines, empty), *reasons]
