@@ -16,7 +16,7 @@ MINIMUM := $(VENV)/minimum
 ANSIBLE := $(VENV)/ansible
 STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py
 
-.PHONY: scale-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test deb deb-test nginx-test monitoring-test check docs screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: scale-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -37,6 +37,7 @@ help:
 	@echo "make explore-known replay the faults that were found; those not yet fixed are strict expected failures (minutes)"
 	@echo "make check         run the linter, the type checker and the layering rules"
 	@echo "make docs          build the manual in $(SITE)/html; warnings are errors"
+	@echo "make reference     renew the references of commands and file formats in docs/"
 	@echo "make screenshots   renew the console's picture in the manual (needs Chromium)"
 	@echo "make deb           build a Debian package in dist/ (REVISION=; needs dpkg-dev)"
 	@echo "make deb-test      install, upgrade and remove it on three Debian containers (root, debootstrap, systemd-container; minutes)"
@@ -199,6 +200,9 @@ docs: $(DOCS_TOOLS)
 	$(BIN)/python docs/site/pages.py $(SITE)/pages
 	$(BIN)/sphinx-build -q -W --keep-going -n -c docs/site -d $(SITE)/state $(SITE)/pages $(SITE)/html
 	@echo "the site is in $(SITE)/html"
+
+reference: $(INSTALLED)
+	$(BIN)/python docs/site/user_reference.py
 
 screenshots: $(INSTALLED)
 	$(BIN)/python docs/site/screenshots.py

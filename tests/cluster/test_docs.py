@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
 import tempfile
 import tomllib
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from covey.controllers.runtime.options import known_options
 from covey.controllers.schema.description import read_description
 from covey.plugins.manager import PluginManager
 from support.manual import BLOCK, PAGES, ROOT, build_script, run_page
+from support.nodes.fake_packages import put_package
 
 
 def blocks(page: Path, *languages: str) -> list[tuple[str, str]]:
@@ -125,3 +127,25 @@ def test_a_page_passes_only_with_the_results_that_it_shows(page: str, passes: bo
 def test_without_its_output_a_page_still_needs_its_exit_codes(page: str, passes: bool, directory: Path) -> None:
     script = "\n".join([*build_script(page, directory, compare_output=False), "true"])
     assert (subprocess.run(["bash", "-ec", script], cwd=directory, check=False).returncode == 0) == passes
+
+
+def test_the_generated_references_are_current() -> None:
+    script = "import user_reference as r; print(*(p.name for p, text in r.committed_pages() if p.read_text() != text))"
+    outdated = subprocess.check_output([sys.executable, "-c", script], cwd=ROOT / "docs/site", text=True)
+    assert not outdated.strip(), "run `make reference`"
+
+
+@pytest.mark.cluster
+def test_the_controller_in_the_readme_works(directory: Path) -> None:
+    code, description = re.findall(r"^```\w*\n(.*?)^```", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)[
+        :2
+    ]
+    files = {"spool.py": code, "spool.yaml": description}
+    put_package(directory / "site", "spool", files, {"spool": "spool:Spool"})
+    page = """```sh
+covey lab up --nodes 1 --isolation inline --detach
+export COVEY_STATE=$PWD/covey-lab/n1
+covey resource ls Spool --fresh | grep "/var/spool  *$(ls -A /var/spool | wc -l)"
+covey tap --pairs --last 1m -o table | grep 'resources@n1 > controller.spool  controller.spool.read  ok'
+```"""
+    run_page("", page, directory)
