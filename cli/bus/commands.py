@@ -32,7 +32,11 @@ command = CommandGroup(
 @command.subcommand("status", examples=["covey bus status", "covey bus status --node n2 -o json"])
 @click.option("--node", type=NODE, metavar="NODE", help="Node number or name (default: the local node).")
 def status(node: str | None) -> int:
-    """Show a broker's clients, links, queues and counts of dropped or rejected messages."""
+    """Show a broker's clients, links, queues and counts of dropped or rejected messages.
+
+    A client's queue counts the messages that it has not acknowledged, which it does in batches. For the events that it
+    has yet to read, see `covey bus subscriptions`. `no_target` counts calls of absent services, as during a start.
+    """
     labels = NodeLabels()
 
     async def request(session: Session) -> BrokerStatus:

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 from ...config.node_labels import NodeLabels
+from ...config.suggestions import closest_match
 from ..core.output import Block, Table, fields_of, one_line
 from ..core.session import Session
 from ..tap.brokers import Brokers, fetch_names
@@ -22,7 +23,9 @@ async def list_subscriptions(session: Session, node: str, topic: str, built_in: 
     origins = [number for number, each in lists.items() if each.is_published]
     if topic and not origins:
         origins = [session.bus.node.number]
-        session.warnings.append("no broker remembers an event of this topic, so this node is taken as its publisher")
+        session.warnings.append(
+            "no node remembers an event of this topic; the result is for one published on this node"
+        )
     if plain := [labels.node(number) for number, each in lists.items() if each.plain_subscribers]:
         session.warnings.append(f"plain SUB sockets on {', '.join(plain)} are not listed")
     rows = []
@@ -36,6 +39,10 @@ async def list_subscriptions(session: Session, node: str, topic: str, built_in: 
                 reason = _explain_miss(entry, origins, labels)
                 row |= {"receives": not reason, "reason": reason, "published_on": origins}
             rows.append(row)
+    if topic and not rows:
+        patterns = {row["pattern"] for row in await list_subscriptions(session, node, "", built_in=False)}
+        if similar := closest_match(topic, sorted(patterns)):
+            session.warnings.append(f"there is a subscription to the similar {similar!r}")
     rows.sort(key=lambda row: (row["builtin"], row["pattern"], row["node"], row["name"]))
     return [row for row in rows if built_in or topic or not row["builtin"]]
 

@@ -111,3 +111,7 @@ def test_subscribers_that_match_a_topic_but_would_miss_it_are_named(covey: Any, 
         "far": "",
         "near": 'it would miss the events published on n1; subscribe with node="all"',
     }
+    bus.responses["bus", "subscriptions"] = lambda topic: (
+        subscriptions(topic) | ({"subscriptions": []} if topic else {})
+    )
+    assert run(covey, "bus", "subscriptions", "app.x")["warnings"] == ["there is a subscription to the similar 'app.*'"]
