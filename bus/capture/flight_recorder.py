@@ -41,7 +41,7 @@ class Entry(msgspec.Struct, gc=False, array_like=True):
     header_frame: bytes
     source: str
     body: Any
-    undelivered: str
+    undelivered: str = ""
 
 
 class Block(msgspec.Struct, frozen=True, gc=False):

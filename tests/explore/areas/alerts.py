@@ -13,7 +13,6 @@ from ..sites import NODES, InProcess
 from ..steps import step
 from ..world import Area, Timeline, Unsettled, World
 from .faults import DURATIONS, Faults
-from .hazards import Hazards
 
 Alert = tuple[str, str]
 """The condition and the resource's name."""
@@ -163,7 +162,7 @@ class Alerts(Area):
             yield Unsettled(f"alert-not-sent{self._explain(alert, 0)}", f"{alert} has not arrived", 45)
         hot = {name for name, host in self.world.hosts.items() if host.has("hot")}
         for condition, name in firing:
-            if condition == "service-moved" and self.world.area(Hazards).has_recent_move:
+            if condition == "service-moved" and self.world.has_recent_move:
                 continue
             if name not in hot or condition not in SENSOR_CONDITIONS:
                 yield Unsettled(f"alert-without-cause/{condition}", f"{condition} still fires for {name}", 420)

@@ -88,12 +88,6 @@ class Hazards(Area):
 
     # --- moves ---
 
-    @property
-    def has_recent_move(self) -> bool:
-        """Whether `service-moved` may still be firing. The journal has no entries for a replicated resource."""
-        is_replicated = any("replicated" in each for each in self.world.area(Services).definitions.values())
-        return is_replicated or self.world.now() < self._moved_at + ALERT_LASTS_SECONDS + GRACE_SECONDS
-
     async def check(self) -> None:
         entries = self.world.area(Services).entries()
         for entry in entries[self._judged :]:
@@ -103,6 +97,10 @@ class Hazards(Area):
                 if name := self._unplanned_move(before):
                     self.world.spawn(self._expect_alert(name, entry.at))
         self._judged = len(entries)
+        # The journal has no entries for a replicated resource.
+        is_replicated = any("replicated" in each for each in self.world.area(Services).definitions.values())
+        is_recent = self.world.now() < self._moved_at + ALERT_LASTS_SECONDS + GRACE_SECONDS
+        self.world.has_recent_move = is_replicated or is_recent
 
     def _unplanned_move(self, end: Entry) -> str:
         """Return the service whose first unit has ended so on its former host, unless that may have been planned."""
