@@ -60,6 +60,8 @@ async def _call(session: Session, request: Callable[[FailoverMethods], Awaitable
     try:
         return await request(call_failover(session))
     except NoService:
+        if not (await session.dcm().cluster_status()).quorate:
+            raise NoQuorum("this node has no quorum, so it has not started failover") from None
         raise NotOnline(
             "the failover component is not running on this node", "see `covey plugin why failover`"
         ) from None
@@ -226,8 +228,10 @@ async def _last_known(session: Session, error: NoQuorum, name: str | None = None
     services = []
     with suppress(NoService, NoVerb):
         services = [each for each in await call_failover(session).last_known() if name in (None, each.name)]
-    is_on_etcd = bool((await session.dcm().cluster_status()).registry.etcd)
-    way_out = describe_way_out(services, str(session.settings.state_directory.absolute()), is_on_etcd=is_on_etcd)
+    registry = (await session.dcm().cluster_status()).registry
+    is_server = any(server.number == session.bus.node.number for server in registry.servers)
+    state_dir = str(session.settings.state_directory.absolute()) if is_server else ""
+    way_out = describe_way_out(services, state_dir, is_on_etcd=bool(registry.etcd))
     if not services:
         raise type(error)(error.message, way_out) from None
     session.warnings += ["this node has no quorum, so this may be outdated", f"to run the services again, {way_out}"]
@@ -299,7 +303,7 @@ def standby(node: str, wait: bool, if_safe: bool) -> int:
 
     The node stays online and keeps its vote in the registry. A service that no other node can run is stopped, after a
     warning. It is refused if a replicated service would have to rely on an instance that is known to have a fault, and
-    fails if a stop does, even if the node is then fenced.
+    fails if a stop does, even if the node is then fenced, or if a service that was to move does not start.
     """
 
     async def request(session: Session) -> list[Service]:

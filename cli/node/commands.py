@@ -381,8 +381,8 @@ def readmit(name: str) -> int:
 def undefine(node: str, if_safe: bool, yes: bool) -> int:
     """Remove a node from the cluster and erase its local data for this cluster.
 
-    An online node is first taken offline gracefully. An unreachable node erases its data when it reconnects. The last
-    registry server cannot be removed.
+    An online node is first taken offline gracefully. An unreachable node erases its data when it reconnects. For a
+    registry server, run `covey registry undefine-server` first; the last one cannot be removed.
     """
     prompt = f"Remove node {node} from the cluster and erase its local data?"
     confirm_subject(prompt, yes, lambda session: identify_node(session, node))

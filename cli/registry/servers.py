@@ -105,8 +105,7 @@ def offline(node: str, force: bool, if_safe: bool, wait: bool | None) -> int:
     """Stop a node's registry server until `covey registry online`.
 
     N is a node number or name. The node stays online, and the server still counts towards the quorum size. Without
-    --force, fails if the registry would lose quorum: that blocks all writes, including the one that brings the server
-    back online.
+    --force, fails if the registry would lose quorum: that blocks all writes, and stops the failover services.
     """
     forced = {"forced": True} if force else {}
     return _change_servers(

@@ -69,7 +69,7 @@ class ControllerOwner(SectionOwner):
         plan.findings += await asyncio.to_thread(parsed.findings, problems)
         is_valid = not any(finding.severity == "error" for finding in plan.findings)
         if changes and is_valid and file.role >= Role.ADMIN:  # The nodes read the files that the options name.
-            plan.effects = await self._find_pending_restarts(after[SECTION])
+            plan.effects += await self._find_pending_restarts(after[SECTION])
         return plan
 
     async def applied(self, changes: list[Change]) -> list[str]:
@@ -119,8 +119,11 @@ class ControllerOwner(SectionOwner):
         problems = []
         current_classes: set[str] = set()
         for name, trials in (await self._run_trials(file, entries, plan)).items():
-            for result in trials.values():
+            for node, result in trials.items():
                 plan.findings += result.trial.findings
+                plan.effects += [
+                    Effect(each, node, "stop", False, why, is_hazard=True) for each, why in result.unmet.items()
+                ]
                 current_classes.update(result.current_classes)
             problems += _report_problems(name, trials, plan.warnings)
             _add_classes(trials, plan.classes)

@@ -28,7 +28,7 @@ from ..failover.interface import Dependent, call_failover
 from ..interfaces.cluster_file import SettingsStatus
 from ..sections.plan import ClusterFile
 from ..sections.service import read_stored
-from .trial_reads import find_unreadable
+from .trial_reads import try_reads
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +44,7 @@ class NodeTrial(msgspec.Struct, frozen=True):
 
     `current_classes` are those that the controller has there now. `unreadable` says, by class, why a resource of a
     failover service could no longer be read there. A node that has `opted_out` is `disabled` on purpose.
+    `unmet` says, by service, which requirement the node would no longer meet.
     """
 
     trial: Trial = Trial()
@@ -52,6 +53,7 @@ class NodeTrial(msgspec.Struct, frozen=True):
     current_classes: tuple[str, ...] = ()
     unreadable: dict[str, str] = {}
     opted_out: bool = False
+    unmet: dict[str, str] = {}
 
 
 class _TrialMethods(Protocol):
@@ -204,11 +206,12 @@ class ControllerSettingsHandlers:
             return not_run
         if not (entry or settings.get("options")):  # The entry may be removed even if the controller needs options.
             trial = Trial(classes=trial.classes, keys=trial.keys)
-        running, unreadable = row is not None and row.state == "running", {}
-        if running and name == "exec":
-            classes = {each["name"] for each in trial.classes}
-            unreadable = await find_unreadable(local_node.bus, self._settings, request, classes)
-        return NodeTrial(trial, running=running, current_classes=current_classes, unreadable=unreadable)
+        result = NodeTrial(trial, running=row is not None and row.state == "running", current_classes=current_classes)
+        if result.running and name == "exec":
+            classes = {each["name"]: each for each in trial.classes}
+            unreadable, unmet = await try_reads(local_node.bus, self._settings, request, classes)
+            return msgspec.structs.replace(result, unreadable=unreadable, unmet=unmet)
+        return result
 
     async def _find_dependent_services(self) -> list[str]:
         """Return a warning for each failover service that runs here with settings that are about to change."""

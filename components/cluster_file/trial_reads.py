@@ -6,14 +6,18 @@ A node that cannot read a resource can neither probe it nor verify its stop.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
+
+import msgspec
 
 from ...bus.rpc.client import Client
 from ...controllers.runtime.trial import TrialRequest
 from ...errors import CoveyError
 from ..dcm.node.local_settings import LocalSettings
+from ..failover.model.messages import STATES, Definition, ResourceRef, State
+from ..failover.model.resources import interpret
 from ..registry.client import read_prefix
 from ..resources.rpc.failover_rules import DEFINITIONS_PREFIX
 
@@ -21,13 +25,14 @@ READS_TIMEOUT_SECONDS = 10.0
 """The time for all reads. A resource that takes longer counts as readable, since a slow read may still succeed."""
 
 
-async def find_unreadable(
-    bus: Client, settings: LocalSettings, request: TrialRequest, classes: Collection[str]
-) -> dict[str, str]:
-    """Return, by class, why a resource that can be read now could not be read with the options of the request.
+async def try_reads(
+    bus: Client, settings: LocalSettings, request: TrialRequest, classes: Mapping[str, Mapping[str, Any]]
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Return what the options of the request would break, given the descriptions of their classes.
 
-    A read that fails already does not count: a node that never runs the service may lack the program, and the
-    settings must remain correctable.
+    The first result says, by class, why a resource could no longer be read. A read that fails already does not count:
+    a node that never runs the service may lack the program, and the settings must remain correctable.
+    The second says, by service, which requirement this node would no longer meet, although it runs the service.
     """
     from ...controllers.runtime.standalone_resources import StandaloneResources
 
@@ -36,27 +41,37 @@ async def find_unreadable(
     identity = {"node": node.number, "node_name": node.name, "cluster_name": node.cluster, "state_dir": node.state}
     common = {"controller": request.controller, "folder": request.folder, "node": identity, "stored": {}}
     unreadable: dict[str, str] = {}
+    unmet: dict[str, str] = {}
+    used: dict[tuple[str, str], list[tuple[str, ResourceRef]]] = {}  # Each with the services here that require it.
 
-    async def read_error(cls: str, key: str, options: dict[str, Any]) -> str:
-        try:
-            async with resources.open(common | {"class": cls, "key": key, "options": options}) as resource:
-                await resource.read(probe=True)
-        except CoveyError as error:
-            return error.message
-        return ""
+    async def read(cls: str, key: str, options: dict[str, Any]) -> Mapping[str, Any]:
+        async with resources.open(common | {"class": cls, "key": key, "options": options}) as resource:
+            return await resource.read(probe=True)
 
     async def compare(cls: str, key: str) -> None:
-        if (error := await read_error(cls, key, request.options)) and not await read_error(cls, key, current):
-            unreadable.setdefault(cls, f"a read of {cls} {key} fails: {error}")
+        with suppress(CoveyError):
+            try:
+                values = await read(cls, key, request.options)
+            except CoveyError as error:
+                await read(cls, key, current)
+                unreadable.setdefault(cls, f"a read of {cls} {key} fails: {error.message}")
+                return
+            for service, ref in used[cls, key]:
+                outcome, reason = interpret(ref, classes[cls], values, "require")
+                if outcome != "running":
+                    unmet[service] = f"the new settings do not meet its requirement on {ref}: {reason}"
 
     if request.options != current:
-        used = {
-            (resource["class"], resource["key"])
-            for entry in await read_prefix(bus, DEFINITIONS_PREFIX)
-            for field in ("resources", "checks", "requires")
-            for resource in entry.value.get(field, ())
-        }
+        states = {entry.key.removeprefix(STATES): entry.value for entry in await read_prefix(bus, STATES)}
+        for entry in await read_prefix(bus, DEFINITIONS_PREFIX):
+            name, definition = entry.key.removeprefix(DEFINITIONS_PREFIX), msgspec.convert(entry.value, Definition)
+            for ref in (*definition.resources, *definition.watched):
+                used.setdefault((ref.cls, ref.key), [])
+            for ref in (
+                definition.requires if msgspec.convert(states.get(name, {}), State).is_owned_by(node.name) else ()
+            ):
+                used[ref.cls, ref.key].append((name, ref))
         with suppress(TimeoutError):
             async with asyncio.timeout(READS_TIMEOUT_SECONDS):
                 await asyncio.gather(*(compare(cls, key) for cls, key in sorted(used) if cls in classes))
-    return unreadable
+    return unreadable, unmet

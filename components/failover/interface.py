@@ -89,12 +89,13 @@ class Service(Result, frozen=True, kw_only=True):
 
 
 def describe_way_out(services: Sequence[Service], state_dir: str, *, is_on_etcd: bool) -> str:
-    """Return how to run the services again after the loss of the quorum."""
+    """Return how to run the services again after the loss of the quorum. `state_dir` is empty without a server."""
     if is_on_etcd:
         return "bring a registry server back, or repair etcd"
     text = (
-        "bring a registry server back. If the others will not return, make sure that they are off, and on one "
-        f"remaining server run `systemctl stop covey`, `covey registry force {shlex.quote(state_dir)}` and "
+        "bring a registry server back, which after maintenance takes `covey node online` or `covey registry online`. "
+        "If the others will not return, make sure that they are off, and on one remaining server run "
+        f"`systemctl stop covey`, `covey registry force {shlex.quote(state_dir or 'STATE_DIR')}` and "
         "`systemctl start covey`. That loses the writes that only they had"
     )
     if services:

@@ -141,3 +141,50 @@ def test_a_command_that_gets_a_node_fenced_says_so_and_the_alerts_follow(pumps, 
     second.call("dcm", "node_online")
     until(first, lambda: not fired(first, "node-fenced"))
     assert first.call("registry", "ls", prefix="/failover-fenced/")["items"] == []
+
+
+def test_a_change_of_requirements_is_judged_by_what_the_nodes_have_now(start_flags) -> None:
+    flags = start_flags(2)
+    first, _ = flags.cluster
+    link = {"class": "Flag", "key": "link"}
+    links = [flags.folder / f"on/{node}.link" for node in ("n1", "n2")]
+    for path in links:
+        path.touch()
+    failover(first, "define", flags.file(lease="10m"))
+    flags.wait(first, "running", "n1")
+    flags.wait_standby(first, "n2")
+    nowhere = "web on n1 will stop: no node can run it now"
+    misspelt = flags.file(requires=[link | {"check": ["/no/such/program"]}], lease="10m")
+    assert nowhere in refusal(first, "failover", "define", misspelt)
+    for path in links:
+        path.unlink()
+    assert nowhere in refusal(first, "failover", "define", flags.file(requires=[link], lease="10m"))
+
+
+def test_standby_fails_if_the_service_does_not_start_elsewhere(start_flags) -> None:
+    flags = start_flags(2)
+    first, _ = flags.cluster
+    failover(first, "define", flags.file(lease="10m", restarts=1, failures=1))
+    flags.wait(first, "running", "n1")
+    flags.wait_standby(first, "n2")
+    (flags.folder / "refuse-start.n2.a").touch()
+    failed = first.covey("failover", "standby", "n1", "--if-safe")
+    assert failed.code == 1 and "n1 is in standby, but web is" in failed.err and "it is stuck" in failed.err
+
+
+def test_settings_that_no_longer_meet_a_requirement_are_a_hazard(start_flags) -> None:
+    flags = start_flags(1)
+    (first,) = flags.cluster
+
+    def file(running: int) -> str:
+        attributes = {"Name": {"type": "string", "kind": "persistent"}, "Running": {"type": "bool", "kind": "dynamic"}}
+        commands = {"resources": [{"Name": "san"}], "command": ["echo", f"Running={running}"]}
+        classes = {"Link": {"version": 1, "key": ["Name"], "attributes": attributes, "exec": commands}}
+        path = flags.folder / "link.yaml"
+        path.write_text(json.dumps({"covey": 1, "controllers": {"exec": {"options": {"classes": classes}}}}))
+        return str(path)
+
+    assert first.covey("cluster", "apply", file(1)).code == 0
+    failover(first, "define", flags.file(requires=[{"class": "Link", "key": "san"}], lease="10m"))
+    flags.wait(first, "running", "n1")
+    assert "web on n1 may stop: the new settings do not meet" in refusal(first, "cluster", "apply", file(0))

@@ -148,7 +148,8 @@ class HealthSources:
         texts = [" and ".join(reasons)]
         if stopped := [service.name for service in services if service.enabled and not service.paused]:
             texts.append(f"these services are stopped on all nodes without a quorum: {', '.join(stopped)}")
-        hint = describe_way_out(services, local.state_dir, is_on_etcd="registry" in local.settings)
+        state_dir = local.state_dir if local.node in local.registry_servers else ""
+        hint = describe_way_out(services, state_dir, is_on_etcd="registry" in local.settings)
         return "; ".join(filter(None, texts))[:MAX_TEXT_LENGTH], hint
 
     async def _is_in_use(self, component: Contributions) -> bool:

@@ -83,7 +83,8 @@ def _predict_for_owner(before: Definition, situation: Situation) -> Iterator[Pre
         is_probed = before.fingerprint == definition.fingerprint and before.requires == definition.requires
         yield Prediction(owner, "move", reports and is_probed, "it returns to the preferred node", successor)
     elif added := [ref for ref in definition.requires if ref not in before.requires]:
-        yield Prediction(owner, "move", False, f"if the new requirement on {_names(added)} is not met")
+        action: Literal["move", "stop"] = "move" if set(probed.ranking) - {owner} else "stop"
+        yield Prediction(owner, action, False, f"if the new requirement on {_names(added)} is not met")
     active = state.resources or before.resources
     kept = len(common_prefix(active, definition.resources))
     stopping, starting = active[kept:], definition.resources[kept:]

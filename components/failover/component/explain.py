@@ -410,6 +410,8 @@ def _explain_block(situation: Situation, node: str) -> Iterator[str]:
         return
     if situation.can_fence(node):
         yield f"{node} is not fenced, because {situation.fence_obstacle or 'no other node can run the service'}."
+        if situation.state.escalate and not situation.state.stopped:
+            yield f"It is fenced as soon as that changes, unless you run `covey failover pause {situation.name}`."
     yield f"No node starts it. Stop its resources on {node}, then run `covey failover clear {situation.name}`."
     if (status := situation.status(node)) and status.misconfigured:
         yield "If a command in its settings is wrong, it is enough to correct that."

@@ -120,10 +120,16 @@ def _kill_obstacle(definition: Definition) -> str:
     return ""
 
 
+def missing_check(ref: ResourceRef) -> Hazard:
+    """Return the hazard of a host that lacks the program of a requirement's `check`."""
+    return Hazard("takeover", f"the program of the check of {ref} is missing or not executable", "install it there")
+
+
 def _takeover_hazards(definition: Definition) -> Iterator[Hazard]:
     program = definition.fence[0] if definition.fence else ""
     if program and "{" not in program and shutil.which(program) is None:
         yield Hazard("takeover", f"the fence program {program} is missing or not executable", "install it there")
+    yield from (missing_check(ref) for ref in definition.requires if ref.check and shutil.which(ref.check[0]) is None)
     privileged = [ref for ref in definition.resources if is_unit(ref) or is_address(ref)]
     if privileged and os.geteuid():
         message = f"covey does not run as root, so it may not be allowed to start {privileged[0]}"

@@ -13,6 +13,7 @@ from ..model.messages import Definition, ResourceRef
 from ..model.resources import interpret, is_address
 
 LIST_TIMEOUT_SECONDS = 3.0
+FRESH_TIMEOUT_SECONDS = 8.0
 UNMET = ("stopped", "failed")
 
 
@@ -32,7 +33,7 @@ async def find_unmet(bus: covey.Connection, ref: ResourceRef) -> set[int]:
     """Return the nodes whose resource is known not to meet a requirement. Its `check` is not run."""
     with suppress(covey.CoveyError):
         description = msgspec.to_builtins(await call_resources(bus).class_(cls=ref.cls))
-        listed = await bus.resources.ls(ref.cls, timeout=LIST_TIMEOUT_SECONDS)
+        listed = await bus.resources.ls(ref.cls, fresh=True, timeout=FRESH_TIMEOUT_SECONDS)
         rows = [row for row in listed if list(row.key.values()) == [ref.identity[1]] and row.age_s is not None]
         return {row.node for row in rows if interpret(ref, description, row.attributes, "require")[0] in UNMET}
     return set()

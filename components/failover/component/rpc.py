@@ -359,12 +359,17 @@ class FailoverService:
             if state in ("blocked", "paused", "unknown") and where == node:
                 message = f"{node} is in standby, but {situation.name} may still be active there: {reason}"
                 raise covey.Failed(message, f"see `covey failover why {situation.name}`")
-            return where != node and state not in ("waiting", "starting")
+            return where != node and state not in ("waiting", "starting", "stopping")
 
         for each in moving:
             await self._record(request, each, "standby", node)
         for service in [await self._wait_until(each, settled) for each in moving if wait]:
-            _check_not_fenced(service, mirror.states[service.name], (await self._load()).situation(service.name).state)
+            before, after = mirror.situation(service.name), (await self._load()).situation(service.name)
+            _check_not_fenced(service, before.state, after.state)
+            was_to_move = before.defined and set(before.ranking) - {node} and not (after.held or after.state.stopped)
+            if was_to_move and service.state not in ("running", "failing", "paused"):
+                message = f"{node} is in standby, but {service.name} is {service.state}: {service.reason}"
+                raise covey.Failed(message, f"`covey failover unstandby {node}` lets it return")
         return await self.ls()
 
     @covey.verb(covey.Role.OPERATOR)
@@ -575,6 +580,7 @@ class FailoverService:
         await self._audit(request, what, service=name, **about)
         if has_changed:
             detail = f"to {about['to']}" if "to" in about else "for a restart" if "restart" in about else ""
+            detail = "--force" if about.get("force") and not detail else detail
             await self._record(request, name, what, detail)
         mirror = await self._load()  # The change may have removed all that was left of an undefined service.
         return _row(mirror, mirror.situation(name))

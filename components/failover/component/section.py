@@ -20,6 +20,7 @@ from .device_section import FencingSection
 from .effects import predict, with_unmet
 from .explain import OLD_RELEASE, majority_hint, new_terms_hint, old_terms
 from .expressions import find_misspelling
+from .hazards import missing_check
 from .inspection import inspect_nodes
 from .mirror import UNDEFINED, Mirror
 from .requirements import find_unmet, suggest_requirement
@@ -67,9 +68,9 @@ class FailoverSection(covey.Section):
             return
         mirror = await Mirror(self._bus).load()
         _retire(draft, mirror, draft.before.keys() - draft.after.keys())
-        await self._announce_effects(draft, mirror)
         changed = [name for name in draft.changed if name in draft.entries]
         if not changed:
+            await self._announce_effects(draft, mirror, {})
             return
         await call_registry(self._bus).lease_check()
         definitions = {name: msgspec.convert(value, Definition) for name, value in draft.after.items()}
@@ -82,6 +83,7 @@ class FailoverSection(covey.Section):
             draft.warn("the services were not checked on the nodes, which needs the role admin")
         else:
             inspections = await inspect_nodes(self._bus, mirror, {name: definitions[name] for name in changed})
+        await self._announce_effects(draft, mirror, inspections)
         fenceable = {node for device in (await draft.entries_of(FencingSection)).values() for node in device.nodes}
         for name in changed:
             definition = definitions[name]
@@ -113,7 +115,9 @@ class FailoverSection(covey.Section):
                 else:
                     draft.unverified((*path, "class"), f"the class '{ref.cls}'", _suggestion(ref.cls, [*draft.classes]))
 
-    async def _announce_effects(self, draft: covey.SectionDraft, mirror: Mirror) -> None:
+    async def _announce_effects(
+        self, draft: covey.SectionDraft, mirror: Mirror, inspections: Mapping[str, Inspection | None]
+    ) -> None:
         """Say which services will stop, restart, move or start."""
         for name in draft.changed:
             definition = msgspec.convert(draft.after[name], Definition) if name in draft.after else UNDEFINED
@@ -122,7 +126,13 @@ class FailoverSection(covey.Section):
             planned = replace(current, definition=definition, formers=tuple(formers))
             for ref in set(definition.requires).difference(current.definition.requires) if current.holder else ():
                 names = (await mirror.load_cluster()).node_names()
-                planned = with_unmet(planned, [names.get(each, "") for each in await find_unmet(self._bus, ref)], ref)
+                unmet = [names.get(each, "") for each in await find_unmet(self._bus, ref)]
+                unmet += [
+                    node
+                    for node, each in inspections.items()
+                    if each and missing_check(ref) in each.hazards.get(name, ())
+                ]
+                planned = with_unmet(planned, unmet, ref)
             for each in predict(current, planned):
                 draft.effect(
                     name,
