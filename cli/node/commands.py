@@ -527,7 +527,7 @@ def online(node: str | None, wait: bool | None) -> int:
     return _set_node_state("online", node, wait)
 
 
-@command.subcommand("offline", examples=["covey node offline n3 --if-safe"])
+@command.subcommand("offline", examples=["covey node offline n3 --if-safe", "covey node offline n3 --wait"])
 @click.argument("node", type=NODE, required=False)
 @if_safe_option
 @wait_option

@@ -86,8 +86,8 @@ class TraceView(PairView):
             print_note("no recent messages have this trace id: it is mistyped or no longer in the flight recorder")
         roots = build_trace(self._records, self.processes)
         own = {id(span) for root in roots for span in self._own_steps(root, is_root=True)}
-        if all(id(root) in own for root in roots):
-            own = set()  # There would be nothing else to see.
+        if all(record.topic.partition(".")[0] in (*COMPONENTS, "controller") for record in self._records):
+            own = set()  # No program has a part in it, so covey's steps are what there is to see.
         for depth, span in _walk(roots):
             line, text = self._step(span)
             if id(span) in own:

@@ -85,7 +85,8 @@ def test_a_failed_stop_is_fenced_but_not_after_a_mere_stop(start_flags) -> None:
     flags.wait(first, "running", "n2")
     flags.wait_standby(first, "n1")
     flags.journal()
-    assert failover(second, "move", "web", "--to", "n1")["state"] == "running"
+    moved = second.covey("failover", "move", "web", "--to", "n1")
+    assert moved.code == 1 and "n2 was fenced; it is running on n1" in moved.err
     assert flags.journal() == ["stop n2.a", "fence n2", "start n1.a", "start n1.b"]
     first.wait("the history", lambda _: ("n1", "fenced") in events(flags))
 

@@ -357,9 +357,13 @@ def test_nested_calls_are_mapped_traced_and_counted_once(lab: Cluster, page: Pag
     assert guest.json["data"] and "script" not in guest.text
 
     page.get_by_role("link", name="Services").click()
-    expect(panel(page, "Programs").locator("tbody tr")).to_have_text(
-        [re.compile(f"^{provider}.*210$") for provider in ("pricen1", "shopn2", "stockn3")]
-    )
+    programs = [re.compile(f"^{provider}.*210$") for provider in ("pricen1", "shopn2", "stockn3")]
+    plugins = [re.compile(f"^controller.{name}") for name in ("broken", "lamps")]
+    expect(panel(page, "Programs").locator("tbody tr")).to_have_text(plugins + programs)
+    expect(panel(page, "Subscriptions")).to_contain_text("No program has a subscription")
+    page.get_by_label("Topic").fill("liveness.view")
+    page.get_by_label("Topic").press("Enter")
+    expect(panel(page, "Subscriptions").locator("tbody tr").first).to_contain_text("liveness.")
     rows = json.loads(lab[2].covey("tap", "hist", "--node", "all", "-o", "json").out)["data"]
     counts = {row["topic"]: (row["count"], row["errors"]) for row in rows}
     assert [counts[f"{service}.get"] for service in ("shop", "stock", "price")] == [(2, 1)] * 3

@@ -112,6 +112,8 @@ function latencies(messages) {
 
 const reason = ({ error, undelivered }) => undelivered ?? (error && [error.code, error.message].filter(Boolean).join(": "));
 
+const preview = (message) => (message.error ? reason(message) : [message.undelivered && `[${message.undelivered}]`, message.text].filter(Boolean).join(" "));
+
 /** `onclick` pauses a live list, so that the opened message stays where it is. */
 function messageList(messages, nothing, onclick) {
   if (!messages.length) return empty(nothing);
@@ -125,7 +127,7 @@ function messageList(messages, nothing, onclick) {
         h("span.kind", message.expected ? badge("reply", "plain") : badge(message.kind, KINDS[message.kind] ?? "plain")),
         h("span.topic", oneLine(message.topic)),
         h("span.way", withNodeName(message.from), message.to && [muted(" → "), withNodeName(message.to)]),
-        h("span.preview.muted", oneLine((reason(message) || message.text).slice(0, 120))),
+        h("span.preview.muted", oneLine(preview(message).slice(0, 120))),
         h("span.latency.number", { title: "From request to response, at this broker" }, latency.has(message) && ms(latency.get(message))),
         h("span.size.number.muted", bytes(message.size))),
       facts([

@@ -24,6 +24,7 @@ from ....errors import CoveyError, Failed, Timeout
 from ....plugins.tracebacks import PluginRoot
 from ...interfaces.dcm import call_dcm
 from ...interfaces.resources import call_resources
+from ...resources.model.health_classes import NODE_HEALTH
 from ..definitions import UNRESOLVED, Response, Webhook
 from ..messages import ResponsesFinished
 from .alert_store import RecordedTransition
@@ -168,7 +169,8 @@ class Responder:
         """Return the name of the node that an alert is about. Later notifications repeat that of the alert's start."""
         record = attempt.record
         is_start = attempt.transition.status == "fired" and not attempt.reminder
-        if not is_start and attempt.name in record.sent:
+        is_named_after_node = record.cls == NODE_HEALTH and bool(record.node_name)  # A rename makes it another alert.
+        if not is_start and (attempt.name in record.sent or is_named_after_node):
             return record.node_name
         if record.node == self.node.number:
             return self.node.name
