@@ -35,7 +35,7 @@ def predicted(definition: Definition, version: int = 3, **flags: Any) -> list[tu
         (Definition((A,)), ("stop", True, "only Job b")),
         (Definition((A, C, B)), ("restart", True, "stops Job b; starts Job c, Job b")),
         (Definition((A, B), nodes=("n2",)), ("stop", True, "no node can run it now")),
-        (Definition((A, B), requires=(C,)), ("move", False, "if the new requirement on Job c is not met")),
+        (Definition((A, B), requires=(C,)), ("stop", False, "if the new requirement on Job c is not met")),
     ],
 )
 def test_an_edit_affects_only_what_it_must(definition: Definition, expected: tuple[str, bool, str]) -> None:
