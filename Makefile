@@ -255,7 +255,7 @@ failovers: $(INSTALLED)
 # SERIES and FAULTS select rounds by name, as in SERIES="replicated witness replicated+fence" FAULTS=lose_power.
 # CASES selects cases as pytest's -k does, as in CASES="adoption or rewound", or CASES=all.
 HA_ROUNDS = $(if $(or $(SERIES),$(FAULTS),$(if $(CASES),,all)),tests/ha/fault_rounds.py)
-HA_CASES = $(if $(or $(CASES),$(if $(SERIES)$(FAULTS),,all)),$(wildcard tests/ha/postgresql_*_cases.py))
+HA_CASES = $(if $(or $(CASES),$(if $(SERIES)$(FAULTS),,all)),$(wildcard tests/ha/*_cases.py))
 ha-test: $(INSTALLED) | $(COMPILED)
 	COVEY_HA_ROUNDS=$(ROUNDS) COVEY_HA_SEED=$(SEED) COVEY_HA_LOGS="$(CURDIR)/$(VENV)/ha-logs" \
 		COVEY_HA_SERIES="$(SERIES)" COVEY_HA_FAULTS="$(FAULTS)" \

@@ -3,34 +3,25 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 from covey.testing import run_covey
-from support.nodes.fake_packages import environment_with
+from support.nodes.fake_packages import run_example_tests
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+PACKAGES = {path.parent.name for path in EXAMPLES.glob("*/pyproject.toml")}
 
 pytestmark = pytest.mark.cluster
 
 
-@pytest.mark.parametrize("name", sorted(path.parent.name for path in EXAMPLES.glob("*/pyproject.toml")))
+@pytest.mark.parametrize("name", sorted(PACKAGES - {"controller-redis"}))  # `make ha-test` has that one.
 def test_an_installed_example_passes_its_tests(name: str, tmp_path: Path) -> None:
-    if name == "controller-redis" and not shutil.which("redis-server"):
-        pytest.skip("redis-server is not installed")
-    python = str(environment_with(EXAMPLES / name, tmp_path / "venv"))
-    shutil.copytree(EXAMPLES / name / "tests", tmp_path / "tests")
-    for path in (EXAMPLES / name).glob("*.yaml"):
-        shutil.copy(path, tmp_path)
-    environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
-    argv = [python, "-m", "pytest", "-q", "-p", "covey.testing", "--rootdir", ".", "tests"]
-    process = subprocess.run(argv, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert process.returncode == 0, process.stdout + process.stderr
+    python = run_example_tests(EXAMPLES / name, tmp_path)
     if name == "component-tally":
         argv = [python, "-m", "covey.cli", "tally", "--help"]
-        process = subprocess.run(argv, env=environment, capture_output=True, text=True, check=True)
+        process = subprocess.run(argv, capture_output=True, text=True, check=True)
         assert "Increment the cluster-wide counter NAME" in process.stdout
 
 

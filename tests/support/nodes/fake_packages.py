@@ -107,3 +107,16 @@ def environment_with(package: Path, directory: Path) -> Path:
         command = [sys.executable, "-m", "pip", "--python", str(python), "install", "--quiet", str(copy)]
         subprocess.run(command, env={**os.environ, **PIP}, check=True)
     return python
+
+
+def run_example_tests(example: Path, directory: Path) -> str:
+    """Install an example package, and assert that its own tests pass. Return the environment's interpreter."""
+    python = str(environment_with(example, directory / "venv"))
+    shutil.copytree(example / "tests", directory / "tests")
+    for path in example.glob("*.yaml"):
+        shutil.copy(path, directory)
+    environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
+    argv = [python, "-m", "pytest", "-q", "-p", "covey.testing", "--rootdir", ".", "tests"]
+    process = subprocess.run(argv, cwd=directory, env=environment, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
+    return python

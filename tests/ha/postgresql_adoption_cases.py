@@ -1,4 +1,4 @@
-"""The short version of the replicated series of `make ha-test`."""
+"""A running database is adopted as a replicated service, and loses its primary: `make ha-test CASES=adoption`."""
 
 from __future__ import annotations
 
