@@ -143,7 +143,8 @@ async def _predict(
     others = [node.number for node in status.nodes if node.state == "online" and node.name not in names]
     has_quorum_to_lose = loss == "server" or (loss == "node" and others)
     hazards = [text for name in names if has_quorum_to_lose and (text := describe_lost_quorum(status, name))]
-    arguments: dict[str, Any] = {"standby" if loss == "standby" else "absent": [] if loss == "server" else names}
+    absent = names if loss in ("node", "services") else []
+    arguments: dict[str, Any] = {"standby": names} if loss == "standby" else {"absent": absent}
     timeout = min(PREDICT_TIMEOUT_SECONDS, session.remaining_seconds / 3)
     try:
         if not (await session.registry(timeout=timeout).ls(prefix=SERVICES, limit=1, consistency="stale")).items:

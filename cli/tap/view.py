@@ -296,4 +296,5 @@ def format_ending(line: dict[str, Any]) -> str:
     reason = line.get("undelivered", "")
     if error := line.get("error"):
         reason = f"{error['code']}: {error['message']}" if error["message"] else error["code"]
-    return (f"  cause {line['cause']}" if line["cause"] else "") + (f"  [{truncate(reason, 300)}]" if reason else "")
+    cause = f"  cause {line['cause']}" if line["cause"] else ""
+    return f"{cause}  [{truncate(reason, 300)}]" if reason else cause

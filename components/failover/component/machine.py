@@ -225,7 +225,8 @@ class ServiceMachine:
             return Decision(None, "write", replace(state, unguarded=True))
         if is_handing_over:
             return self._hand_over(now, situation, status)
-        cause = Cause("its node is leaving" if self.leaving else "it was undefined") if retiring else None
+        why_retiring = "its node is leaving" if self.leaving else "it was undefined"
+        cause = Cause(why_retiring) if retiring else None
         if has_claimed and not retiring:
             cause = self._cause_to_hand_over(now, situation, status)
         if cause:
