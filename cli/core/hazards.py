@@ -86,6 +86,37 @@ async def announce(hazards: Sequence[str], if_safe: bool) -> None:
 
 
 @asynccontextmanager
+async def returning(session: Session) -> AsyncIterator[None]:
+    """Announce the fencings that a block may release by bringing back a node, a server or a service."""
+    from ...components.failover.interface import call_failover
+
+    timeout = min(PREDICT_TIMEOUT_SECONDS, session.remaining_seconds / 3)
+    hazards = []
+    with suppress(CoveyError):  # A node must be able to return to a cluster that does not work. The alert says it too.
+        if (await session.dcm(timeout=timeout).cluster_status()).quorate and await _has_services(session, timeout):
+            hazards = [
+                f"{each.name} is blocked, and {each.pending_fencing}; this command may end that wait"
+                for each in await call_failover(session, timeout=timeout).ls()
+                if each.pending_fencing
+            ]
+    await _announce_in(session, hazards, if_safe=False)
+    yield
+
+
+async def _announce_in(session: Session, hazards: list[str], if_safe: bool) -> None:
+    session.restart_timeout(session.timeout + COUNTDOWN_SECONDS)
+    await announce(hazards, if_safe)
+    session.restart_timeout(session.timeout)
+    session.warnings += hazards if session.settings.output in ("json", "yaml") else ()
+
+
+async def _has_services(session: Session, timeout: float) -> bool:
+    from ...components.failover.model.messages import SERVICES
+
+    return bool((await session.registry(timeout=timeout).ls(prefix=SERVICES, limit=1, consistency="stale")).items)
+
+
+@asynccontextmanager
 async def guarding(
     session: Session, if_safe: bool, loss: Loss, nodes: Collection[int | str | None]
 ) -> AsyncIterator[None]:
@@ -107,10 +138,7 @@ async def guarding(
             hazards, effects = await _predict(session, status, loss, list(numbers))
         elif if_safe and not (is_local and status.node_state in IDLE_STATES):
             hazards = ["this node has no quorum, so the effects are unknown"]
-        session.restart_timeout(session.timeout + COUNTDOWN_SECONDS)
-        await announce(hazards, if_safe)
-        session.restart_timeout(session.timeout)
-        session.warnings += hazards if session.settings.output in ("json", "yaml") else ()
+        await _announce_in(session, hazards, if_safe)
         failures: list[str] = []
         for name in numbers.keys() & {effect.node for effect in effects}:
             await _follow_stops(session, stack, name, failures)
@@ -138,7 +166,6 @@ async def _predict(
 ) -> tuple[list[str], list[Effect]]:
     """Return the hazards, and all effects on failover services."""
     from ...components.failover.interface import call_failover
-    from ...components.failover.model.messages import SERVICES
 
     others = [node.number for node in status.nodes if node.state == "online" and node.name not in names]
     has_quorum_to_lose = loss == "server" or (loss == "node" and others)
@@ -147,7 +174,7 @@ async def _predict(
     arguments: dict[str, Any] = {"standby": names} if loss == "standby" else {"absent": absent}
     timeout = min(PREDICT_TIMEOUT_SECONDS, session.remaining_seconds / 3)
     try:
-        if not (await session.registry(timeout=timeout).ls(prefix=SERVICES, limit=1, consistency="stale")).items:
+        if not await _has_services(session, timeout):
             return hazards, []
         for node in (None, *others):  # Failover may be blocked on some nodes.
             with suppress(NoService):

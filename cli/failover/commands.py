@@ -13,7 +13,7 @@ from ...errors import LeasesUnavailable, NoQuorum, NoService, NotOnline, NoVerb
 from ..cluster.confirmation import SettingsChange
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import input_name, read_text
-from ..core.hazards import guarding, if_safe_option
+from ..core.hazards import guarding, if_safe_option, returning
 from ..core.node_names import identify_node
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
@@ -71,6 +71,14 @@ def _run(
     request: Callable[[FailoverMethods], Awaitable[T]], render: Callable[[T], Iterable[Block]], timeout: float = 10.0
 ) -> int:
     return run_query(lambda session: _call(session, request), render, timeout=timeout)
+
+
+def _run_returning(request: Callable[[FailoverMethods], Awaitable[list[Service]]], timeout: float = 10.0) -> int:
+    async def announce_and_call(session: Session) -> list[Service]:
+        async with returning(session):
+            return await _call(session, request)
+
+    return run_query(announce_and_call, _table, timeout=timeout)
 
 
 def _table(services: list[Service]) -> list[Block]:
@@ -317,7 +325,7 @@ def standby(node: str, wait: bool, if_safe: bool) -> int:
 @click.argument("node")
 def unstandby(node: str) -> int:
     """Let a node run services again. Only those with `failback` move back to it."""
-    return _run(lambda failover: failover.unstandby(name=node), _table)
+    return _run_returning(lambda failover: failover.unstandby(name=node))
 
 
 @command.subcommand("history", examples=["covey failover history", "covey failover history web"])
@@ -354,9 +362,9 @@ def resume(name: str | None, force: bool) -> int:
     leaves the service paused. It also stays paused while an instance that was promoted by hand runs as a primary.
     """
     if force:
-        return _run(lambda failover: failover.resume(name=name, force=True), _table, WAIT_TIMEOUT_SECONDS)
+        return _run_returning(lambda failover: failover.resume(name=name, force=True), WAIT_TIMEOUT_SECONDS)
     # An older node lacks the argument `force`.
-    return _run(lambda failover: failover.resume(name=name), _table, WAIT_TIMEOUT_SECONDS)
+    return _run_returning(lambda failover: failover.resume(name=name), WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("clear", examples=["covey failover clear web", "covey failover clear web --force"])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 import sys
-from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,7 +14,7 @@ from ...config.display_units import format_duration
 from ...errors import BadArguments, CoveyError, IdentityClone, NotOnline, from_wire
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import NamedPath
-from ..core.hazards import guarding, if_safe_option
+from ..core.hazards import guarding, if_safe_option, returning
 from ..core.imports import permanent_imports
 from ..core.node_names import NODE, identify_node, node_number
 from ..core.options import DURATION, settings
@@ -548,7 +547,7 @@ def _set_node_state(state: str, name_or_number: str | None, wait: bool | None, i
         # A node whose files were damaged knows its number only after it has read them again.
         number = await node_number(session, name_or_number) if name_or_number or session.bus.node.number else None
         dcm = session.dcm()
-        async with guarding(session, if_safe, "node", [number]) if state == "offline" else nullcontext():
+        async with guarding(session, if_safe, "node", [number]) if state == "offline" else returning(session):
             accepted = await (dcm.node_online(number=number) if state == "online" else dcm.node_offline(number=number))
             if not should_wait(wait):
                 return accepted

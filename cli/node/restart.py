@@ -32,7 +32,8 @@ SETTLE_SECONDS = 10.0
 CALL_TIMEOUT_SECONDS = 30.0
 
 OUTAGE_HINT = (
-    "`covey node restart --force` pauses all failover services and accepts an outage of the registry, "
+    "`covey node restart --force`, without --if-safe, pauses all failover services and accepts an outage "
+    "of the registry, "
     "in which programs can lose their locks"
 )
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from ..core.command_types import standalone_command
-from ..core.hazards import guarding, if_safe_option
+from ..core.hazards import guarding, if_safe_option, returning
 from ..core.node_names import NODE, node_number
 from ..core.output import Table
 from ..core.session import Session, run_query
@@ -66,7 +66,10 @@ def define_server(nodes: tuple[str, ...], wait: bool | None) -> int:
     Use 3 or 5 servers. Writes need a majority, so 3 servers tolerate one failure and 2 tolerate none.
     """
     return _change_servers(
-        nodes, lambda dcm, number: dcm.registry_define_server(number=number), VOTING if should_wait(wait) else None
+        nodes,
+        lambda dcm, number: dcm.registry_define_server(number=number),
+        VOTING if should_wait(wait) else None,
+        returning,
     )
 
 
@@ -92,7 +95,10 @@ def online(node: str, wait: bool | None) -> int:
     N is a node number or name. --wait returns when the server has caught up and is voting.
     """
     return _change_servers(
-        (node,), lambda dcm, number: dcm.registry_online(number=number), VOTING if should_wait(wait) else None
+        (node,),
+        lambda dcm, number: dcm.registry_online(number=number),
+        VOTING if should_wait(wait) else None,
+        returning,
     )
 
 

@@ -63,7 +63,8 @@ class Service(Result, frozen=True, kw_only=True):
 
     `stalled` means that it counts as down while it is *starting* or *stopping*, because it has failed or is too slow.
     `moved` describes a move after a failure in the last ten minutes. `unprotected` says why no other node could take
-    it over, unless that is on purpose. An `outdated` entry has what a node without quorum last knew.
+    it over, unless that is on purpose. `pending_fencing` says what delays the fencing of a node for a failed stop.
+    An `outdated` entry has what a node without quorum last knew.
     """
 
     name: str
@@ -85,6 +86,7 @@ class Service(Result, frozen=True, kw_only=True):
     replication: Maybe[ServiceReplication] = UNSET
     moved: Maybe[str] = UNSET
     unprotected: Maybe[str] = UNSET
+    pending_fencing: Maybe[str] = UNSET
     outdated: Maybe[bool] = UNSET
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import covey
 import pytest
-from covey.components.failover.component import mirror
+from covey.components.failover.component import mirror, requirements
 from covey.testing import clock, cluster
 from support.failover.devices import Devices
 from support.failover.flags import failover
@@ -188,3 +189,36 @@ def test_settings_that_no_longer_meet_a_requirement_are_a_hazard(start_flags) ->
     failover(first, "define", flags.file(requires=[{"class": "Link", "key": "san"}], lease="10m"))
     flags.wait(first, "running", "n1")
     assert "web on n1 may stop: the new settings do not meet" in refusal(first, "cluster", "apply", file(0))
+
+
+def test_a_requirement_that_cannot_be_read_is_a_hazard(start_flags, monkeypatch) -> None:
+    flags = start_flags(1)
+    (first,) = flags.cluster
+    (flags.folder / "on/n1.link").touch()
+    failover(first, "define", flags.file(lease="10m"))
+    flags.wait(first, "running", "n1")
+    path = flags.file(requires=[{"class": "Flag", "key": "link"}], lease="10m")
+
+    def fail(*arguments, **keywords):
+        raise covey.Timeout("no response")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(requirements, "call_resources", fail)
+        message = refusal(first, "failover", "define", path)
+    assert "web on n1 may stop: no node can run it now, and Flag link could not be read on n1" in message
+    failover(first, "define", path, "--if-safe")
+
+
+def test_a_fencing_that_waits_is_announced_before_it_is_released(pumps, cluster, tmp_path: Path) -> None:
+    (first, _, _), devices = three_servers(cluster, "pumps"), Devices(tmp_path)
+    fencing = json.dumps({"bmc": devices.entry("bmc", ["n2"], monitor="1h")})
+    apply(first, f"{SERVICE}    nodes: [n2, n1]\n    kill: false\nfencing: {fencing}\n")
+    assert wait_for_state(first, "running") == "n2"
+    assert first.covey("registry", "offline", "n3", "--wait").code == 0
+    pumps.stuck.add("n2")
+    first.call("failover", "move", name="water", to="n1", wait=False)
+    waits = "n2 will be fenced, but not while the registry would lose its majority without n2"
+    assert waits in until(first, lambda: fired(first, "service-blocked"))[0]["Reason"]
+    assert waits in first.covey("doctor", "-o", "json").out
+    returned = first.covey("registry", "online", "n3")
+    assert returned.code == 0 and waits in " ".join(returned.err.split())

@@ -32,6 +32,8 @@ def predict(before: Situation, situation: Situation) -> Iterator[Prediction]:
         yield Prediction(state.owner, "stop", state.owner in situation.members, "it is removed")
     elif not situation.defined or state.paused or state.stopped or state.blocked:
         return
+    elif situation.held and (hazards := list(_predict_during_hold(_after_probes(before), _after_probes(situation)))):
+        yield from hazards
     elif state.active:
         effects = list(_predict_for_owner(before.definition, situation))
         yield from effects
@@ -54,6 +56,15 @@ def with_unmet(situation: Situation, nodes: Collection[str], ref: ResourceRef) -
         status = replace(situation.status(node) or Status(), unmet=str(ref))
         members[node] = replace(members[node], services={situation.name: status})
     return dataclasses.replace(situation, members=members)
+
+
+def _predict_during_hold(before: Situation, after: Situation) -> Iterator[Prediction]:
+    """Go by what the nodes report, because the restored state may be wrong about the owner."""
+    for node in before.active_nodes:
+        if after.members[node].leaving:
+            yield Prediction(node, "stop", True, "no node starts it while the cluster is held", is_hazard=True)
+        elif before.choice and not after.choice:
+            yield Prediction(node, "stop", False, "no node could run it when the hold ends", is_hazard=True)
 
 
 def _predict_commits(before: Situation, after: Situation) -> Iterator[Prediction]:

@@ -26,6 +26,8 @@ WITNESS_HINT = (
 
 RETRY_NOTE = "a class or resource that was only just defined takes a few seconds to be found"
 
+NO_SUCCESSOR = "no other node can run the service"
+
 RUNNING_STATES = ("running", "failing")
 
 OLD_RELEASE = Hazard("unprotected", "its older release neither verifies a stop nor kills", "upgrade that node")
@@ -253,12 +255,12 @@ def _summarize_stopped(situation: Situation) -> Summary:
 def row(situation: Situation, essential: Collection[str] | None = None, absent_servers: Sequence[str] = ()) -> Service:
     """Return a service's entry in the listing. See `sentences` for `essential`."""
     definition, (state, node, reason) = situation.definition, summary(situation)
-    status = situation.status(node)
+    status, pending_fencing = situation.status(node), _describe_pending_fencing(situation)
     service = Service(
         name=situation.name,
         state=state,
         node=node or None,
-        reason=reason,
+        reason="; ".join(filter(None, [reason, pending_fencing])),
         paused=situation.state.paused,
         paused_for=situation.state.paused_for or None,
         failures=status.failures if status else 0,
@@ -271,6 +273,7 @@ def row(situation: Situation, essential: Collection[str] | None = None, absent_s
         pending_restart=list(status.outdated) if status else [],
         stalled=_is_stalled(situation),
         moved=situation.recent_move,
+        pending_fencing=pending_fencing,
         unprotected=_exposure(situation, node, essential or (), absent_servers) if state in RUNNING_STATES else "",
     )
     if (replication := situation.replication) is None:
@@ -403,14 +406,31 @@ def _explain_outage(situation: Situation, state: str, reason: str) -> Iterator[s
         yield f"If you are sure that it is not running on {situation.state.owner}, run `{_force_clear(name)}`."
 
 
+def _fencer(situation: Situation, node: str) -> str:
+    """Return the node that fences this one for its failed stop now, or ""."""
+    if not situation.fence_target:
+        return ""
+    return situation.choice if situation.holder in ("", node) else situation.holder
+
+
+def _describe_pending_fencing(situation: Situation) -> str:
+    """Return what delays the fencing of a node for its failed stop, or "" if none is to come."""
+    state = situation.state
+    if not state.escalate or state.stopped or state.fenced or len(state.blocked) != 1:
+        return ""
+    (node,) = state.blocked
+    if not situation.can_fence(node) or _fencer(situation, node):
+        return ""
+    return f"{node} will be fenced, but not while {situation.fence_obstacle or NO_SUCCESSOR}"
+
+
 def _explain_block(situation: Situation, node: str) -> Iterator[str]:
-    fencer = situation.choice if situation.holder in ("", node) else situation.holder
-    if situation.fence_target and fencer:
+    if fencer := _fencer(situation, node):
         yield f"{fencer} is fencing {node}."
         return
     if situation.can_fence(node):
-        yield f"{node} is not fenced, because {situation.fence_obstacle or 'no other node can run the service'}."
-        if situation.state.escalate and not situation.state.stopped:
+        yield f"{node} is not fenced, because {situation.fence_obstacle or NO_SUCCESSOR}."
+        if _describe_pending_fencing(situation):
             yield f"It is fenced as soon as that changes, unless you run `covey failover pause {situation.name}`."
     yield f"No node starts it. Stop its resources on {node}, then run `covey failover clear {situation.name}`."
     if (status := situation.status(node)) and status.misconfigured:
@@ -558,7 +578,10 @@ def findings(
     see_why = f"see `covey failover why {name}`"
     if state == "blocked":
         hint = f"stop its resources on {node}, then run `covey failover clear {name}`"
-        yield covey.Finding("doctor.failover_blocked", "error", None, f"the service {name} is blocked: {reason}", hint)
+        message = "; ".join(
+            filter(None, [f"the service {name} is blocked: {reason}", _describe_pending_fencing(situation)])
+        )
+        yield covey.Finding("doctor.failover_blocked", "error", None, message, hint)
     elif state == "paused":
         message = f"the service {name} is paused, so nothing monitors or moves it"
         yield covey.Finding("doctor.failover_paused", "warning", None, message, f"run `covey failover resume {name}`")

@@ -1,4 +1,4 @@
-"""Suggests the `requires` line that a floating address needs, and finds the nodes that would not meet a new one."""
+"""Suggests the `requires` line that a floating address needs, and finds out which nodes would meet a new one."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from ..model.resources import interpret, is_address
 
 LIST_TIMEOUT_SECONDS = 3.0
 FRESH_TIMEOUT_SECONDS = 8.0
-UNMET = ("stopped", "failed")
 
 
 async def suggest_requirement(bus: covey.Connection, name: str, definition: Definition) -> str:
@@ -29,14 +28,15 @@ async def suggest_requirement(bus: covey.Connection, name: str, definition: Defi
     return f"{name} stays on a node whose interface has lost its carrier; add `{line}`"
 
 
-async def find_unmet(bus: covey.Connection, ref: ResourceRef) -> set[int]:
-    """Return the nodes whose resource is known not to meet a requirement. Its `check` is not run."""
+async def read_requirement(bus: covey.Connection, ref: ResourceRef) -> dict[int, bool]:
+    """Return whether each node meets a requirement, leaving out those that cannot be read. Its `check` is not run."""
     with suppress(covey.CoveyError):
         description = msgspec.to_builtins(await call_resources(bus).class_(cls=ref.cls))
         listed = await bus.resources.ls(ref.cls, fresh=True, timeout=FRESH_TIMEOUT_SECONDS)
         rows = [row for row in listed if list(row.key.values()) == [ref.identity[1]] and row.age_s is not None]
-        return {row.node for row in rows if interpret(ref, description, row.attributes, "require")[0] in UNMET}
-    return set()
+        outcomes = {row.node: interpret(ref, description, row.attributes, "require")[0] for row in rows}
+        return {node: outcome == "running" for node, outcome in outcomes.items() if outcome != "unknown"}
+    return {}
 
 
 async def _find_interface(bus: covey.Connection, address: ResourceRef) -> str:

@@ -23,7 +23,7 @@ from .expressions import find_misspelling
 from .hazards import missing_check
 from .inspection import inspect_nodes
 from .mirror import UNDEFINED, Mirror
-from .requirements import find_unmet, suggest_requirement
+from .requirements import read_requirement, suggest_requirement
 
 Path = Sequence[str | int]
 
@@ -124,9 +124,13 @@ class FailoverSection(covey.Section):
             formers = {other for ref in definition.resources for other in mirror.users(ref)} - {name}
             current = mirror.situation(name)
             planned = replace(current, definition=definition, formers=tuple(formers))
+            doubt = ""
             for ref in set(definition.requires).difference(current.definition.requires) if current.holder else ():
                 names = (await mirror.load_cluster()).node_names()
-                unmet = [names.get(each, "") for each in await find_unmet(self._bus, ref)]
+                met = {names.get(node): each for node, each in (await read_requirement(self._bus, ref)).items()}
+                unmet = [node for node in planned.members if not met.get(node)]
+                if unread := [node for node in unmet if node not in met and node in (definition.nodes or unmet)]:
+                    doubt = f"{ref} could not be read on {', '.join(sorted(unread))}"
                 unmet += [
                     node
                     for node, each in inspections.items()
@@ -138,8 +142,8 @@ class FailoverSection(covey.Section):
                     name,
                     each.node,
                     each.action,
-                    certain=each.certain,
-                    note=each.note,
+                    certain=each.certain and not doubt,
+                    note=", and ".join(filter(None, [each.note, doubt])),
                     to=each.to,
                     is_hazard=each.is_hazard,
                 )

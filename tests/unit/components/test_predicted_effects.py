@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from covey.components.declared.apply.effects import declared_effects
 from covey.components.declared.model.declaration import Declaration, Trigger
-from covey.components.failover.component.effects import predict
+from covey.components.failover.component.effects import predict, without_nodes
 from covey.components.failover.model.messages import Definition, Member, ResourceRef, State, Status
 from covey.components.failover.model.placement import Situation
 from covey.components.failover.model.settings import depends_on
@@ -41,6 +41,25 @@ def predicted(definition: Definition, version: int = 3, **flags: Any) -> list[tu
 def test_an_edit_affects_only_what_it_must(definition: Definition, expected: tuple[str, bool, str]) -> None:
     assert predicted(definition) == [expected]
     assert predicted(definition, paused=True) == []
+
+
+@pytest.mark.parametrize(
+    ("absent", "standby", "expected"),
+    [
+        (["n1"], [], ["no node starts it while the cluster is held"]),
+        ([], ["n1", "n2"], ["no node could run it when the hold ends"]),
+        ([], ["n1"], []),
+        (["n2"], [], []),
+    ],
+)
+def test_a_hold_has_hazards_wherever_the_service_is_active(absent, standby, expected) -> None:
+    members = {
+        node: Member({"web": Status(phase, BEFORE.fingerprint)})
+        for node, phase in {"n1": "found", "n2": "stopped"}.items()
+    }
+    held = Situation("web", BEFORE, State(), members, held=True)
+    effects = predict(held, without_nodes(held, absent, standby))
+    assert [(each.node, each.note) for each in effects if each.is_hazard] == [("n1", note) for note in expected]
 
 
 def test_an_older_guard_restarts_the_whole_service() -> None:
