@@ -29,6 +29,11 @@ COUNTDOWN_SECONDS = 10.0
 PREDICT_TIMEOUT_SECONDS = 5.0
 """After this the effects count as unknown, since a command must also work in a cluster that does not."""
 
+PENDING_TIMEOUT_SECONDS = 2.0
+"""How long the question about pending fencings may delay a node's return."""
+
+MAX_NODES_ASKED = 5
+
 LOCK_NAME = "covey.restart"
 """Held while a node restarts or leaves, so that two commands at the same time do not each rely on the other's node."""
 
@@ -88,17 +93,25 @@ async def announce(hazards: Sequence[str], if_safe: bool) -> None:
 @asynccontextmanager
 async def returning(session: Session) -> AsyncIterator[None]:
     """Announce the fencings that a block may release by bringing back a node, a server or a service."""
+    import asyncio
+
     from ...components.failover.interface import call_failover
 
-    timeout = min(PREDICT_TIMEOUT_SECONDS, session.remaining_seconds / 3)
-    hazards = []
-    with suppress(CoveyError):  # A node must be able to return to a cluster that does not work. The alert says it too.
-        if (await session.dcm(timeout=timeout).cluster_status()).quorate and await _has_services(session, timeout):
-            hazards = [
-                f"{each.name} is blocked, and {each.pending_fencing}; this command may end that wait"
-                for each in await call_failover(session, timeout=timeout).ls()
-                if each.pending_fencing
-            ]
+    timeout, pending = min(PENDING_TIMEOUT_SECONDS, session.remaining_seconds / 3), dict[str, str]()
+
+    async def ask(node: int | None) -> None:
+        with suppress(CoveyError):  # A node must be able to return to a cluster that does not work.
+            services = await call_failover(session, node=node, timeout=timeout).ls()
+            pending.update({each.name: each.pending_fencing for each in services if each.pending_fencing})
+
+    with suppress(CoveyError):
+        status = await session.dcm(timeout=timeout).cluster_status()
+        if not status.quorate:  # An offline node can still call the others.
+            others = [node.number for node in status.nodes if node.number != session.bus.node.number]
+            await asyncio.gather(*map(ask, others[:MAX_NODES_ASKED]))
+        elif await _has_services(session, timeout):
+            await ask(None)
+    hazards = [f"{name} is blocked, and {text}; this command may end that wait" for name, text in pending.items()]
     await _announce_in(session, hazards, if_safe=False)
     yield
 

@@ -71,7 +71,7 @@ def test_hazards_are_refused_or_announced_and_a_lost_quorum_is_explained(pumps, 
     assert warned.code == 0 and "water on n1 will stop" in str(json.loads(warned.out)["warnings"])
     (alert,) = until(first, lambda: [each for each in first.call("resources", "health_alerts_local") if each["last"]])
     values = alert["last"][-1]["values"]
-    assert "stopped on all nodes without a quorum: water" in values["Reason"]
+    assert "stopped, on all nodes without a quorum: water" in values["Reason"]
     assert f"`covey registry force {first.state}`" in values["Hint"]
     assert pumps.running == set()
     for words in (["ls"], ["why", "water"]):
@@ -209,16 +209,17 @@ def test_a_requirement_that_cannot_be_read_is_a_hazard(start_flags, monkeypatch)
     failover(first, "define", path, "--if-safe")
 
 
-def test_a_fencing_that_waits_is_announced_before_it_is_released(pumps, cluster, tmp_path: Path) -> None:
-    (first, _, _), devices = three_servers(cluster, "pumps"), Devices(tmp_path)
+@pytest.mark.parametrize("noun", ["registry", "node"])
+def test_a_fencing_that_waits_is_announced_before_it_is_released(pumps, cluster, tmp_path: Path, noun: str) -> None:
+    (first, _, third), devices = three_servers(cluster, "pumps"), Devices(tmp_path)
     fencing = json.dumps({"bmc": devices.entry("bmc", ["n2"], monitor="1h")})
     apply(first, f"{SERVICE}    nodes: [n2, n1]\n    kill: false\nfencing: {fencing}\n")
     assert wait_for_state(first, "running") == "n2"
-    assert first.covey("registry", "offline", "n3", "--wait").code == 0
+    assert first.covey(noun, "offline", "n3", "--wait").code == 0
     pumps.stuck.add("n2")
     first.call("failover", "move", name="water", to="n1", wait=False)
     waits = "n2 will be fenced, but not while the registry would lose its majority without n2"
     assert waits in until(first, lambda: fired(first, "service-blocked"))[0]["Reason"]
     assert waits in first.covey("doctor", "-o", "json").out
-    returned = first.covey("registry", "online", "n3")
+    returned = third.covey(noun, "online", "n3")
     assert returned.code == 0 and waits in " ".join(returned.err.split())

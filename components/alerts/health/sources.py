@@ -147,7 +147,7 @@ class HealthSources:
             services = await call_failover(self._bus, timeout=PROBE_TIMEOUT_SECONDS).last_known()
         texts = [" and ".join(reasons)]
         if stopped := [service.name for service in services if service.enabled and not service.paused]:
-            texts.append(f"these services are stopped on all nodes without a quorum: {', '.join(stopped)}")
+            texts.append(f"these services stop, or have stopped, on all nodes without a quorum: {', '.join(stopped)}")
         state_dir = local.state_dir if local.node in local.registry_servers else ""
         hint = describe_way_out(services, state_dir, is_on_etcd="registry" in local.settings)
         return "; ".join(filter(None, texts))[:MAX_TEXT_LENGTH], hint

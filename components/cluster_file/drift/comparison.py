@@ -100,7 +100,8 @@ def compare_servers(entries: Mapping[str, int | None], servers: Mapping[int, str
         elif number not in servers:
             message = f"cluster.servers lists {entry}, which is not a registry server"
             hint = (
-                "a listed host normally becomes one by itself once its node is online: wait, or start it. Delete "
+                "a listed host normally becomes one by itself once its node is online: wait, or start it. After "
+                "`covey registry force`, run `covey registry define-server`. Delete "
                 "the entry and run `covey reload` only if the server was removed on purpose, or will never exist"
             )
             yield Difference("servers", message, hint, entry)

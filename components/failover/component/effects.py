@@ -63,6 +63,8 @@ def _predict_during_hold(before: Situation, after: Situation) -> Iterator[Predic
     for node in before.active_nodes:
         if after.members[node].leaving:
             yield Prediction(node, "stop", True, "no node starts it while the cluster is held", is_hazard=True)
+        elif node in after.standby - before.standby:
+            yield Prediction(node, "stop", False, "it stays there while the cluster is held", is_hazard=True)
         elif before.choice and not after.choice:
             yield Prediction(node, "stop", False, "no node could run it when the hold ends", is_hazard=True)
 

@@ -22,7 +22,7 @@ import covey
 import psutil
 from msgspec.structs import replace
 
-from ..host.processes import Targets, cgroup_root, find_processes, find_sessions
+from ..host.processes import Targets, cgroup_root, find_leaders, find_orphans, find_processes, find_sessions
 from ..model.messages import Hazard, Order, Phase, Plan, ResourceRef, SlowStart, Source, Status
 from ..model.resources import is_unit, observed_hazards
 from ..model.steps import Cancel, Effect, Kill, Outcome, Step
@@ -83,6 +83,7 @@ class GuardedService:
         self._preparation: asyncio.Future[Any] | None = None
         self._daemons_before: dict[ResourceRef, set[int]] = {}  # What was running when each resource was started.
         self._sessions: dict[ResourceRef, set[int]] = {}  # Those of the daemons that each start has left.
+        self._adopted_leaders: set[psutil.Process] | None = None  # The session leaders that ran at an adoption.
         self._logged: Status | None = None
         self._last_start: tuple[float, SlowStart] | None = None  # With the time from which it is reported.
         self._replica = _new_replica(self._used)
@@ -194,6 +195,7 @@ class GuardedService:
             self._corrections = {}
             self._unrunnable_stops.clear()
             self._daemons_before.clear()
+            self._adopted_leaders = None
             self._started.clear()
             self._files.delete_record(self._name)
         elif phase in ("starting", "running"):
@@ -379,6 +381,10 @@ class GuardedService:
                 self._last_start = None
                 started = find_sessions(self._find_daemons(), self._daemons_before.get(step.ref, set()))
                 self._sessions[step.ref] = set(started.values())
+            elif (
+                result.outcome == "running" and step.operation in ("probe", "monitor") and self._adopted_leaders is None
+            ):
+                self._adopted_leaders = find_leaders(self._find_members())
             if step.operation == "stop" and result.unrunnable:
                 self._unrunnable_stops.add(step.ref)
             elif step.operation == "stop":
@@ -455,13 +461,17 @@ class GuardedService:
     def _leftovers(self, first: ResourceRef) -> Targets:
         """Return what is left of a resource and those after it. An orphan keeps the session of its dead parent."""
         daemons, earlier = self._find_daemons(), self._daemons_before.get(first)
-        if earlier is None:
-            return Targets()
+        if earlier is None:  # It was adopted, so only the death of a leader tells whose the processes are.
+            return Targets(roots=find_orphans(self._find_members(), self._adopted_leaders or set()))
         if earlier.isdisjoint(daemons):
             return Targets((), *self._workers.pids)
         stopped = dropwhile(lambda ref: ref != first, self._used.definition.resources)
         sessions = {session for ref in stopped for session in self._sessions.get(ref, ())}
         return Targets(roots=[each for each, session in find_sessions(daemons, earlier).items() if session in sessions])
+
+    def _find_members(self) -> set[int]:
+        """Return the processes in the service's cgroup, which include those that an earlier guard has started."""
+        return find_processes([self._cgroup] if self._cgroup else [], *self._workers.pids)
 
     def _find_daemons(self) -> set[int]:
         """Return the processes that the service's start actions have left behind."""

@@ -220,6 +220,17 @@ def find_sessions(daemons: set[int], earlier: set[int]) -> dict[psutil.Process, 
     return sessions
 
 
+def find_leaders(daemons: set[int]) -> set[psutil.Process]:
+    """Return those of the `daemons` that lead a session."""
+    return {process for process, session in find_sessions(daemons, set()).items() if process.pid == session}
+
+
+def find_orphans(daemons: set[int], leaders: set[psutil.Process]) -> list[psutil.Process]:
+    """Return the `daemons` that are left in the sessions of those `leaders` that have died."""
+    sessions = {leader.pid for leader in leaders if leader.pid not in daemons}
+    return [process for process, session in find_sessions(daemons, set()).items() if session in sessions]
+
+
 def _with_descendants(pids: set[int], spared: Collection[int] = ()) -> set[int]:
     found, unvisited = set(pids), list(pids)
     while unvisited:

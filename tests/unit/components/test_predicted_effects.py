@@ -47,8 +47,8 @@ def test_an_edit_affects_only_what_it_must(definition: Definition, expected: tup
     ("absent", "standby", "expected"),
     [
         (["n1"], [], ["no node starts it while the cluster is held"]),
-        ([], ["n1", "n2"], ["no node could run it when the hold ends"]),
-        ([], ["n1"], []),
+        ([], ["n1"], ["it stays there while the cluster is held"]),
+        ([], ["n2"], []),
         (["n2"], [], []),
     ],
 )
@@ -60,6 +60,8 @@ def test_a_hold_has_hazards_wherever_the_service_is_active(absent, standby, expe
     held = Situation("web", BEFORE, State(), members, held=True)
     effects = predict(held, without_nodes(held, absent, standby))
     assert [(each.node, each.note) for each in effects if each.is_hazard] == [("n1", note) for note in expected]
+    (effect,) = predict(held, dataclasses.replace(held, definition=Definition((A, B), nodes=("n3",))))
+    assert (effect.is_hazard, effect.note) == (True, "no node could run it when the hold ends")
 
 
 def test_an_older_guard_restarts_the_whole_service() -> None:
