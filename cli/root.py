@@ -15,6 +15,7 @@ import click
 from ..errors import CoveyError, InternalError, UsageError
 from .core.command_types import fail_unknown_command
 from .core.options import global_options, wants_json
+from .core.output import print_warning
 from .core.repeats import warn_of_repeats
 
 if TYPE_CHECKING:
@@ -80,6 +81,7 @@ class Root(click.Group):
     """The top-level group. Unknown command names are looked up in plugins."""
 
     _plugins: dict[str, click.Command] | None = None
+    _plugin_failures: tuple[str, ...] = ()
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -101,6 +103,8 @@ class Root(click.Group):
             manager.load("covey")
             provided = [command for _, commands in manager.call("covey_commands") for command in commands]
             self._plugins = {}
+            failed = [each for each in manager.status("covey") if each.state == "failed"]
+            self._plugin_failures = tuple(f"the plugin {each.name} has failed: {each.reason}" for each in failed)
             for command in provided:
                 if isinstance(command, click.Command) and command.name:
                     self._plugins.setdefault(command.name, command)
@@ -136,6 +140,8 @@ class Root(click.Group):
             if matches:
                 suggestions = " or ".join(f"`{ctx.command_path} {match}`" for match in matches[:4])
                 raise click.UsageError(f"{args[0]!r} is a subcommand; try {suggestions}", ctx=ctx)
+            for failure in () if ctx.resilient_parsing else self._plugin_failures:
+                print_warning(failure)
             fail_unknown_command(ctx, args[0], [*builtin, *self._plugin_commands()])
         return super().resolve_command(ctx, args)
 

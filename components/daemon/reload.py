@@ -239,6 +239,8 @@ class ReloadHandlers:
         reach_step("f1", self._local_node)
         # Do this first, so that a process that restarts now gets all the new settings.
         self._daemon.spawner.configure(config)
+        if config.isolation == "inline":
+            self._plugins.remember_imported()
         self._plugins.update(installed)
         self._settings.cluster_controllers = entries
         self._settings.configure(config)

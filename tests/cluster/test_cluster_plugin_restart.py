@@ -262,3 +262,16 @@ def test_dev_runs_a_new_component_and_survives_a_syntax_error(tmp_path: Path) ->
             dev.send_signal(signal.SIGINT)
     assert dev.returncode == 0
     assert not state.parent.exists()
+
+
+def test_an_inline_node_reports_the_version_whose_code_runs(nodes: ClusterFactory, tmp_path: Path) -> None:
+    put_component(tmp_path, "fine", source("fine"))
+    node = started(nodes, tmp_path, "inline")
+    wait_for(node, fine="running")
+    info = (tmp_path / "covey_fine-1.2.dist-info").rename(tmp_path / "covey_fine-1.3.dist-info")
+    (info / "METADATA").write_text((info / "METADATA").read_text().replace("Version: 1.2", "Version: 1.3"))
+    assert "new code cannot be loaded" in node.covey("reload").err
+    wait_for(node, fine="running: restart the node to load version 1.3")
+    assert node.covey("plugin", "why", "fine", "-o", "json").data["version"] == "1.2"
+    drift = node.covey("cluster", "drift", "-o", "json")
+    assert drift.code == 3 and "version 1.2 runs, but 1.3 is installed" in drift.out

@@ -17,6 +17,7 @@ from .... import __version__
 from ....bus.transport.keys import load_keys
 from ....config.install_hints import CURRENT_RUNTIME, is_packaged
 from ....errors import CoveyError, InvalidFile, Refused, SecretFileError
+from ....plugins.discovery import Candidate
 from ...dcm.enrolment.local_state import LocalState
 from ...dcm.node.state import LocalNode
 from ...dcm.plugins.status import CONTROLLERS, PluginList
@@ -66,12 +67,15 @@ class LocalReporter:
         return Report(
             __version__,
             self._local_node.settings.config.liveness.interval,
-            # A shipped plugin is covered by covey's own version, and a shadowed one is never loaded.
-            {each.name: each.version for each in self._plugins.installed() if not (each.shipped or each.shadowed)},
+            {each.name: self._plugins.version_in_use(each) for each in self._third_party()},
             frozenset(hmac.digest(secret.encode(), b"covey drift 1" + nonce, "sha256") for secret in secrets),
             tuple(differences),
             tuple(corrected),
         )
+
+    def _third_party(self) -> list[Candidate]:
+        """A shipped plugin is covered by covey's own version, and a shadowed one is never loaded."""
+        return [each for each in self._plugins.installed() if not (each.shipped or each.shadowed)]
 
     async def check_declared(self, node: int) -> list[Difference]:
         """Return the declared resources of any node that differed at its last discovery."""
@@ -101,6 +105,10 @@ class LocalReporter:
         for name, change in {each.name: each.change for each in plan.plugins or ()}.items():
             message = f"the plugin {name} has been {change} since it was last loaded"
             differences.append(Difference("plugin", message, "run `covey reload` there", name))
+        for name, each in {each.name: each for each in self._third_party()}.items():
+            if (version := self._plugins.version_in_use(each)) != each.version:
+                message = f"of the plugin {name}, version {version} runs, but {each.version} is installed"
+                differences.append(Difference("plugin", message, "restart that node", name))
         return differences
 
     def _check_key(self) -> Iterator[Difference]:

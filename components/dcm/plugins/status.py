@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -46,12 +47,23 @@ class PluginList:
         """Plugins that an administrator blocked."""
         self.hosted: Mapping[str, PluginReport] = {}
         """The states of the plugin components."""
+        self._imported: dict[tuple[str, str], str] = {}  # Versions, by group and name.
         self._shipped = {plugin.name for plugin in manager.candidates(CONTROLLERS) if plugin.shipped}
         self.configure(settings, components)
 
     def installed(self) -> list[Candidate]:
         """Return the plugins that were found at startup or by the last reload."""
         return self._manager.candidates()
+
+    def remember_imported(self) -> None:
+        """Note the versions of the plugins that this process has imported, which it keeps until it ends."""
+        for plugin in self.installed():
+            if plugin.value.partition(":")[0] in sys.modules and not (plugin.shipped or plugin.shadowed):
+                self._imported.setdefault((plugin.group, plugin.name), plugin.version)
+
+    def version_in_use(self, plugin: Candidate | PluginStatus) -> str:
+        """Return the version whose code runs. It is the installed one, unless another has been imported."""
+        return self._imported.get((plugin.group, plugin.name), plugin.version)
 
     def update(self, installed: Iterable[Candidate]) -> None:
         """Replace the third-party plugins."""
@@ -169,8 +181,11 @@ class PluginList:
                 started = process in running or BUILTIN_PROCESS in running
                 reason = "waiting for its first status report" if started else "not started: the node is not online"
             idle = status.group == CONTROLLERS and status.name in self._idle and state == "found"
+            version = status.version if state == "shadowed" else self.version_in_use(status)
+            if version != status.version:
+                reason = "; ".join(filter(None, [reason, f"restart the node to load version {status.version}"]))
             rows.append(
-                PluginRow(status.name, status.group, status.package, status.version, state, list(classes), reason, idle)
+                PluginRow(status.name, status.group, status.package, version, state, list(classes), reason, idle)
             )
         return rows
 
