@@ -138,7 +138,7 @@ class LocalClient(Endpoint):
     def __init__(self, connection: Connection, name: str, role: Role, uid: int, pid: int, number: int) -> None:
         super().__init__(connection, Window())
         self.follows_nodes = False  # Whether it is told when nodes are defined or undefined.
-        self.backlogs: dict[str, tuple[int, int]] | None = None
+        self.backlogs: dict[str, tuple[int, int, bool]] | None = None
         self.name = name
         self.channel = b""
         self.role = role

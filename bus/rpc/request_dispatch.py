@@ -355,9 +355,10 @@ class RequestDispatcher:
                 self._respond(header, index, item_result)
             return
         number = header.ids[position] if header.ids else 0
+        cause = header.causes[position if len(header.causes) > 1 else 0] if header.causes else ""
         if not number:
             if isinstance(result, CoveyError):  # A one-way request has no response, but the broker counts its errors.
-                self._outbox.add(Kind.ERROR, "", header.topic, self._encode_error(header, result))
+                self._outbox.add(Kind.ERROR, "", header.topic, self._encode_error(header, result), cause=cause)
             return
         kind = REPLY
         try:
@@ -372,7 +373,6 @@ class RequestDispatcher:
                 else CoveyError(f"the result cannot be sent: {encoding_error}")
             )
             kind, item = Kind.ERROR, codec.encode_error(error)
-        cause = header.causes[position if len(header.causes) > 1 else 0] if header.causes else ""
         self._outbox.add(kind, header.source, header.topic, item, number, cause)
 
     def _encode_error(self, header: Header, error: CoveyError) -> bytes:

@@ -591,10 +591,11 @@ class Subscriptions:
                     subscription.losses[self._node_key(node)].compare(tally)
 
     def _report_backlogs(self) -> None:
-        totals: dict[str, tuple[int, int]] = {}
+        totals: dict[str, tuple[int, int, bool]] = {}
         for subscription in self._iterate():
-            queued, lost = totals.get(subscription.spec.topic, (0, 0))
-            totals[subscription.spec.topic] = queued + subscription.backlog, lost + subscription.missed
+            queued, lost, is_exact = totals.get(subscription.spec.topic, (0, 0, True))
+            is_exact &= subscription.missed_is_exact
+            totals[subscription.spec.topic] = queued + subscription.backlog, lost + subscription.missed, is_exact
         self._send_control(BACKLOG, codec.encode(totals))
 
     def _node_key(self, node: int) -> str:

@@ -78,7 +78,9 @@ MIN_SAVE_INTERVAL_SECONDS = 0.1
 
 log = logging.getLogger(__name__)
 
-CONTROL, ERROR, EVENT = Kind.CONTROL, Kind.ERROR, Kind.EVENT
+CONTROL, ERROR, EVENT, REQUEST = Kind.CONTROL, Kind.ERROR, Kind.EVENT, Kind.REQUEST
+
+NOTE_DROPPED = "dropped: its service or node is missing, unreachable or overloaded, or the sender may not call it"
 RESPONSES = (Kind.REPLY, Kind.ERROR)
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _inproc_names = itertools.count(1)
@@ -308,6 +310,12 @@ class Broker:
             return
         router, now = self.router, time.monotonic()
         client = router.clients.get(key)
+        if client is not None and header.kind is REQUEST and not header.ids:
+            dropped = router.counters["notes_dropped"]
+            self._outputs += router.from_client(key, header, body, now)
+            undelivered = NOTE_DROPPED if router.counters["notes_dropped"] - dropped >= header.count else ""
+            self._capture("out", header, header_frame, client.source, body, now, undelivered)
+            return
         if client is not None:
             undelivered = router.explain_undelivered(client, header.topic) if header.kind is EVENT else ""
             if undelivered == NO_SUBSCRIBER and self.plain_subscribers:  # Only libzmq knows their topics.

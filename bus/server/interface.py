@@ -87,7 +87,7 @@ class SubscriptionStatus(Result, frozen=True):
 
     It has subscribed to the events of `nodes`, of which the `unreachable` ones have not confirmed that.
     `backlog` counts the events that it has yet to read. If it did not answer, that is None, and `lost` covers all its
-    patterns.
+    patterns. `lost` is also an estimate after a restart of a publisher's broker.
     """
 
     client: str
@@ -100,6 +100,7 @@ class SubscriptionStatus(Result, frozen=True):
     unreachable: list[int]
     backlog: int | None
     lost: int
+    lost_is_exact: bool
 
 
 class SubscriptionList(Result, frozen=True):

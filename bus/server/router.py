@@ -79,7 +79,7 @@ MAX_BACKLOGS_BYTES = 2 * MAX_SUBSCRIPTIONS * MAX_NAME_LENGTH
 REQUEST, REPLY, ERROR, EVENT, CONTROL = Kind  # Looking up an enum member costs as much as a function call.
 _subscribe_decoder = msgspec.msgpack.Decoder(Subscribed)
 _tallies_decoder = msgspec.msgpack.Decoder(list[Tally])
-_backlogs_decoder = msgspec.msgpack.Decoder(dict[str, tuple[int, int]])
+_backlogs_decoder = msgspec.msgpack.Decoder(dict[str, tuple[int, int, bool]])
 
 
 class _SubscriptionRequest(msgspec.Struct):

@@ -40,7 +40,7 @@ def _describe(router: Router, client: LocalClient) -> Iterator[SubscriptionStatu
         nodes_by_pattern.setdefault(pattern, []).append(node)
     for pattern, nodes in nodes_by_pattern.items():
         numbers = sorted(node or router.node.number for node in nodes)
-        backlog, lost = (client.backlogs or {}).get(pattern, (None, client.dropped))
+        backlog, lost, is_exact = (client.backlogs or {}).get(pattern, (None, client.dropped, False))
         yield SubscriptionStatus(
             client=client.name,
             services=list(client.services),
@@ -52,4 +52,5 @@ def _describe(router: Router, client: LocalClient) -> Iterator[SubscriptionStatu
             unreachable=[node for node in nodes if node and (node, pattern) not in router.fanout.confirmed],
             backlog=backlog,
             lost=lost,
+            lost_is_exact=is_exact,
         )

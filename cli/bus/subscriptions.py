@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 async def list_subscriptions(session: Session, node: str, topic: str, built_in: bool) -> list[dict[str, Any]]:
     """Return one row for each client and pattern. With a topic, return those that match it, each with a verdict."""
     labels = NodeLabels(await fetch_names(session))
-    lists = await (await Brokers.select(session, "all" if topic else node)).subscriptions(topic)
+    brokers = await Brokers.select(session, "all" if topic else node)
+    lists = await brokers.subscriptions(topic)
+    brokers.warn_of_offline_nodes()
     origins = [number for number, each in lists.items() if each.is_published]
     if topic and not origins:
         origins = [session.bus.node.number]
@@ -38,9 +40,11 @@ async def list_subscriptions(session: Session, node: str, topic: str, built_in: 
             if topic:
                 reason = _explain_miss(entry, origins, labels)
                 row |= {"receives": not reason, "reason": reason, "published_on": origins}
+                row["receives_from"] = [each for each in origins if not _explain_miss(entry, [each], labels)]
             rows.append(row)
     if topic and not rows:
-        patterns = {row["pattern"] for row in await list_subscriptions(session, node, "", built_in=False)}
+        everything = await brokers.subscriptions("")
+        patterns = {entry.pattern for each in everything.values() for entry in each.subscriptions if not entry.builtin}
         if similar := closest_match(topic, sorted(patterns)):
             session.warnings.append(f"there is a subscription to the similar {similar!r}")
     rows.sort(key=lambda row: (row["builtin"], row["pattern"], row["node"], row["name"]))
@@ -59,14 +63,18 @@ def _format_nodes(nodes: Collection[int], labels: NodeLabels) -> str:
     return ", ".join(map(labels.node, nodes))
 
 
+def _format_lost(row: dict[str, Any]) -> str:
+    return f"about {row['lost']}" if row["lost"] and not row["lost_is_exact"] else str(row["lost"])
+
+
 def render_subscriptions(rows: list[dict[str, Any]], topic: str) -> list[Block]:
     """Render the table, and below it the reason of each subscriber that would miss the topic."""
     columns = ["client", "node", "pid", "pattern", "events of", "backlog", "lost", *(["receives"] if topic else [])]
     lines = [
         [
             *(one_line(row["name"]), row["node_name"], row["pid"] or None, one_line(row["pattern"]), row["scope"]),
-            *("unknown" if row["backlog"] is None else row["backlog"], row["lost"]),
-            *([row["receives"]] if topic else []),
+            *("unknown" if row["backlog"] is None else row["backlog"], _format_lost(row)),
+            *([row["receives"] or ("partly" if row["receives_from"] else False)] if topic else []),
         ]
         for row in rows
     ]

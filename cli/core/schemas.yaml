@@ -258,7 +258,7 @@ answers:
     nodes: [{<<: *served, node: int, name: text, queued: int, providers: [{client: text, pid~: int}]}]}]
   bus.subscriptions: [{name: text, node: int, node_name: text, client: text, services: [text], pid: int, builtin: bool,
     pattern: text, scope: text, nodes: [int], all_nodes: bool, unreachable: [int], backlog~: int, lost: int,
-    (receives): bool, (reason): text, (published_on): [int]}]
+    lost_is_exact: bool, (receives): bool, (reason): text, (published_on): [int], (receives_from): [int]}]
   components: plugins:ComponentOverview
   call: any
   publish: {topic: text}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeVar
 
@@ -48,8 +48,9 @@ class Measurement(NamedTuple):
 class Brokers:
     """Calls brokers at the same time. One that fails is left out from then on, with a warning, unless all fail."""
 
-    def __init__(self, session: Session, names: Mapping[int, str]) -> None:
-        """`names` has an entry for each node to call. A name may be empty."""
+    def __init__(self, session: Session, names: Mapping[int, str], offline: Sequence[str] = ()) -> None:
+        """`names` has an entry for each node to call. A name may be empty. The `offline` ones were wanted too."""
+        self._offline = offline
         self._session = session
         self._numbers = list(names)
         self._labels = NodeLabels(names)
@@ -64,7 +65,15 @@ class Brokers:
             return cls(session, {number: (await fetch_names(session)).get(number, "")})
         members = await session.dcm().node_ls() if node and own.number else []
         names = {member.number: member.name for member in members if member.state != "offline"}
-        return cls(session, names or {own.number: own.name})
+        offline = [member.name for member in members if names and member.number not in names]
+        return cls(session, names or {own.number: own.name}, offline)
+
+    def warn_of_offline_nodes(self) -> None:
+        """Say which nodes were not asked. One that is merely cut off may still have programs."""
+        if self._offline:
+            self._session.warnings.append(
+                f"these nodes are left out, since they are offline: {', '.join(self._offline)}"
+            )
 
     async def statuses(self) -> dict[int, BrokerStatus]:
         """Return `bus.status` by node."""

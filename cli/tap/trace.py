@@ -6,6 +6,7 @@ message seen by several brokers is shown once.
 
 from __future__ import annotations
 
+import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -73,9 +74,11 @@ class TraceView(PairView):
         self.folds = folds
         self._records: list[Record] = []
         self._lanes: dict[str, str] = {}  # By process.
+        self._recorded_since: dict[str, float] = {}  # By node.
 
     def report_short_history(self, node: str, seconds: float) -> None:
-        """Say nothing, because a trace asks for more than any recorder holds."""
+        """Wait for the end: a trace asks for more than any recorder holds, so only its own age matters."""
+        self._recorded_since[node] = time.time() - seconds
 
     def take(self, record: Record) -> None:
         self.report_missed(record.lost)
@@ -84,6 +87,9 @@ class TraceView(PairView):
     def end(self) -> None:
         if not self._records:
             print_note("no recent messages have this trace id: it is mistyped or no longer in the flight recorder")
+        for node, since in self._recorded_since.items():
+            if self._records and since > self._records[0].at:
+                self.warn(f"warning: steps may be missing, since the flight recorder of {node} begins after this trace")
         roots = build_trace(self._records, self.processes)
         own = {id(span) for root in roots for span in self._own_steps(root, is_root=True)}
         if all(record.topic.partition(".")[0] in (*COMPONENTS, "controller") for record in self._records):

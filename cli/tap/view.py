@@ -188,7 +188,7 @@ class View:
 
     def report_short_history(self, node: str, seconds: float) -> None:
         """Report that a flight recorder has evicted some of the messages that were asked for."""
-        self.stream.print_status(f"warning: the flight recorder of {node} holds only the last {seconds:.0f} s")
+        self.warn(f"warning: the flight recorder of {node} holds only the last {seconds:.0f} s")
 
     def until(self, at: float) -> None:
         """Note that all messages up to `at` have been processed."""

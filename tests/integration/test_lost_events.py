@@ -78,6 +78,18 @@ async def test_an_error_has_its_reason_and_only_an_admin_sees_the_message(folder
     assert (first["error"], first["body"]) == ({"code": "core.usage", "message": "", "hint": ""}, None)
 
 
+async def test_a_trace_has_the_fate_of_one_way_requests(folder: Path) -> None:
+    async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _), covey.connect(folder) as bus:
+        async with bus.serve("shop", Shop()):
+            await bus.send("shop", "price", count=-1, cause="t1")
+            await bus.send("nobody", "price", count=1, cause="t1")
+            await wait_until(lambda: broker.router.counters["error core.usage"])
+        await run(folder, "tap", "snap", f"{folder}/a.pcapng", "--last", "1m")
+    steps = await tapped(folder, "read", f"{folder}/a.pcapng", "--trace", "t1")
+    assert [step["error"]["message"] for step in steps if "error" in step] == ["the count is negative"]
+    assert [step["topic"] for step in steps if step.get("undelivered", "").startswith("dropped")] == ["nobody.price"]
+
+
 async def test_a_broker_lists_the_scope_and_backlog_of_each_subscription(folder: Path) -> None:
     async with cluster(folder, running=2) as (first, second), second.subscribe("app.*"):
         everywhere = second.subscribe("app.order", node="all")

@@ -29,8 +29,8 @@ const subscriptionTable = (topic) => (rows) =>
     ["Pattern", (row) => row.pattern],
     ["Events of", (row) => row.scope, "wrap"],
     ["Backlog", (row) => (row.backlog == null ? "unknown" : count(row.backlog)), "number"],
-    ["Lost", (row) => h("span", { class: row.lost && "loss" }, count(row.lost)), "number"],
-    ...(topic ? [["Receives it", (row) => h("span", { class: !row.receives && "loss" }, row.receives ? "yes" : `no: ${row.reason}`), "wrap"]] : []),
+    ["Lost", (row) => h("span", { class: row.lost && "loss" }, `${row.lost && !row.lost_is_exact ? "about " : ""}${count(row.lost)}`), "number"],
+    ...(topic ? [["Receives it", (row) => h("span", { class: !row.receives && "loss" }, row.receives ? "yes" : `${row.receives_from.length ? "partly" : "no"}: ${row.reason}`), "wrap"]] : []),
   ], rows, topic ? "No subscription matches this topic" : "No program has a subscription");
 
 /** Record the rates of all services, for their charts. */

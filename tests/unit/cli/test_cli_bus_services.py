@@ -98,6 +98,7 @@ def test_subscribers_that_match_a_topic_but_would_miss_it_are_named(covey: Any, 
 
     def entry(client: str, nodes: list[int], unreachable: list[int]) -> dict[str, Any]:
         same = {"services": [], "pid": 7, "builtin": False, "pattern": "app.*", "backlog": None, "lost": 0}
+        same["lost_is_exact"] = False
         return {"client": client, "nodes": nodes, "all_nodes": len(nodes) > 1, "unreachable": unreachable, **same}
 
     def subscriptions(topic: str) -> dict[str, Any]:
