@@ -355,7 +355,8 @@ class RequestDispatcher:
                 self._respond(header, index, item_result)
             return
         number = header.ids[position] if header.ids else 0
-        cause = header.causes[position if len(header.causes) > 1 else 0] if header.causes else ""
+        causes = header.causes or ("",)
+        cause = causes[position] if len(causes) > 1 else causes[0]
         if not number:
             if isinstance(result, CoveyError):  # A one-way request has no response, but the broker counts its errors.
                 self._outbox.add(Kind.ERROR, "", header.topic, self._encode_error(header, result), cause=cause)

@@ -63,6 +63,12 @@ def _format_nodes(nodes: Collection[int], labels: NodeLabels) -> str:
     return ", ".join(map(labels.node, nodes))
 
 
+def _format_verdict(row: dict[str, Any]) -> str:
+    if row["receives"]:
+        return "yes"
+    return "partly" if row["receives_from"] else "no"
+
+
 def _format_lost(row: dict[str, Any]) -> str:
     return f"about {row['lost']}" if row["lost"] and not row["lost_is_exact"] else str(row["lost"])
 
@@ -74,7 +80,7 @@ def render_subscriptions(rows: list[dict[str, Any]], topic: str) -> list[Block]:
         [
             *(one_line(row["name"]), row["node_name"], row["pid"] or None, one_line(row["pattern"]), row["scope"]),
             *("unknown" if row["backlog"] is None else row["backlog"], _format_lost(row)),
-            *([row["receives"] or ("partly" if row["receives_from"] else False)] if topic else []),
+            *([_format_verdict(row)] if topic else []),
         ]
         for row in rows
     ]

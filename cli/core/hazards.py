@@ -99,18 +99,21 @@ async def returning(session: Session) -> AsyncIterator[None]:
 
     timeout, pending = min(PENDING_TIMEOUT_SECONDS, session.remaining_seconds / 3), dict[str, str]()
 
-    async def ask(node: int | None) -> None:
-        with suppress(CoveyError):  # A node must be able to return to a cluster that does not work.
+    async def ask(node: int | None) -> CoveyError | None:
+        try:
             services = await call_failover(session, node=node, timeout=timeout).ls()
-            pending.update({each.name: each.pending_fencing for each in services if each.pending_fencing})
+        except CoveyError as error:
+            return error
+        pending.update({each.name: each.pending_fencing for each in services if each.pending_fencing})
+        return None
 
-    with suppress(CoveyError):
+    with suppress(CoveyError):  # A node must be able to return to a cluster that does not work.
         status = await session.dcm(timeout=timeout).cluster_status()
         if not status.quorate:  # An offline node can still call the others.
             others = [node.number for node in status.nodes if node.number != session.bus.node.number]
             await asyncio.gather(*map(ask, others[:MAX_NODES_ASKED]))
-        elif await _has_services(session, timeout):
-            await ask(None)
+        elif await _has_services(session, timeout) and (problem := await ask(None)):
+            print_warning(f"it is unknown whether a fencing waits: {problem.message}; see `covey failover ls`")
     hazards = [f"{name} is blocked, and {text}; this command may end that wait" for name, text in pending.items()]
     await _announce_in(session, hazards, if_safe=False)
     yield

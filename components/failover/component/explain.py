@@ -121,7 +121,8 @@ def steps_after_hold(situation: Situation) -> Iterator[ServiceStep]:
     situation = replace(situation, held=False)
     name, state, active = situation.name, situation.state, situation.active_nodes
     if state.paused or state.blocked:
-        yield ServiceStep(name, "none", None, summary(situation).reason)
+        fencing = situation.fence_target and f"; {situation.fence_target} may then be fenced"
+        yield ServiceStep(name, "none", None, summary(situation).reason + fencing)
         return
     chosen = situation.choice if situation.defined else ""
     if state.owner == situation.holder and state.owner in set(active).intersection(situation.ranking):
@@ -416,7 +417,9 @@ def _fencer(situation: Situation, node: str) -> str:
 def _describe_pending_fencing(situation: Situation) -> str:
     """Return what delays the fencing of a node for its failed stop, or "" if none is to come."""
     state = situation.state
-    if not state.escalate or state.stopped or state.fenced or len(state.blocked) != 1:
+    is_wanted = state.escalate and not state.stopped
+    is_cascade = bool(state.fenced) or len(state.blocked) > 1
+    if is_cascade or not (is_wanted and state.blocked):
         return ""
     (node,) = state.blocked
     if not situation.can_fence(node) or _fencer(situation, node):

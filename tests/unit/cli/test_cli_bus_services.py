@@ -112,6 +112,12 @@ def test_subscribers_that_match_a_topic_but_would_miss_it_are_named(covey: Any, 
         "far": "",
         "near": 'it would miss the events published on n1; subscribe with node="all"',
     }
+    both = entry("near", [2], []) | {"lost": 4}
+    bus.responses["bus", "subscriptions"] = lambda topic: (
+        subscriptions(topic) | {"subscriptions": [both], "is_published": True}
+    )
+    table = covey("bus", "subscriptions", "app.order", "-o", "table").stdout
+    assert "about 4" in table and "partly" in table
     bus.responses["bus", "subscriptions"] = lambda topic: (
         subscriptions(topic) | ({"subscriptions": []} if topic else {})
     )

@@ -9,6 +9,7 @@ import pytest
 from covey.components.declared.apply.effects import declared_effects
 from covey.components.declared.model.declaration import Declaration, Trigger
 from covey.components.failover.component.effects import predict, without_nodes
+from covey.components.failover.component.explain import steps_after_hold
 from covey.components.failover.model.messages import Definition, Member, ResourceRef, State, Status
 from covey.components.failover.model.placement import Situation
 from covey.components.failover.model.settings import depends_on
@@ -91,3 +92,10 @@ def test_declared_changes_name_each_action_once_for_each_node_that_changes() -> 
         ("Service cron", "n2", "stop"),
         ("Service nginx", "n1", "restart"),
     ]
+
+
+def test_the_plan_for_the_end_of_a_hold_names_a_fencing_that_it_releases() -> None:
+    state = State().blocking("n1", "it is stuck", BEFORE.resources, escalate=True)
+    held = Situation("web", BEFORE, state, unfenceable={}, fenceable=frozenset({"n1"}), held=True)
+    assert "n1 may then be fenced" in str(list(steps_after_hold(held)))
+    assert "fenced" not in str(list(steps_after_hold(dataclasses.replace(held, fenceable=frozenset()))))
