@@ -99,6 +99,8 @@ def test_reloaded_roles_and_settings_survive_a_restart_of_the_broker_and_the_dcm
             lambda _, killed=killed: killed[0] in [n for p, n in node.processes().items() if p != killed[1]],
         )
         node.wait_online()
+        # Each process reconnects to a new broker by itself, so the DCM can be there before the registry.
+        node.wait("the registry to respond", lambda _: True, ask=("registry", "status"))
         assert call_as_user(node, put)[0]["error"] == "bus.denied", component
         assert node.covey("-o", "json", "reload", "--plan").data["changed"] == [], component
         assert {plugin["name"]: plugin["state"] for plugin in node.call("dcm", "plugins")}["adapter"] == "blocked"
