@@ -161,6 +161,7 @@ class NoDaemon(CoveyError):
 class NoService(NotFound):
     """The service is not registered on the node's bus, or has not started yet. See `covey bus status`."""
 
+    # This says nothing about what was asked for. Code that takes NotFound for an answer must let this one through.
     code = "bus.no_service"
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...errors import CoveyError, NoService, NoVerb
+from ...errors import CoveyError, NotOnline, NoVerb
 from ..core.command_types import standalone_command
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from ...components.interfaces.plugins import Reload, SettingChange
 
 CONTROLLERS = "covey.controllers"
-FAILOVER_TIMEOUT_SECONDS = 10.0
 
 
 @standalone_command("reload", examples=["covey reload --plan", "covey reload"])
@@ -74,17 +73,16 @@ async def _mark_failover_services(session: Session, result: Reload) -> Reload:
     from msgspec import UNSET
     from msgspec.structs import replace
 
-    from ...components.failover.interface import call_failover
+    from ...components.cluster_file.dependents import find_dependents
 
     settings = [each.setting for each in result.changed if each.setting.startswith("controllers.")]
     controllers = [each.name for each in result.plugins or () if each.group == CONTROLLERS]
     if not settings and not controllers:
         return result
     try:
-        failover = call_failover(session, timeout=FAILOVER_TIMEOUT_SECONDS)
-        services = await failover.dependents(settings=settings, controllers=controllers)
-    except NoService:
-        return result  # The component has no process while no service is defined.
+        services = await find_dependents(session, session.bus.node.name, settings, controllers)
+    except NotOnline:
+        return result  # An offline node runs no service.
     except CoveyError as error:
         reason = "this node runs an older release" if isinstance(error, NoVerb) else error.message
         session.warnings.append(f"it is unknown whether a failover service needs a restart: {reason}")

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -211,8 +210,12 @@ class ClusterFileHandlers:
         """Name the files that only the versions in between have declared, since a rollback does not see them."""
         last_declared: dict[str, int] = {}
         for number in range(version + 1, await self._history.newest()):
-            with suppress(NotFound):
+            try:
                 last_declared |= dict.fromkeys(_file_paths(await self._history.content(number)) - known, number)
+            except NoService:
+                raise
+            except NotFound:
+                continue  # That version is no longer kept.
         return [
             f"this leaves {format_some(sorted(path for path, last in last_declared.items() if last == number))} alone; "
             f"to get back an original that covey has found there, roll back to version {number} first"

@@ -18,16 +18,17 @@ from ...bus.rpc.service import verb
 from ...config.overrides import merge_settings
 from ...controllers.api.base import Node
 from ...controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller
-from ...errors import CoveyError, NoService
+from ...errors import CoveyError
 from ..dcm.lifecycle.rpc_context import RpcContext
 from ..dcm.node.cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries, opts_out, overrides, own_entries
 from ..dcm.node.cluster_queries import read_value
 from ..dcm.plugins.inspector import call_in_new_process, call_on_thread
 from ..dcm.plugins.status import PluginList
-from ..failover.interface import Dependent, call_failover
+from ..failover.interface import Dependent
 from ..interfaces.cluster_file import SettingsStatus
 from ..sections.plan import ClusterFile
 from ..sections.service import read_stored
+from .dependents import find_dependents
 from .trial_reads import try_reads
 
 log = logging.getLogger(__name__)
@@ -137,10 +138,7 @@ class ControllerSettingsHandlers:
     async def controllers_dependents(self, *, entries: ControllerEntries) -> list[Dependent]:
         """Return the failover services that run here with settings that this section `controllers` would change."""
         changed = await self._reload.changed_controller_settings(self._settings.config, entries)
-        try:
-            return await call_failover(self._local_node.bus).dependents(settings=changed, controllers=[])
-        except NoService:
-            return []  # The component has no process while no service is defined.
+        return await find_dependents(self._local_node.bus, self._local_node.require_replica().node.name, changed, [])
 
     @verb(Role.COMPONENT)
     async def controllers_wait(self, *, digest: str, names: list[str]) -> list[str]:

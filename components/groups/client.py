@@ -143,6 +143,8 @@ class GroupEvents(PollingIterator):
         """Load the group's current state and start watching from there. The group need not exist yet."""
         try:
             response = await call_groups(self._bus).show(name=self.name)
+        except NoService:
+            raise
         except NotFound:
             # `show` refuses a group without members, but a poll still returns its position.
             position = await call_groups(self._bus).poll(group=self.name, wait=0.0)

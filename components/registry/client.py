@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ...bus.rpc.client import Client
+from ...bus.rpc.interface import Caller
 from ...bus.rpc.retry_delay import RetryDelay
 from ...errors import ConnectionLost, CoveyError, Overloaded, ServiceDied, Timeout, Unreachable
 from ..interfaces.registry import Consistency, Prefix, RegistryEntry, call_registry
@@ -96,7 +97,7 @@ async def fetch_leading(bus: Client, timeout: float) -> Leading:
 
 
 async def read_prefix(
-    bus: Client, prefix: Prefix, consistency: Consistency = "linear", cause: str = ""
+    bus: Caller, prefix: Prefix, consistency: Consistency = "linear", cause: str = ""
 ) -> list[RegistryEntry]:
     """Return every entry under one or more prefixes, reading page by page."""
     registry = call_registry(bus, timeout=READ_TIMEOUT_SECONDS, cause=cause)

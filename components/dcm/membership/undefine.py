@@ -13,7 +13,17 @@ from contextlib import suppress
 from typing import Protocol
 
 from ....bus.rpc.driver import Background
-from ....errors import Busy, ConnectionLost, CoveyError, NodeOnline, NotFound, NotOnline, Refused, Unreachable
+from ....errors import (
+    Busy,
+    ConnectionLost,
+    CoveyError,
+    NodeOnline,
+    NoService,
+    NotFound,
+    NotOnline,
+    Refused,
+    Unreachable,
+)
 from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import DefinitionStatus, UndefinedCluster, UndefinedMember, UndefinedNode
 from ...interfaces.registry import call_registry
@@ -183,6 +193,8 @@ class Undefiner:
                 continue
             try:
                 erased = (await self.undefine(number)).erased
+            except NoService:
+                raise
             except NotFound:
                 # It was undefined concurrently.
                 erased = False

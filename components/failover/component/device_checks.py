@@ -109,7 +109,7 @@ class DeviceChecks:
             if problems:
                 await self._context.bus.registry.put(key, problems)
             else:
-                with suppress(covey.NotFound):
+                with suppress(covey.KeyNotFound):
                     await self._context.bus.registry.delete(key)
             self._published = problems
 

@@ -226,7 +226,7 @@ class Fencer:
             return False
         try:
             await self._bus.registry.get(f"{DEPARTURES}{mirror.nodes[node].number}")
-        except covey.NotFound:
+        except covey.KeyNotFound:
             return False
         return True
 

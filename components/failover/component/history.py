@@ -56,7 +56,7 @@ async def read_history(bus: covey.Connection, service: str) -> tuple[list[Event]
     """Return a service's events, oldest first, and the revision of their key."""
     try:
         entry = await bus.registry.get(HISTORY + service)
-    except covey.NotFound:
+    except covey.KeyNotFound:
         return [], 0
     return entry.value_as(list[Event]), entry.mod_revision
 
@@ -66,7 +66,7 @@ async def append_event(bus: covey.Connection, service: str, event: Event) -> Non
     while True:
         try:
             definition = await bus.registry.get(SERVICES + service)
-        except covey.NotFound:
+        except covey.KeyNotFound:
             return
         events, revision = await read_history(bus, service)
         if event in events:

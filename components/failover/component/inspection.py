@@ -37,6 +37,8 @@ async def _inspect_node(bus: covey.Connection, number: int, definitions: dict[st
     timeout = INSPECT_TIMEOUT_SECONDS
     try:
         await call_dcm(bus, node=number, timeout=timeout + 1).component_wake(name="failover", wait=timeout)
+    except covey.NoService:
+        raise  # Its DCM is restarting, which says nothing about failover.
     except (covey.NoVerb, covey.NotFound):
         return Inspection(0)  # Its release has no failover.
     try:

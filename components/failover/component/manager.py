@@ -201,7 +201,7 @@ class Manager:
 
     async def _advertise_version(self) -> None:
         key, registry = VERSIONS + self._shared.me, self._context.bus.registry
-        with suppress(covey.NotFound):
+        with suppress(covey.KeyNotFound):
             if (await registry.get(key)).value == VERSION:
                 return
         await registry.put(key, VERSION)

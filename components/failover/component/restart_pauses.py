@@ -16,7 +16,7 @@ import covey
 
 from ..model.placement import Situation
 from . import explain
-from .history import append_event, new_event
+from .history import new_event, record_event
 from .mirror import RETRY, Mirror
 
 log = logging.getLogger(__name__)
@@ -95,4 +95,4 @@ class RestartPauses:
                 continue
             # If the comparison fails, the mirror is about to change, and this is called again.
             if await mirror.write(name, situation.state.resumed(), mirror.unchanged(name)):
-                await append_event(self._context.bus, name, new_event(node, "command", "resume, after a restart"))
+                await record_event(self._context.bus, name, new_event(node, "command", "resume, after a restart"))

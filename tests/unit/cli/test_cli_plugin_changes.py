@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 
-from support.status import node_status
+import pytest
+from covey.errors import NoService
+from support.status import node_status, registry_keys
 
 SETTING = {"setting": "controllers.gpu.options.limit", "at_once": True}
 CONTROLLER = {"name": "gpu", "group": "covey.controllers", "change": "updated"}
@@ -32,6 +34,24 @@ def test_reload_adds_no_fields_to_the_result_of_an_older_node(covey, bus) -> Non
     bus.responses["dcm", "reload"] = RELOAD | {"warnings": []}
     bus.responses["failover", "dependents"] = []
     assert json.loads(covey("reload", "-o", "json").stdout)["data"] == RELOAD
+
+
+@pytest.mark.parametrize(
+    ("owner", "active", "is_unknown"), [("n1", True, True), ("n1", False, False), ("n2", True, False)]
+)
+def test_reload_without_failover_warns_only_if_the_node_owns_a_service(covey, bus, owner, active, is_unknown) -> None:
+    bus.responses["dcm", "reload"] = RELOAD | {"warnings": []}
+    bus.responses["failover", "dependents"] = NoService("no service 'failover'")
+    bus.responses["registry", "ls"] = registry_keys("/failover/state/db")
+    bus.responses["registry", "ls"]["items"][0]["value"] = {"owner": owner, "active": active}
+    warning = "it is unknown whether a failover service needs a restart: no service 'failover'"
+    assert json.loads(covey("reload", "-o", "json").stdout)["warnings"] == [warning] * is_unknown
+
+
+def test_reload_of_an_offline_node_does_not_warn_about_services(covey, bus) -> None:
+    bus.responses["dcm", "reload"] = RELOAD | {"warnings": []}
+    bus.responses["failover", "dependents"] = bus.responses["registry", "ls"] = NoService("no such service")
+    assert json.loads(covey("reload", "-o", "json").stdout)["warnings"] == []
 
 
 def test_purge_names_the_nodes_that_it_skipped(covey, bus) -> None:

@@ -1,0 +1,57 @@
+"""A service that is restarting gives NoService, a kind of NotFound. No caller may take that for a missing object."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from covey.components.failover.component.device_checks import DeviceChecks
+from covey.components.failover.component.fencer import Fencer
+from covey.components.failover.component.history import append_event, new_event, read_history
+from covey.components.failover.component.inspection import inspect_nodes
+from covey.components.groups.client import GroupEvents
+from covey.errors import KeyNotFound, NoService, NotFound
+
+MIRROR = SimpleNamespace(nodes={"n2": SimpleNamespace(number=2, state="online")})
+
+
+def context_with(error):
+    """Return a component's context in which the registry and all other services respond with an error."""
+    failing = AsyncMock(side_effect=error)
+    bus = SimpleNamespace(call=failing, registry=SimpleNamespace(get=failing, delete=failing))
+    return SimpleNamespace(bus=bus, local=SimpleNamespace(node_name="n1"))
+
+
+@pytest.mark.parametrize(
+    ("work", "result_without_key"),
+    [
+        pytest.param(lambda context: read_history(context.bus, "web"), ([], 0), id="read the history"),
+        pytest.param(
+            lambda context: append_event(context.bus, "web", new_event("n1", "stopped", "")), None, id="add to it"
+        ),
+        pytest.param(lambda context: Fencer(context, MIRROR)._has_departed(MIRROR, "n2"), False, id="find a departure"),
+        pytest.param(
+            lambda context: DeviceChecks(context, MIRROR, Mock())._publish(), None, id="clear device problems"
+        ),
+    ],
+)
+def test_failover_tells_an_absent_registry_from_a_missing_key(work, result_without_key) -> None:
+    assert asyncio.run(work(context_with(KeyNotFound("no such key")))) == result_without_key
+    with pytest.raises(NoService):
+        asyncio.run(work(context_with(NoService("no service 'registry'"))))
+
+
+def test_a_node_without_its_dcm_is_unknown_rather_than_without_failover() -> None:
+    def inspect(error):
+        return asyncio.run(inspect_nodes(context_with(error).bus, MIRROR, {}))["n2"]
+
+    assert inspect(NotFound("no component 'failover'")).version == 0
+    assert inspect(NoService("no service 'dcm'")) is None
+
+
+def test_a_watch_does_not_start_with_an_empty_group_while_the_service_is_absent() -> None:
+    bus = Mock(call=AsyncMock(side_effect=[NoService("no service 'groups'"), {"to": 7, "events": []}]))
+    with pytest.raises(NoService):
+        asyncio.run(GroupEvents(bus, "db").begin())
