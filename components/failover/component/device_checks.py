@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
 from functools import partial
 
 import covey
@@ -109,8 +108,7 @@ class DeviceChecks:
             if problems:
                 await self._context.bus.registry.put(key, problems)
             else:
-                with suppress(covey.KeyNotFound):
-                    await self._context.bus.registry.delete(key)
+                await self._context.bus.registry.delete(key)
             self._published = problems
 
 

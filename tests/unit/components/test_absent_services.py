@@ -32,15 +32,17 @@ def context_with(error):
             lambda context: append_event(context.bus, "web", new_event("n1", "stopped", "")), None, id="add to it"
         ),
         pytest.param(lambda context: Fencer(context, MIRROR)._has_departed(MIRROR, "n2"), False, id="find a departure"),
-        pytest.param(
-            lambda context: DeviceChecks(context, MIRROR, Mock())._publish(), None, id="clear device problems"
-        ),
     ],
 )
 def test_failover_tells_an_absent_registry_from_a_missing_key(work, result_without_key) -> None:
     assert asyncio.run(work(context_with(KeyNotFound("no such key")))) == result_without_key
     with pytest.raises(NoService):
         asyncio.run(work(context_with(NoService("no service 'registry'"))))
+
+
+def test_a_device_does_not_count_as_reported_repaired_while_the_registry_is_absent() -> None:
+    with pytest.raises(NoService):
+        asyncio.run(DeviceChecks(context_with(NoService("no service 'registry'")), MIRROR, Mock())._publish())
 
 
 def test_a_node_without_its_dcm_is_unknown_rather_than_without_failover() -> None:
