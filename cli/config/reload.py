@@ -9,6 +9,7 @@ import click
 
 from ...errors import CoveyError, NotOnline, NoVerb
 from ..core.command_types import standalone_command
+from ..core.hazards import IDLE_STATES
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..plugin.options import RESTART_TIMEOUT_SECONDS, force_argument, force_option
@@ -81,9 +82,9 @@ async def _mark_failover_services(session: Session, result: Reload) -> Reload:
         return result
     try:
         services = await find_dependents(session, session.bus.node.name, settings, controllers)
-    except NotOnline:
-        return result  # An offline node runs no service.
     except CoveyError as error:
+        if isinstance(error, NotOnline) and (await session.dcm().cluster_status()).node_state in IDLE_STATES:
+            return result
         reason = "this node runs an older release" if isinstance(error, NoVerb) else error.message
         session.warnings.append(f"it is unknown whether a failover service needs a restart: {reason}")
         return result

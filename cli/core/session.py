@@ -170,7 +170,8 @@ class Session:
                 await self.raise_identity_failure()
             raise
         except NoService as missing:
-            if service not in ONLINE_ONLY_SERVICES:
+            is_relayed = service not in ONLINE_ONLY_SERVICES  # The DCM, for one, passes on the errors of its own calls.
+            if is_relayed and missing.details.get("service") not in ONLINE_ONLY_SERVICES:
                 raise
             if "controller" in missing.details:
                 raise NotOnline(missing.message, missing.hint) from None
@@ -179,8 +180,9 @@ class Session:
                 raise NotOnline("this node is not in a cluster", NOT_IN_CLUSTER_HINT) from None
             # An error that says "not found" could be mistaken for a missing key.
             location = "this node" if node is None else f"node {node}"
+            problem = missing.message if is_relayed else f"service {service} is not running on {location}"
             raise NotOnline(
-                f"service {service} is not running on {location}: the node is offline or still starting",
+                f"{problem}: the node is offline or still starting",
                 "check `covey node show` and retry when the node is online",
             ) from None
 

@@ -161,6 +161,13 @@ def test_service_stopped_on_offline_node_is_reported_as_not_online(covey, bus) -
     assert covey("ping", "nosuch").exit_code == 4
 
 
+def test_a_starting_registry_is_not_reported_as_not_found_when_the_dcm_relays_the_error(covey, bus) -> None:
+    bus.responses["dcm", "registry_quota"] = errors.NoService("no service 'registry' on node n3", service="registry")
+    result = covey("registry", "quota", "1GiB")
+    assert result.exit_code == 5
+    assert "error[dcm.not_online]: no service 'registry' on node n3: the node is offline or still" in result.stderr
+
+
 def test_node_without_cluster_suggests_cluster_define(covey, bus) -> None:
     bus.node = NodeInfo()
     bus.responses["registry", "status"] = errors.NoService("none")

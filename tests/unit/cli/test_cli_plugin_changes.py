@@ -6,7 +6,7 @@ import json
 
 import pytest
 from covey.errors import NoService
-from support.status import node_status, registry_keys
+from support.status import cluster_status, node_status, registry_keys
 
 SETTING = {"setting": "controllers.gpu.options.limit", "at_once": True}
 CONTROLLER = {"name": "gpu", "group": "covey.controllers", "change": "updated"}
@@ -48,10 +48,12 @@ def test_reload_without_failover_warns_only_if_the_node_owns_a_service(covey, bu
     assert json.loads(covey("reload", "-o", "json").stdout)["warnings"] == [warning] * is_unknown
 
 
-def test_reload_of_an_offline_node_does_not_warn_about_services(covey, bus) -> None:
+@pytest.mark.parametrize(("state", "warnings"), [("offline", 0), ("online", 1)])
+def test_reload_without_a_registry_warns_unless_the_node_is_offline(covey, bus, state, warnings) -> None:
+    bus.responses["dcm", "cluster_status"] = cluster_status(node_state=state)
     bus.responses["dcm", "reload"] = RELOAD | {"warnings": []}
     bus.responses["failover", "dependents"] = bus.responses["registry", "ls"] = NoService("no such service")
-    assert json.loads(covey("reload", "-o", "json").stdout)["warnings"] == []
+    assert len(json.loads(covey("reload", "-o", "json").stdout)["warnings"]) == warnings
 
 
 def test_purge_names_the_nodes_that_it_skipped(covey, bus) -> None:
