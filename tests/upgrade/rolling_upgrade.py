@@ -220,6 +220,8 @@ def test_a_rolling_upgrade_loses_no_acknowledged_write(release: str) -> None:
                     assert spare.python != member.python
                     join(member, spare)
                     member.call("dcm", "node_undefine", number=spare.number, timeout=PATIENCE)
+                    # 0.1.0 logs a traceback if it is stopped before it has reconfigured its broker.
+                    spare.wait("it to be undefined", lambda status: status["node_state"] == "undefined")
                     assert spare.stop() == 0
 
         keys = writers.stop()
