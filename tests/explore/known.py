@@ -213,6 +213,18 @@ REPRODUCTIONS = {
         """,
         {},
     ),
+    "reported-drift-on-a-new-disk": Reproduction(
+        """
+        edit_declarations edit=make-declaration-reported undefine=false
+        edit_declarations edit=declare-groups undefine=true
+        wait seconds=20
+        replace_disk node=n4
+        """,
+        {
+            "drift-never-clean/normal-form-lost": "The registry remembers that a declaration with `drift: report` was "
+            "applied, but only the node's journal has the form in which the controller stored its values."
+        },
+    ),
     "processes": Reproduction(
         """
         break_controller node=n1 fault=slow-changes seconds=null
