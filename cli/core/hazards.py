@@ -107,13 +107,15 @@ async def returning(session: Session) -> AsyncIterator[None]:
         pending.update({each.name: each.pending_fencing for each in services if each.pending_fencing})
         return None
 
-    with suppress(CoveyError):  # A node must be able to return to a cluster that does not work.
+    try:
         status = await session.dcm(timeout=timeout).cluster_status()
         if not status.quorate:  # An offline node can still call the others.
             others = [node.number for node in status.nodes if node.number != session.bus.node.number]
             await asyncio.gather(*map(ask, others[:MAX_NODES_ASKED]))
         elif await _has_services(session, timeout) and (problem := await ask(None)):
-            print_warning(f"it is unknown whether a fencing waits: {problem.message}; see `covey failover ls`")
+            raise problem
+    except CoveyError as error:  # A node must be able to return to a cluster that does not work.
+        print_warning(f"it is unknown whether a fencing waits: {error.message}; see `covey failover ls`")
     hazards = [f"{name} is blocked, and {text}; this command may end that wait" for name, text in pending.items()]
     await _announce_in(session, hazards, if_safe=False)
     yield

@@ -168,6 +168,15 @@ def test_a_starting_registry_is_not_reported_as_not_found_when_the_dcm_relays_th
     assert "error[dcm.not_online]: no service 'registry' on node n3: the node is offline or still" in result.stderr
 
 
+def test_a_command_warns_and_proceeds_if_it_cannot_learn_whether_a_fencing_waits(covey, bus) -> None:
+    bus.responses["dcm", "cluster_status"] = cluster_status()
+    bus.responses["registry", "ls"] = errors.Timeout("no response")
+    bus.responses["failover", "unstandby"] = []
+    result = covey("failover", "unstandby", "n2")
+    assert result.exit_code == 0
+    assert "it is unknown whether a fencing waits: no response" in result.stderr
+
+
 def test_node_without_cluster_suggests_cluster_define(covey, bus) -> None:
     bus.node = NodeInfo()
     bus.responses["registry", "status"] = errors.NoService("none")
