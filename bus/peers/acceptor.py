@@ -18,7 +18,6 @@ from ..messages import Kind
 from .endpoints import count_malformed
 from .session import (
     ACCEPT,
-    DATA,
     END,
     END_FULL,
     END_IDLE,
@@ -30,7 +29,9 @@ from .session import (
     END_UNKNOWN_SESSION,
     HEARTBEAT_SECONDS,
     IN_SESSION_TYPES,
+    NUMBERED_TYPES,
     OPEN,
+    PACING_OFFER,
     PEER_TIMEOUT_SECONDS,
     PING,
     RESUME,
@@ -77,7 +78,11 @@ class Acceptor:
     """
 
     def __init__(
-        self, counters: Counter[str] | None = None, max_sessions: int = 0, make_token: Callable[[], int] = lambda: 0
+        self,
+        counters: Counter[str] | None = None,
+        max_sessions: int = 0,
+        make_token: Callable[[], int] = lambda: 0,
+        may_pace: bool = True,
     ) -> None:
         self.sessions: dict[int, InboundSession] = {}
         self.counters: Counter[str] = Counter() if counters is None else counters
@@ -86,6 +91,7 @@ class Acceptor:
         self._ack_deadlines: dict[int, float] = {}  # By session, for those that owe an acknowledgement, earliest first.
         self._next_check_at = math.inf
         self._make_token = make_token
+        self._may_pace = may_pace
 
     @property
     def deadline(self) -> float | None:
@@ -119,7 +125,7 @@ class Acceptor:
             return []
         if inbound is not None and inbound.session.number == number and type in IN_SESSION_TYPES:
             session = inbound.session
-            if type == DATA and extra != inbound.token:
+            if type in NUMBERED_TYPES and extra != inbound.token:
                 count_malformed(self.counters, "replayed")
                 return []
             effects = session.handle_frame(now, type, sequence, ack, extra, frames[1:])
@@ -141,8 +147,10 @@ class Acceptor:
         self.counters["sessions_unknown"] += 1
         return [self._make_refusal(connection, number, END_UNKNOWN_SESSION)]
 
-    def has_session(self, connection: bytes) -> bool:
-        return connection in self._connections
+    def session_on(self, connection: bytes) -> Session | None:
+        """Return the session that uses a connection, if any."""
+        inbound = self._connections.get(connection)
+        return inbound.session if inbound else None
 
     def handle_disconnect(self, now: float, connection: bytes) -> None:
         """Record that a connection has closed. Its session waits for the next one."""
@@ -260,6 +268,9 @@ class Acceptor:
         if not is_consistent:
             end_frame = session.make_end_frame(now, END_MISMATCH)
             return [*effects, end_frame, self._fail_session(inbound, END_REASONS[END_MISMATCH])]
+        session.is_paced = self._may_pace and attempt >= PACING_OFFER
+        if session.is_paced:
+            attempt -= PACING_OFFER
         return [
             *effects,
             session.make_opening_frame(now, ACCEPT, attempt, inbound.token),

@@ -33,11 +33,12 @@ from .session import (
     END_REJECTED,
     END_TIMEOUT,
     IN_SESSION_TYPES,
+    NUMBERED_TYPES,
     OPEN,
+    PACING_OFFER,
     PEER_TIMEOUT_SECONDS,
     RESUME,
     Closed,
-    Deliver,
     Down,
     Effect,
     Session,
@@ -312,8 +313,8 @@ class Dialer:
         self._transition(State.OPENING)
         self._attempt += 1
         if self._was_accepted:
-            return [session.make_opening_frame(now, RESUME, self._attempt)]
-        return [session.make_opening_frame(now, OPEN, self._attempt, self._previous_session)]
+            return [session.make_opening_frame(now, RESUME, self._attempt | PACING_OFFER)]
+        return [session.make_opening_frame(now, OPEN, self._attempt | PACING_OFFER, self._previous_session)]
 
     def handle_failure(self, now: float, reason: str, refused: bool = False) -> list[DialerEffect]:
         """Handle a failed connection. `refused` means that the host is up but nothing listens."""
@@ -345,19 +346,19 @@ class Dialer:
         self._transition(State.OPENING)
         self._state_deadline = now + CONNECT_TIMEOUT_SECONDS
         self._attempt += 1
-        return [AdoptProbe(), self.session.make_opening_frame(now, RESUME, self._attempt)]
+        return [AdoptProbe(), self.session.make_opening_frame(now, RESUME, self._attempt | PACING_OFFER)]
 
     def handle_frame(
         self, now: float, type: int, number: int, sequence: int, ack: int, extra: int, frames: list[Any]
     ) -> list[DialerEffect]:
-        """Handle a session frame. `frames` has the header and body of a DATA message."""
+        """Handle a session frame. `frames` has those that follow a numbered one."""
         session = self.session
         if session is None or number != session.number:
             self.counters.malformed += 1
             return []
         if self.state is State.UP and type in IN_SESSION_TYPES:
             effects: list[Any] = session.handle_frame(now, type, sequence, ack, extra, frames)
-            if effects and isinstance(effects[0], Deliver):
+            if type in NUMBERED_TYPES:
                 self.last_used_at = now
             return effects
         if type == END:
@@ -367,7 +368,8 @@ class Dialer:
                 self._fail_session(now, END_REASONS.get(extra, "it closed the connection")),
             ]
         # An ACCEPT repeats the number of the attempt that it answers, which rules out one for an earlier attempt.
-        if type == ACCEPT and self.state is State.OPENING and sequence == self._attempt:
+        if type == ACCEPT and self.state is State.OPENING and sequence & ~PACING_OFFER == self._attempt:
+            session.is_paced = sequence == self._attempt
             session.token = extra
             return self._handle_accept(now, session, ack)
         self.counters.malformed += 1

@@ -25,6 +25,7 @@ from ..transport.trust import RateLimit
 from . import framing
 from .acceptor import Acceptor
 from .endpoints import count_malformed
+from .pacing import TcpPath
 from .session import ACK_DELAY_SECONDS, Closed, Deliver, Down, Effect, Transmit
 
 OPEN_TIMEOUT_SECONDS = 6.0
@@ -47,6 +48,7 @@ class PortLimits(NamedTuple):
     rate: float = 0.0  # messages per second and connection; 0: unlimited
     burst: float = 0.0
     read_ahead: int = 1000  # messages that libzmq reads ahead per connection
+    may_pace: bool = True  # False refuses pieces, which could add up to more than `body_bytes`
 
 
 LIMITS = PortLimits()
@@ -68,7 +70,7 @@ class AccessPolicy(NamedTuple):
 class InboundLinks:
     """The inbound sessions of one port. A session's key outlives its connections and is never reused.
 
-    `on_frames(key, [header, body], public_key)` receives each message once and in order. `on_down(key, reason)` reports
+    `on_frames(key, [header, body], public_key)` receives each message once. `on_down(key, reason)` reports
     a failed session, and `on_closed(key)` one that the peer closed as idle. Without a `policy` there is no encryption,
     and only root and this user may connect.
     """
@@ -91,7 +93,8 @@ class InboundLinks:
         self._policy = policy
         self._limits = limits
         # CURVE already prevents replays, so sessions need random tokens only in open mode.
-        self._acceptor = Acceptor(counters, limits.sessions, *(() if policy else (partial(secrets.randbits, 64),)))
+        make_token = (lambda: 0) if policy else partial(secrets.randbits, 64)
+        self._acceptor = Acceptor(counters, limits.sessions, make_token, limits.may_pace)
         self._connections: dict[bytes, Incoming] = {}  # Oldest first.
         self._opening: dict[bytes, Incoming] = {}  # Connections without a session yet.
         self._bound: dict[str, str] = {}
@@ -236,8 +239,10 @@ class InboundLinks:
         # A lone session frame is counted here. A message is counted by its receiver, which knows its service.
         if len(frames) == 1:
             self._traffic.received(host, "", len(frames[0]))
+            if connection.descriptor and (session := self._acceptor.session_on(name)):
+                session.pacer.path = TcpPath(*connection.descriptor.window_and_min_rtt())
         self._perform(self._acceptor.handle_frames(now, name, frames, connection.key))
-        if name in self._opening and self._acceptor.has_session(name):
+        if name in self._opening and self._acceptor.session_on(name):
             del self._opening[name]
             if not self._rate_limit:  # Only the join port has a rate limit, so this is a cluster node.
                 self._listener.trust(connection)

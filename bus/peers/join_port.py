@@ -15,7 +15,14 @@ from .endpoints import count_malformed
 from .inbound import InboundLinks, PortLimits
 
 LIMITS = PortLimits(
-    body_bytes=4096, queued_bytes=1024 * 1024, sessions=256, connections=64, rate=50.0, burst=200.0, read_ahead=16
+    body_bytes=4096,
+    queued_bytes=1024 * 1024,
+    sessions=256,
+    connections=64,
+    rate=50.0,
+    burst=200.0,
+    read_ahead=16,
+    may_pace=False,
 )
 """Defining a node takes about ten messages."""
 

@@ -146,6 +146,8 @@ class Link:
         # A lone session frame is counted here. A message is counted by its receiver, which knows its service.
         if len(frames) == 1:
             self._links.traffic.received(connection.host, "", len(frames[0]))
+            if self.dialer.session:
+                self.dialer.session.pacer.path = connection.path()
         self.perform(self.dialer.handle_frame(self._loop.time(), type, number, sequence, ack, extra, frames[1:]))
 
     def _on_state(self, connection: TcpConnection, reason: str, refused: bool) -> None:
@@ -219,7 +221,7 @@ class Links:
     """All outbound links, by node number or `host:port`.
 
     `find(key)` returns the peer, and `hello()` each session's first message. `on_frames(key, [header, body])` receives
-    each message once and in order. `on_up(key)` reports a new session. `on_down(key, reason, reached)` reports a failed
+    each message once. `on_up(key)` reports a new session. `on_down(key, reason, reached)` reports a failed
     one, whose requests may have taken effect if `reached` is true. `keys` is None in open mode.
     """
 

@@ -1,8 +1,12 @@
-"""A session between two brokers: each message arrives once and in order, or its loss is reported. Pure: no I/O.
+"""A session between two brokers: each message arrives once, or its loss is reported. Pure: no I/O.
 
 ZeroMQ silently loses messages in flight when a connection breaks. So each side numbers its messages, keeps them until
 they are acknowledged, and resends them on the next connection. An acknowledgement means that the other broker has the
 message, not that a client has read it. docs/reference/wire.md has the format.
+
+A session is *paced* if both sides support that. It then numbers and sends only as much as its `Pacer` allows, and cuts
+large messages into pieces. The rest waits in its `Backlog`, which decides the order. Acknowledgements make room, so
+the sender asks for them with extra heartbeats. A session with release 0.5.0 or older sends everything at once.
 
 A session is *slow*, which means that it has a longer heartbeat interval, while liveness vouches for the peer and
 nothing is unacknowledged. A path can fail in one direction, so the connecting side counts only responses as signs of
@@ -12,8 +16,9 @@ life.
 from __future__ import annotations
 
 import struct
+import sys
 from collections import deque
-from operator import itemgetter
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -22,7 +27,11 @@ from ...errors import Malformed, Overloaded
 from ..counters import Counters
 from ..messages import Kind
 from ..transport.flow_control import ACK_AFTER_BYTES, WINDOW_MESSAGES, Window
+from ..transport.priorities import SMALL_BYTES, Priority
+from .backlog import Backlog, Waiting
 from .endpoints import LinkKey
+from .pacing import Pacer
+from .pieces import MIN_PIECE_BYTES, Assembler, make_piece, make_withdrawal
 
 VERSION = 1
 """First byte of every session frame."""
@@ -38,8 +47,15 @@ PONG = 7  # The response to a PING: the last number sent, and the same clock rea
 RESEND = 8  # A request to resend everything after `ack`.
 END = 9  # The session has ended, for the reason in `extra`.
 SLOW_PING = 10  # Like PING, but the sender uses the slow heartbeat interval until its next PING.
+PIECE = 11  # Like DATA, but a piece of a message follows. Only a paced session has these.
 
-IN_SESSION_TYPES = frozenset((DATA, ACK, PING, PONG, RESEND, SLOW_PING))
+PACING_OFFER = 1 << 63
+"""The dialer adds this to its attempt number. An acceptor agrees by removing it, whereas an older one repeats it."""
+
+NUMBERED_TYPES = frozenset((DATA, PIECE))
+"""The frame types that are followed by two more frames, and are resent until they are acknowledged."""
+
+IN_SESSION_TYPES = frozenset((DATA, PIECE, ACK, PING, PONG, RESEND, SLOW_PING))
 """The frame types within an open session. All others open or end one."""
 
 END_IDLE, END_SHUTDOWN, END_UNKNOWN_SESSION, END_TIMEOUT, END_FULL, END_MISMATCH, END_REJECTED = range(1, 8)
@@ -80,6 +96,15 @@ ACK_DELAY_SECONDS = 0.3
 RESEND_INTERVAL_SECONDS = 1.0
 """Seconds between two requests to resend the same missing message."""
 
+ACKS_PER_LIMIT = 4
+"""Acknowledgements that a paced sender asks for while it sends its limit once. This also sets the size of a piece."""
+
+SMALL_CALL_EXTRA_BYTES = 2 * SMALL_BYTES
+"""Bytes by which small calls may exceed the pacer's limit, so that they need not wait for an acknowledgement."""
+
+FRAMING_BYTES = 80
+"""Bytes that the session, ZMTP and CURVE add to a small message."""
+
 _FRAME = struct.Struct("!BBQQQQ")
 FRAME_SIZE = _FRAME.size
 _MICROSECONDS = 1e6
@@ -93,7 +118,7 @@ class Transmit(msgspec.Struct, frozen=True, gc=False):
 
 
 class Deliver(msgspec.Struct, frozen=True, gc=False):
-    """Pass this message (header, body) to the broker. Messages are delivered in order and never twice."""
+    """Pass this message (header, body) to the broker. No message is delivered twice."""
 
     key: LinkKey | bytes
     frames: list[Any]
@@ -124,6 +149,16 @@ class Closed(msgspec.Struct, frozen=True):
 Effect = Transmit | Deliver | Up | Down | Closed
 
 
+class _Numbered(msgspec.Struct, gc=False):
+    """An unacknowledged message or piece. `completes` is the size of the message that ends with it, if one does."""
+
+    type: int
+    frames: list[Any]
+    service: str
+    wire_size: int
+    completes: int | None
+
+
 def encode_frame(type: int, session: int, sequence: int = 0, ack: int = 0, extra: int = 0) -> bytes:
     return _FRAME.pack(VERSION, type, session, sequence, ack, extra)
 
@@ -134,7 +169,7 @@ def parse_frame(data: bytes, count: int) -> tuple[int, int, int, int, int]:
         version, type, session, sequence, ack, extra = _FRAME.unpack(data)
     except struct.error:
         raise Malformed(f"a session frame of {len(data)} bytes, expected {_FRAME.size}") from None
-    if version != VERSION or not OPEN <= type <= SLOW_PING or count != (3 if type == DATA else 1):
+    if version != VERSION or not OPEN <= type <= PIECE or count != (3 if type in NUMBERED_TYPES else 1):
         raise Malformed(f"a session frame of version {version}, type {type}, with {count - 1} further frames")
     return type, session, sequence, ack, extra
 
@@ -142,18 +177,21 @@ def parse_frame(data: bytes, count: int) -> tuple[int, int, int, int, int]:
 class Session:
     """One side of a session. The accepting side has a `route`, which is put before every message it sends.
 
-    Invariants: 1. the queue holds exactly the unacknowledged messages; 2. nothing is acknowledged that was not sent; 3.
-    messages are delivered in sequence.
+    Invariants: 1. the queue and the backlog hold exactly the unacknowledged messages; 2. nothing is acknowledged that
+    was not sent; 3. numbered frames are handled in sequence; 4. messages wait only behind unacknowledged ones.
     """
 
     __slots__ = (
         "_acked",
-        "_acked_bytes",
+        "_assembler",
+        "_bytes_since_ping",
+        "_in_flight_bytes",
         "_last_resend",
         "_last_resend_request",
         "_last_sent_at",
         "_peer_wants_slow",
         "_ping_timestamp",
+        "_pong_timestamp",
         "_queue",
         "_queued",
         "_received",
@@ -165,10 +203,13 @@ class Session:
         "_window",
         "ack_deadline",
         "attached",
+        "backlog",
         "counters",
+        "is_paced",
         "key",
         "last_heard_at",
         "number",
+        "pacer",
         "route",
         "token",
         "wants_slow",
@@ -190,21 +231,27 @@ class Session:
         self.ack_deadline: float | None = None
         self._last_sent_at = now
         self._window = Window()
-        # The size, frames and service of each unacknowledged message.
-        self._queue: deque[tuple[int, list[Any], str]] = deque()
+        self.is_paced = True  # Until the peer turns out not to support it.
+        self.pacer = Pacer()
+        self.backlog = Backlog()
+        self._assembler = Assembler()
+        self._queue: deque[_Numbered] = deque()
+        self._in_flight_bytes = 0  # The size of `_queue` on the wire.
+        self._bytes_since_ping = 0
         # The numbers of the last message that was queued, sent and acknowledged.
         self._queued = self._sent = self._acked = 0
-        self._acked_bytes = 0
         self._received = 0
         self._unacked_messages = self._unacked_bytes = 0  # Received, but not yet acknowledged by this side.
         self._last_resend_request: tuple[int, float] | None = None  # The position and time of this side's last RESEND.
         self._last_resend: tuple[int, float] | None = None  # The position and time of the peer's last RESEND.
+        # Several PINGs can be outstanding. These are the clock readings of the last one sent and the last one answered.
         self._ping_timestamp = 0
+        self._pong_timestamp = int(now * _MICROSECONDS)
 
     @property
     def unacknowledged(self) -> int:
         """The number of unacknowledged messages."""
-        return len(self._queue)
+        return self._window.messages
 
     @property
     def received(self) -> int:
@@ -257,38 +304,31 @@ class Session:
         self._timeout_base = max(self._timeout_base, now - PEER_TIMEOUT_SECONDS + HEARTBEAT_SECONDS)
 
     def send(self, now: float, kind: Kind, frames: list[Any], service: str = "") -> list[Effect]:
-        """Queue a message; raises Overloaded. Errors and control messages may fill twice the window."""
+        """Send a message, or keep it for later; raises Overloaded."""
         size = len(frames[0]) + len(frames[1])
-        if not self._window.try_add(kind, size):
-            if kind not in (Kind.ERROR, Kind.CONTROL) or self._window.messages >= 2 * WINDOW_MESSAGES:
-                self.counters.refused += 1
-                raise Overloaded(
-                    f"{self._window.messages} messages ({self._window.bytes} bytes) to that node are unacknowledged",
-                    "the node or the network is slow; try again later",
-                )
-            self._window.add(size)
-        if self.is_slow:
-            # This message ends the slow state, in which a long silence was normal. The timeout is therefore moved so
-            # that it expires no sooner than `TIMEOUT_AFTER_SEND_SECONDS` from now.
-            self._timeout_base, self._slow_until = now - PEER_TIMEOUT_SECONDS + TIMEOUT_AFTER_SEND_SECONDS, now
-        self._queued += 1
-        self._queue.append((size, frames, service))
-        self.counters.messages_out += 1
-        self.counters.bytes_out += size
-        if not self.attached:
-            return []
-        self._sent = number = self._queued
-        self._last_sent_at = now
-        self.ack_deadline = None
-        self._unacked_messages = self._unacked_bytes = 0
-        session_frame = _FRAME.pack(VERSION, DATA, self.number, number, self._received, self.token)
-        return [Transmit([*self.route, session_frame, *frames], service)]
+        if self._may_skip_backlog(now, size) and self._window.try_add(kind, size):
+            self._record_accepted(now, size)
+            effects = self._send_numbered(now, DATA, frames, service, size)
+            if self._in_flight_bytes > SMALL_CALL_EXTRA_BYTES:
+                effects += self._request_ack_if_due(now)
+            return effects
+        message = Waiting.create(now, kind, frames, service)
+        if not self._has_room_for(now, kind, message):
+            self.counters.refused += 1
+            raise Overloaded(
+                f"{self._window.messages} messages ({self._window.bytes} bytes) to that node are unacknowledged",
+                "the node or the network is slow; try again later",
+            )
+        self._window.add(size)
+        self._record_accepted(now, size)
+        self.backlog.add(message)
+        return self._send_backlog(now)
 
     def attach(self, now: float, ack: int) -> bool:
         """Use a new connection whose peer has received up to `ack`. Return False if that is impossible."""
         if not self._acked <= ack <= self._sent:
             return False
-        self._handle_ack(ack)
+        self._handle_ack(now, ack)
         self.attached = True
         self.wants_slow = self._peer_wants_slow = False
         self.last_heard_at = now
@@ -317,19 +357,21 @@ class Session:
         return [self._make_heartbeat(now)]
 
     def resend_unacknowledged(self, now: float) -> list[Effect]:
-        """Resend all unacknowledged messages."""
+        """Resend all unacknowledged messages, and continue with the backlog."""
         first_sequence = self._acked + 1
         self.counters.resent += max(0, self._sent - self._acked)
         self._sent = self._queued
-        return [
-            self._make_frame(now, DATA, number, self.token, frames, service)
-            for number, (_, frames, service) in enumerate(self._queue, first_sequence)
+        self._bytes_since_ping = self._in_flight_bytes
+        effects: list[Effect] = [
+            self._make_frame(now, entry.type, number, self.token, entry.frames, entry.service)
+            for number, entry in enumerate(self._queue, first_sequence)
         ]
+        return effects + self._send_backlog(now)
 
     def handle_frame(
         self, now: float, type: int, sequence: int, ack: int, extra: int, frames: list[Any]
     ) -> list[Effect]:
-        """Handle a frame of one of the `IN_SESSION_TYPES`. `frames` has the header and body of a DATA message."""
+        """Handle a frame of one of the `IN_SESSION_TYPES`. `frames` has those that follow a numbered one."""
         # The acceptor, which has a route, counts any frame. The dialer needs proof that its own frames arrive too.
         if self.route or type == PONG or ack > self._acked:
             self.last_heard_at = now
@@ -337,16 +379,18 @@ class Session:
             if ack > self._sent:
                 self.counters.malformed += 1
                 return []
-            self._handle_ack(ack)
-        if type == DATA:
-            return self._handle_data(now, sequence, frames)
-        effects: list[Effect] = []
+            self._handle_ack(now, ack)
+        # The backlog goes first: whoever handles a delivery may send at once, and the numbers must leave in order.
+        effects = self._send_backlog(now) if self.backlog.messages else []
+        if type in NUMBERED_TYPES:
+            return effects + self._handle_data(now, type, sequence, frames)
         if type == RESEND:
-            effects = self._handle_resend_request(now, ack)
+            effects += self._handle_resend_request(now, ack)
         elif type in (PING, SLOW_PING):
             self._peer_wants_slow = type == SLOW_PING
-            effects = [self._make_frame(now, PONG, self._sent, extra)]
-        elif type == PONG and extra == self._ping_timestamp:
+            effects.append(self._make_frame(now, PONG, self._sent, extra))
+        elif type == PONG and self._pong_timestamp <= extra <= self._ping_timestamp:
+            self._pong_timestamp = extra
             self.counters.rtt = now - extra / _MICROSECONDS
         # The last message was lost, and no later one has revealed the gap.
         if type != RESEND and sequence > self._received:
@@ -373,16 +417,121 @@ class Session:
 
     def check_invariants(self) -> None:
         """Raise AssertionError when a numbered invariant of the class does not hold."""
-        assert len(self._queue) == self._queued - self._acked == self._window.messages, "1"
-        assert sum(map(itemgetter(0), self._queue)) == self._window.bytes, "1"
+        sizes = [entry.completes for entry in self._queue if entry.completes is not None]
+        sizes += [message.size for message in self.backlog]
+        assert (len(sizes), sum(sizes)) == (self._window.messages, self._window.bytes), "1"
+        assert len(self._queue) == self._queued - self._acked, "1"
+        assert sum(entry.wire_size for entry in self._queue) == self._in_flight_bytes, "1"
         assert self._acked <= self._sent <= self._queued, "2"
         assert not self.attached or self._sent == self._queued, "2"
+        assert self._queue or not (self.attached and self.backlog.messages), "4"
+
+    # --- sending ------------------------------------------------------------------------------------------------
+
+    def _may_skip_backlog(self, now: float, size: int) -> bool:
+        if self.backlog.messages:
+            return False
+        total = self._in_flight_bytes + size
+        if total <= SMALL_CALL_EXTRA_BYTES or not self.is_paced:
+            return True
+        return total <= self.pacer.limit(now)
+
+    def _has_room_for(self, now: float, kind: Kind, message: Waiting) -> bool:
+        """Users can fill the window, so errors, control messages and components' calls may exceed it."""
+        if self._window.has_capacity(kind, message.size):
+            if kind is Kind.EVENT:
+                return self.backlog.has_room_for_event(now, message.header.source, self.pacer.rate(now))
+            return True
+        if self._window.messages >= 2 * WINDOW_MESSAGES:
+            return False
+        if kind in (Kind.ERROR, Kind.CONTROL):
+            return True
+        if message.flow.priority > Priority.COMPONENT:
+            return False
+        return self._window.has_reserve(message.size)
+
+    def _record_accepted(self, now: float, size: int) -> None:
+        if self.is_slow:
+            # This message ends the slow state, in which a long silence was normal. The timeout is therefore moved so
+            # that it expires no sooner than `TIMEOUT_AFTER_SEND_SECONDS` from now.
+            self._timeout_base = now - PEER_TIMEOUT_SECONDS + TIMEOUT_AFTER_SEND_SECONDS
+            self._slow_until = now
+        self.counters.messages_out += 1
+        self.counters.bytes_out += size
+
+    def _send_backlog(self, now: float) -> list[Effect]:
+        """Send waiting messages up to the pacer's limit."""
+        if not self.attached:
+            return []
+        limit = sys.maxsize
+        if self.is_paced:
+            limit = self.pacer.limit(now)
+            self.backlog.detect_congestion(now)
+        effects: list[Effect] = []
+        while self.backlog.messages:
+            message = self.backlog.next_message()
+            if self._in_flight_bytes >= limit + (SMALL_CALL_EXTRA_BYTES if message.is_small_call else 0):
+                break
+            if now > message.expires_at:
+                effects += self._withdraw(now, message)
+            else:
+                effects += self._send_turn(now, message, max(limit // ACKS_PER_LIMIT, MIN_PIECE_BYTES))
+                effects += self._request_ack_if_due(now)
+        # The limit may have fallen since the last request.
+        return effects + self._request_ack_if_due(now)
+
+    def _send_turn(self, now: float, message: Waiting, piece_size: int) -> list[Effect]:
+        """Send a waiting message, or its next piece."""
+        is_last = message.offset + piece_size >= len(message.frames[1])
+        if is_last and not message.offset:
+            self.backlog.record_sent(message, message.size)
+            return self._send_numbered(now, DATA, message.frames, message.service, message.size)
+        if not message.offset:
+            message.number = self._queued + 1
+        piece = make_piece(message.number, message.frames, message.offset, piece_size)
+        if is_last:
+            self.backlog.record_sent(message, message.remaining)
+            return self._send_numbered(now, PIECE, piece, message.service, message.size)
+        self.backlog.record_sent(message, piece_size)
+        return self._send_numbered(now, PIECE, piece, message.service, None)
+
+    def _withdraw(self, now: float, message: Waiting) -> list[Effect]:
+        """Drop a request or response whose caller has timed out. Sending it would only make the next one late too."""
+        self.backlog.remove(message)
+        self._window.release(message.size)
+        if not message.offset:
+            return []
+        return self._send_numbered(now, PIECE, make_withdrawal(message.number), message.service, None)
+
+    def _send_numbered(
+        self, now: float, type: int, frames: list[Any], service: str, completes: int | None
+    ) -> list[Effect]:
+        wire_size = len(frames[0]) + len(frames[1]) + FRAMING_BYTES
+        self._queued += 1
+        self._queue.append(_Numbered(type, frames, service, wire_size, completes))
+        self._in_flight_bytes += wire_size
+        self._bytes_since_ping += wire_size
+        if not self.attached:
+            return []
+        self._sent = self._queued
+        return [self._make_frame(now, type, self._sent, self.token, frames, service)]
+
+    def _request_ack_if_due(self, now: float) -> list[Effect]:
+        """The peer does not know this side's limit, and would delay its acknowledgement. It answers a PING at once."""
+        if not (self.is_paced and self.attached):
+            return []
+        if min(self._bytes_since_ping, self._in_flight_bytes) < self.pacer.limit(now) // ACKS_PER_LIMIT:
+            return []
+        return [self._make_heartbeat(now)]
 
     def _make_heartbeat(self, now: float) -> Transmit:
+        self._bytes_since_ping = 0
         self._ping_timestamp = int(now * _MICROSECONDS)
         return self._make_frame(now, SLOW_PING if self.wants_slow else PING, self._sent, self._ping_timestamp)
 
-    def _handle_data(self, now: float, sequence: int, frames: list[Any]) -> list[Effect]:
+    # --- receiving ----------------------------------------------------------------------------------------------
+
+    def _handle_data(self, now: float, type: int, sequence: int, frames: list[Any]) -> list[Effect]:
         if sequence != self._received + 1:
             if sequence > self._received:
                 return self._request_resend(now)
@@ -390,13 +539,23 @@ class Session:
             self._schedule_ack(now, 0)
             return []
         self._received = sequence
-        size = len(frames[0]) + len(frames[1])
-        self.counters.messages_in += 1
-        self.counters.bytes_in += size
-        self._schedule_ack(now, size)
+        self._schedule_ack(now, len(frames[0]) + len(frames[1]))
+        effects: list[Effect] = []
+        if message := frames if type == DATA else self._assemble(frames):
+            self.counters.messages_in += 1
+            self.counters.bytes_in += len(message[0]) + len(message[1])
+            effects.append(Deliver(self.key, message))
         if self._unacked_messages >= ACK_MESSAGES or self._unacked_bytes >= ACK_BYTES:
-            return [Deliver(self.key, frames), self._make_frame(now, ACK, self._sent)]
-        return [Deliver(self.key, frames)]
+            effects.append(self._make_frame(now, ACK, self._sent))
+        return effects
+
+    def _assemble(self, piece: list[Any]) -> list[Any] | None:
+        """Return the message that a piece completes, if any."""
+        if self.is_paced:
+            with suppress(Malformed):
+                return self._assembler.add(piece)
+        self.counters.malformed += 1
+        return None
 
     def _schedule_ack(self, now: float, size: int) -> None:
         self._unacked_messages += 1
@@ -421,11 +580,16 @@ class Session:
         self.counters.gaps += 1
         return [self._make_frame(now, RESEND, 0)]
 
-    def _handle_ack(self, ack: int) -> None:
+    def _handle_ack(self, now: float, ack: int) -> None:
+        wire_size = 0
         for _ in range(ack - self._acked):
-            self._acked_bytes += self._queue.popleft()[0]
+            entry = self._queue.popleft()
+            wire_size += entry.wire_size
+            if entry.completes is not None:
+                self._window.release(entry.completes)
         self._acked = ack
-        self._window.acknowledge(ack, self._acked_bytes)
+        self._in_flight_bytes -= wire_size
+        self.pacer.record_acknowledged(now, wire_size)
 
     def _make_frame(
         self, now: float, type: int, sequence: int, extra: int = 0, frames: list[Any] | None = None, service: str = ""

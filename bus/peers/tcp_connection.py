@@ -17,6 +17,7 @@ from ..transport.dealer import Dealer, Failure
 from ..transport.sockets import TCP_OPTIONS, Context
 from ..transport.traffic import host_of
 from . import framing
+from .pacing import TcpPath
 
 
 class TcpConnection:
@@ -73,6 +74,12 @@ class TcpConnection:
     def transferring(self) -> bool:
         """Whether a large message is making progress."""
         return bool(self._dealer and self._dealer.descriptor and self._dealer.descriptor.transferring())
+
+    def path(self) -> TcpPath:
+        """Return what the kernel knows of the path to the peer."""
+        if self._dealer and self._dealer.descriptor:
+            return TcpPath(*self._dealer.descriptor.window_and_min_rtt())
+        return TcpPath()
 
     def is_delivered(self) -> bool:
         """See `Descriptor.is_delivered`."""

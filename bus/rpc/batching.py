@@ -19,6 +19,7 @@ from ..codec import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
 from ..messages import MAX_NAME_LENGTH, MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Header, ItemVariant, Kind
 from ..transport.inproc import Pipe
 from ..transport.ipc import IpcConnection
+from ..transport.priorities import is_urgent
 from ..transport.traffic import BULK_TOPIC_SUFFIXES
 
 log = logging.getLogger(__name__)
@@ -393,10 +394,11 @@ def _max_encoded_size(text: str) -> int:
 
 
 def _variant_overhead(batch: Batch, variant: ItemVariant) -> int:
-    """Return the header bytes that a new variant adds. Bulk traffic and invalid names never share a batch."""
+    """Return the header bytes that a new variant adds. A topic with a priority of its own shares no batch."""
     size = 0
     for _, topic, cluster, _ in (variant,) if batch.variants else (batch.variant, variant):
-        if topic.endswith(BULK_TOPIC_SUFFIXES) or len(topic) > MAX_NAME_LENGTH:
+        has_own_priority = topic.endswith(BULK_TOPIC_SUFFIXES) or is_urgent(topic)
+        if has_own_priority or len(topic) > MAX_NAME_LENGTH:
             return MAX_HEADER_TEXT_BYTES + 1  # No batch has room for this, so the caller starts a new one.
         # The 16 bytes allow for the variant's kind and timeout, and for MessagePack's type and length markers.
         size += 16 + _max_encoded_size(topic) + _max_encoded_size(cluster)

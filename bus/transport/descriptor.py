@@ -8,6 +8,7 @@ identity, byte counters and `shutdown`. covey never reads from it or writes to i
 from __future__ import annotations
 
 import fcntl
+import math
 import os
 import select
 import socket
@@ -24,6 +25,7 @@ BASELINE_SECONDS = 3.0
 
 _CREDENTIALS = struct.Struct("3i")
 _TCP_INFO = struct.Struct("120x2Q")  # tcpi_bytes_acked, tcpi_bytes_received
+_TCP_WINDOW = struct.Struct("16xI60xI64xI")  # tcpi_snd_mss, tcpi_snd_cwnd, tcpi_min_rtt
 
 # Unix sockets have no byte counters, but every read lowers the peek offset by its size: see socket(7).
 _SO_PEEK_OFF = 42
@@ -88,6 +90,15 @@ class Descriptor:
         is_recent, self._measured_at = now - self._measured_at < BASELINE_SECONDS, now
         self._transferred = sum(self._tcp_counters())
         return is_recent and self._transferred - previous >= ZERO_COPY_BYTES
+
+    def window_and_min_rtt(self) -> tuple[float, float]:
+        """Return TCP's congestion window in bytes, which is infinite if unknown, and its shortest round trip."""
+        if self._socket:
+            with suppress(OSError, struct.error):
+                info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_WINDOW.size)
+                segment_bytes, segments, microseconds = _TCP_WINDOW.unpack(info)
+                return segment_bytes * segments, microseconds / 1e6
+        return math.inf, 0.0
 
     def is_delivered(self) -> bool:
         """Whether the peer's process has ever sent on this TCP connection, and its host has acknowledged every byte."""

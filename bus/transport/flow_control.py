@@ -19,6 +19,12 @@ ACK_AFTER_MESSAGES = 500
 ACK_AFTER_BYTES = 256 * 1024
 """Bytes after which a client acknowledges."""
 
+RESERVE_SHARE = 1.5
+"""The multiple of the window up to which the cluster's own messages are accepted, after users have filled it."""
+
+MAX_RESERVED_MESSAGE_BYTES = 128 * 1024
+"""A larger message cannot use the reserve: components also carry users' data."""
+
 _SHARES = {Kind.EVENT: 0.5, Kind.REQUEST: 0.75, Kind.REPLY: 1.0, Kind.ERROR: 1.0, Kind.CONTROL: 1.0}
 _MAX_MESSAGES = {kind: int(WINDOW_MESSAGES * share) for kind, share in _SHARES.items()}
 _MAX_BYTES = {kind: int(WINDOW_BYTES * share) for kind, share in _SHARES.items()}
@@ -53,6 +59,17 @@ class Window:
         if messages < ACK_AFTER_MESSAGES and unacked_bytes < ACK_AFTER_BYTES:
             return True
         return messages < _MAX_MESSAGES[kind] and unacked_bytes + size <= _MAX_BYTES[kind]
+
+    def has_reserve(self, size: int) -> bool:
+        """Whether one of the cluster's own messages may be sent although there is no capacity."""
+        if size > MAX_RESERVED_MESSAGE_BYTES:
+            return False
+        return self.messages < RESERVE_SHARE * WINDOW_MESSAGES and self.bytes < RESERVE_SHARE * WINDOW_BYTES
+
+    def release(self, size: int) -> None:
+        """Stop counting one message."""
+        self._acked_messages += 1
+        self._acked_bytes += size
 
     def add(self, size: int) -> None:
         """Count a message that was sent."""

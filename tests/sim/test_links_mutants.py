@@ -20,9 +20,9 @@ Mutation = Callable[[pytest.MonkeyPatch], None]
 def deliver_duplicates(patch: pytest.MonkeyPatch) -> None:
     data = Session._handle_data
 
-    def mutant(self: Session, now: float, sequence: int, frames: list[Any]) -> Any:
+    def mutant(self: Session, now: float, type: int, sequence: int, frames: list[Any]) -> Any:
         is_duplicate = sequence <= self._received
-        return data(self, now, sequence, frames) + ([Deliver(self.key, frames)] if is_duplicate else [])
+        return data(self, now, type, sequence, frames) + ([Deliver(self.key, frames)] if is_duplicate else [])
 
     patch.setattr(Session, "_handle_data", mutant)
 
@@ -30,9 +30,9 @@ def deliver_duplicates(patch: pytest.MonkeyPatch) -> None:
 def skip_gaps(patch: pytest.MonkeyPatch) -> None:
     data = Session._handle_data
 
-    def mutant(self: Session, now: float, sequence: int, frames: list[Any]) -> Any:
+    def mutant(self: Session, now: float, type: int, sequence: int, frames: list[Any]) -> Any:
         self._received = max(self._received, sequence - 1)
-        return data(self, now, sequence, frames)
+        return data(self, now, type, sequence, frames)
 
     patch.setattr(Session, "_handle_data", mutant)
 
@@ -47,14 +47,14 @@ def never_resend(patch: pytest.MonkeyPatch) -> None:
 
 def acknowledge_one_too_many(patch: pytest.MonkeyPatch) -> None:
     confirm = Session._handle_ack
-    patch.setattr(Session, "_handle_ack", lambda self, ack: confirm(self, min(ack + 1, self._sent)))
+    patch.setattr(Session, "_handle_ack", lambda self, now, ack: confirm(self, now, min(ack + 1, self._sent)))
 
 
 def acknowledge_undelivered(patch: pytest.MonkeyPatch) -> None:
     data = Session._handle_data
 
-    def mutant(self: Session, now: float, sequence: int, frames: list[Any]) -> Any:
-        effects = data(self, now, sequence, frames)
+    def mutant(self: Session, now: float, type: int, sequence: int, frames: list[Any]) -> Any:
+        effects = data(self, now, type, sequence, frames)
         self._received = max(self._received, sequence)
         return effects
 
@@ -111,7 +111,7 @@ def discard_queue_on_disconnect(patch: pytest.MonkeyPatch) -> None:
 
     def mutant(self: Session, now: float) -> None:
         detach(self, now)
-        self._handle_ack(self._sent)
+        self._handle_ack(now, self._sent)
 
     patch.setattr(Session, "detach", mutant)
 

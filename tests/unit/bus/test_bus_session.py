@@ -254,10 +254,10 @@ def test_a_heartbeat_reveals_the_loss_of_the_last_message() -> None:
 
 def test_repeated_resend_requests_are_served_once() -> None:
     session = make_session()
-    for _ in range(1000):
+    for _ in range(50):
         session.send(100.0, Kind.REPLY, BODY)
     sent = sum(len(session.handle_frame(100.0 + i / 1000, RESEND, 0, 0, 0, [])) for i in range(100))
-    assert sent == 1000
+    assert sent == 50
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,84 @@
+"""Which messages on a link may overtake each other. Pure: no I/O.
+
+A *flow* is a sequence of messages that must keep their order. Each flow has a priority.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from typing import NamedTuple
+
+from ..codec import MAX_BATCH_BYTES
+from ..messages import HELLO, SUBSCRIBE, SUBSCRIBED, TALLY, Header, Kind, Role
+from ..transport.priorities import SMALL_BYTES, Priority, is_urgent
+from ..transport.traffic import BULK_TOPIC_SUFFIXES
+
+_SIZE_CLASSES = (SMALL_BYTES, 2 * MAX_BATCH_BYTES)
+"""The upper bounds of small and of medium messages. A small item that was batched with others is at most medium."""
+
+
+class Flow(NamedTuple):
+    """Identifies a flow. One that `is_independent` has no order relative to the others, even without congestion."""
+
+    priority: Priority
+    sender: str = ""
+    receiver: str = ""
+    size_class: int = 0
+    is_independent: bool = False
+
+
+EVENTS = Flow(Priority.STREAM)
+"""All events, with the confirmations and tallies of subscriptions, which count the events before them."""
+
+BROKER = Flow(Priority.COMPONENT)
+"""The broker's other messages. An invitation must follow the error that has announced it."""
+
+HELLOS = Flow(Priority.URGENT, is_independent=True)
+
+
+def flow_of(header: Header, size: int) -> Flow:
+    """Return the flow of a message of `size` bytes."""
+    if _belongs_to_events(header):
+        return EVENTS
+    if header.kind is Kind.CONTROL:
+        return HELLOS if header.topic == HELLO else BROKER
+    sender = header.source.partition("@")[0]
+    receiver = header.destination.partition("@")[0]
+    if header.topic.endswith(BULK_TOPIC_SUFFIXES) and (header.kind is not Kind.REQUEST or sender == "registry"):
+        return Flow(Priority.STREAM, sender, receiver, is_independent=True)
+    if header.kind is Kind.REQUEST:
+        return _request_flow(header, sender, size)
+    return _response_flow(header, sender, receiver, size)
+
+
+def _belongs_to_events(header: Header) -> bool:
+    if header.kind is Kind.CONTROL:
+        return header.topic in (SUBSCRIBED, TALLY)
+    if header.kind is Kind.ERROR:
+        return header.topic == SUBSCRIBE
+    return header.kind is Kind.EVENT
+
+
+def _request_flow(header: Header, sender: str, size: int) -> Flow:
+    """A client's requests keep their order, so that a cancellation or a later write follows the earlier request."""
+    if header.role != Role.COMPONENT:
+        return Flow(Priority.CALL, sender)
+    if is_urgent(header.topic):
+        return Flow(Priority.URGENT, sender, header.topic, is_independent=True)
+    if sender == "registry" and header.ids:
+        # The registry calls on behalf of all clients of its node, so one client's large write would delay the others.
+        return Flow(Priority.COMPONENT, sender, "registry", bisect_left(_SIZE_CLASSES, size))
+    return Flow(Priority.COMPONENT, sender)
+
+
+def _response_flow(header: Header, sender: str, receiver: str, size: int) -> Flow:
+    """Handlers finish in any order, so a small response may overtake a large one."""
+    if sender == "bus" and header.kind is Kind.ERROR:
+        return BROKER
+    size_class = bisect_left(_SIZE_CLASSES, size)
+    # A response does not carry its caller's role. But a component calls its peers under the name of its service.
+    if not header.topic.startswith(f"{receiver}."):
+        return Flow(Priority.CALL, sender, receiver, size_class)
+    if is_urgent(header.topic):
+        return Flow(Priority.URGENT, sender, header.topic, size_class, is_independent=True)
+    return Flow(Priority.COMPONENT, sender, receiver, size_class)
