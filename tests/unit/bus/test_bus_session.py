@@ -132,6 +132,7 @@ def test_an_ack_of_unsent_messages_changes_nothing() -> None:
 
 def test_the_window_refuses_events_first_then_requests_then_replies_but_never_errors() -> None:
     session = make_session()
+    session.is_paced = False  # Everything is sent at once, so one acknowledgement can cover it.
     for kind, limit in (
         (Kind.EVENT, WINDOW_MESSAGES // 2),
         (Kind.REQUEST, WINDOW_MESSAGES * 3 // 4),
