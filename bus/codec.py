@@ -14,7 +14,7 @@ import msgspec
 
 from ..config.known_secrets import scrub, scrub_data
 from ..errors import CoveyError, Malformed, TooLarge, UsageError, custom_attributes, from_wire
-from . import models
+from . import models, nesting
 from .messages import MAX_NAME_LENGTH, PROTOCOL, RESPONSE_KINDS, ErrorBody, Header, Kind
 
 MAX_HEADER_BYTES = 16 * 1024
@@ -149,7 +149,12 @@ def split_items(body: bytes | memoryview, count: int) -> list[bytes | memoryview
         raise Malformed(f"the batch does not have the {count} items that its header declares")
     try:
         return list(_items_decoder.decode(body))
-    except (msgspec.MsgspecError, RecursionError) as error:
+    except RecursionError:
+        # An item that is too deep for this interpreter must fail alone. The size bounds the time of the slow scan.
+        if len(body) > 2 * MAX_BATCH_BYTES:
+            raise Malformed("invalid batch: it is nested too deeply", kind="deep") from None
+        return list(nesting.split_array(body))
+    except msgspec.MsgspecError as error:
         raise Malformed(f"invalid batch: {error}") from None
 
 

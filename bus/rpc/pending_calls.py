@@ -56,7 +56,11 @@ class PendingCalls:
             try:
                 results = [_item_decoder.decode(data)] if header.count == 1 else _batch_decoder.decode(data)
             except codec.DECODE_ERRORS as error:
-                raise Malformed(f"invalid response: {error}") from None
+                if header.count == 1:
+                    raise Malformed(f"invalid response: {error}") from None
+                for item_header, item in codec.split_message(header, body):  # Only the invalid ones must fail.
+                    self.handle_replies(item_header, item)
+                return
             if len(results) != len(ids):
                 raise Malformed(f"{len(results)} responses to {len(ids)} requests")
         except Malformed as error:
@@ -72,12 +76,14 @@ class PendingCalls:
         """Complete calls with their errors."""
         try:
             items = codec.split_items(codec.unpack_body(body, header.compressed), len(header.ids))
-            errors = [codec.decode_error(item) for item in items]
         except Malformed as malformed:
             self.fail(header.ids, malformed)
             return
-        for call_id, error in zip(header.ids, errors, strict=True):
-            self._fail(call_id, error)
+        for call_id, item in zip(header.ids, items, strict=True):
+            try:
+                self._fail(call_id, codec.decode_error(item))
+            except Malformed as malformed:
+                self.fail([call_id], malformed)
 
     def fail(self, ids: Sequence[int], error: Malformed) -> None:
         """Fail calls whose responses cannot be decoded."""

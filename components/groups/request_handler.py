@@ -6,6 +6,7 @@ from typing import Any
 
 from ... import errors
 from ...bus.machine import Asked, Effect, Reply
+from ...bus.nesting import PORTABLE_DEPTH, measure
 from ..interfaces.groups import GroupDetails, GroupSummary
 from .fast_sender import FastSender
 from .fast_streams import Streams
@@ -177,6 +178,9 @@ def validate_write(request: WriteRequest, exists: bool, group_count: int, settin
     if len(body) > settings.max_body_bytes:
         text = f"the body for group {name} is {len(body)} bytes; the limit is {settings.max_body_bytes}"
         raise errors.TooLarge(text, "store the data in the registry and send its key")
+    # A member whose Python could not decode the body would miss the group's later events too. Each level takes a byte.
+    if len(body) > PORTABLE_DEPTH and measure(body).depth > PORTABLE_DEPTH:
+        raise errors.UsageError(f"the body for group {name} is nested more than {PORTABLE_DEPTH} levels deep")
 
 
 def check_name(name: str) -> None:

@@ -7,8 +7,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import msgspec
 import pytest
 from covey import errors
+from covey.bus.nesting import PORTABLE_DEPTH
 from covey.bus.rpc.client import Client, connect
 from covey.components.groups import client as groups_client
 from covey.components.groups import service as groups_service
@@ -87,6 +89,12 @@ async def test_members_on_two_nodes_receive_the_same_events(folder: Path) -> Non
             assert first.view == second.view and first.state == [1, 2]
             with pytest.raises(errors.TooLarge):
                 await first.broadcast("x" * 70_000)
+            deepest = msgspec.msgpack.decode(b"\x91" * PORTABLE_DEPTH + b"\0")
+            for send in (first.broadcast, first.set_state, first.propose):
+                with pytest.raises(errors.UsageError, match="levels deep"):
+                    await send([deepest])
+            await first.broadcast(deepest)
+            assert [event.body for event in await next_events(second, 1)] == [deepest]
             with pytest.raises(errors.NotMember):
                 await here.call("groups", "broadcast", group="other", body="x")
         assert await here.call("groups", "ls") == [

@@ -421,7 +421,7 @@ def test_malformed_bodies_are_counted_apart_from_invalid_arguments(
     loop, target = runner
     kinds = {
         "malformed body": [b"", b"\xc1\xff", b"\x81\xa5wa", b"\x80\x80"],
-        "malformed deep": [NESTED],
+        "malformed deep": [b"\x91" * 1_000_000 + b"\xc0"],  # Python 3.14 can skip over 100,000 levels.
         "error bus.bad_arguments": [b"\x90", b"\xc0", codec.encode_item({"no-such": 1}), codec.encode_item({1: 1})],
     }
 

@@ -64,6 +64,16 @@ async def test_undecodable_responses_fail_their_calls(calls: PendingCalls, undec
     assert undecodable == [2, 2]
 
 
+@pytest.mark.parametrize("item", [b"\x91" * 120_000 + b"\0", b"\xa1\xff"], ids=["deep", "not UTF-8"])
+async def test_an_undecodable_reply_fails_alone(calls: PendingCalls, undecodable: list[int], item: bytes) -> None:
+    numbers, futures = zip(*(calls.begin(60.0) for _ in range(3)), strict=True)
+    calls.handle_replies(Header(Kind.REPLY, numbers, count=3), codec.join_items([b"\1", item, b"\3"]))
+    assert [await futures[0], await futures[2]] == [1, 3]
+    with pytest.raises(errors.Malformed):
+        await futures[1]
+    assert undecodable == [1]
+
+
 async def test_an_expired_call_fails_and_its_late_reply_is_ignored(calls: PendingCalls) -> None:
     number, future = calls.begin(0.001)
     with pytest.raises(TimeoutError):

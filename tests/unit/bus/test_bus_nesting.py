@@ -1,0 +1,47 @@
+"""A value that is too deep for this interpreter fails alone, and depth is measured alike on every interpreter."""
+
+import msgspec
+import pytest
+from covey.bus import codec, nesting
+from covey.bus.rpc.service import Service
+from covey.errors import CoveyError, Malformed
+
+LENGTHS = (0, 1, 2, 3, 4, 8, 15, 16, 31, 32, 256, 65_536)
+
+
+def nested(depth: int) -> bytes:
+    return b"\x91" * depth + b"\0"
+
+
+def test_values_of_each_format_are_split_where_they_end() -> None:
+    values = [None, True, False, 1.5, msgspec.Raw(b"\xca\0\0\0\0")]
+    values += [sign * 2**bits for sign in (1, -1) for bits in (0, 7, 15, 31, 63)]
+    for length in LENGTHS:
+        data = b"\x91" * length
+        values += ["x" * length, data, msgspec.msgpack.Ext(1, data), [0] * length, dict.fromkeys(range(length))]
+    assert nesting.split_array(codec.encode(values)) == [codec.encode(value) for value in values]
+
+
+@pytest.mark.parametrize(("value", "depth"), [(1, 0), ([1], 1), ([[1], [2]], 2), ({"a": [{"b": 1}], "c": 2}, 3)])
+def test_the_depth_is_that_of_the_innermost_value(value: object, depth: int) -> None:
+    assert nesting.measure(codec.encode(value)).depth == depth
+
+
+def test_a_truncated_or_extended_array_is_malformed() -> None:
+    data = codec.encode([{"a": [1.5] * 16}, "x" * 300])
+    for damaged in [data + b"\0", *(data[:length] for length in range(len(data)))]:
+        with pytest.raises(Malformed):
+            nesting.split_array(damaged)
+
+
+def test_the_portable_depth_can_be_decoded_and_encoded() -> None:
+    data = nested(nesting.PORTABLE_DEPTH)
+    assert codec.encode_item(codec.decode_body(data)) == data
+
+
+def test_a_request_that_is_too_deep_fails_alone() -> None:
+    verb = Service("shop", {"put": lambda value: None}).verbs["put"]
+    items = [codec.encode({"value": value}) for value in (1, msgspec.Raw(nested(120_000)), 3)]
+    first, second, third = verb.decode_arguments(codec.join_items(items), 3)
+    assert (first, third) == ({"value": 1}, {"value": 3})
+    assert isinstance(second, CoveyError)
