@@ -17,11 +17,12 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ...errors import CoveyError, Malformed, Timeout, UnknownNode, WrongCluster
+from ...errors import CoveyError, Malformed, Timeout, UnknownNode, UsageError, WrongCluster
 from .. import codec, models
 from ..messages import (
     ALL_NODES,
     BACKLOG,
+    MAX_NAME_LENGTH,
     RESOLVE,
     SUBSCRIBE,
     SUBSCRIBED,
@@ -448,7 +449,11 @@ class Subscriptions:
     def add(self, topic: str, node: int | str = 0) -> Subscription:
         """Return a subscription to `name` exactly, or with `name.*` to all topics that begin with `name.`."""
         subscription = Subscription(self, Subscribe(topic))
-        if isinstance(node, int) or node.isdecimal():
+        if len(topic) > MAX_NAME_LENGTH:
+            # The broker's rejection would shorten the pattern, and so match no subscription here.
+            hint = f"a topic has at most {MAX_NAME_LENGTH} characters"
+            subscription.confirm(UsageError(f"cannot subscribe to '{topic[:40]}'", hint))
+        elif isinstance(node, int) or node.isdecimal():
             self._start(subscription, int(node))
         else:
             self._send_control(RESOLVE, codec.encode_item(Resolve(node)))

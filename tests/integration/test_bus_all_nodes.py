@@ -109,6 +109,14 @@ async def test_invalid_and_foreign_patterns_are_reported(bus: covey.Connection) 
             await bus.subscribe(pattern).aclose()
 
 
+@pytest.mark.parametrize("node", [None, 2, "all"])
+async def test_a_pattern_that_is_too_long_is_refused(bus: covey.Connection, node: int | str | None) -> None:
+    await bus.subscribe("x" * 255, node=node).ready()
+    for length in (256, 511, 100_000, 20_000_000):
+        with pytest.raises(covey.UsageError, match="at most 255 characters"):
+            await bus.subscribe("x" * length, node=node).ready()
+
+
 async def test_a_change_of_the_nodes_identity_does_not_confirm_a_service(brokers: Brokers) -> None:
     async with covey.connect(brokers.folder / "1") as first, covey.connect(brokers.folder / "1") as second:
         async with first.serve("shop", {}):
