@@ -65,6 +65,7 @@ class Call:
     error: BaseException | None = None
     subject: Hashable = None
     deadline: float = 0.0  # On the clock of the caller's event loop. A background call has none.
+    is_loop_blocked: Callable[[], bool] = lambda: False
 
 
 class Executor:
@@ -129,12 +130,10 @@ class Executor:
                 async with asyncio.timeout(deadline):
                     await call.finished.wait()
         except TimeoutError:
-            frame = call.frame()
-            location = locate_frame(frame, self.root)
+            location = locate_frame(call.frame(), self.root)
+            blocks = call.is_loop_blocked()
             self._abandon(call)
             cancel()
-            # A suspended coroutine's frame has no caller, so this one is running.
-            blocks = is_async and frame is not None and frame.f_back is not None
             suffix = f" ({'its event loop is blocked ' if blocks else ''}at {location})" if location else ""
             raise Timeout(f"{label}: timed out after {deadline:g} s{suffix}", "it may still complete") from None
         except asyncio.CancelledError:
@@ -242,6 +241,7 @@ class Executor:
         tasks: list[asyncio.Task[None]] = []
         coroutines: list[Any] = []
         call = Call(label, time.monotonic(), asyncio.Event(), lambda: self._frame_on_loop(coroutines), self._thread)
+        call.is_loop_blocked = lambda: self._is_loop_blocked(coroutines)
         call.cpu_seconds_at_start = _cpu_seconds(self._thread)
 
         async def work() -> None:
@@ -352,10 +352,16 @@ class Executor:
 
     def _frame_on_loop(self, coroutines: list[Any]) -> FrameType | None:
         """Return where a coroutine is suspended or, if the loop is blocked, what the loop's thread is running."""
-        thread_frame = _frame_of_thread(self._thread)
-        if not coroutines or _is_on_stack(thread_frame, _frame_of_awaitable(coroutines[0])):
-            return thread_frame
+        if self._is_loop_blocked(coroutines):
+            return _frame_of_thread(self._thread)
         return _find_suspended_frame(coroutines[0], self.root)
+
+    def _is_loop_blocked(self, coroutines: list[Any]) -> bool:
+        """Return whether an overdue coroutine could not start yet, or is running instead of waiting."""
+        if not coroutines:
+            return True
+        # The coroutine's own frame cannot tell: on Python 3.12, it may still name a caller while it is suspended.
+        return _is_on_stack(_frame_of_thread(self._thread), _frame_of_awaitable(coroutines[0]))
 
 
 async def first_result(*awaitables: Awaitable[str]) -> str:
