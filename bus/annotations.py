@@ -4,12 +4,28 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, get_type_hints
 
 from ..errors import UsageError
+
+# From Python 3.14 on, reading one annotation evaluates all of its owner's, and by default an undefined name raises.
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    _read_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+    _read_annotations = partial(inspect.get_annotations, format=Format.FORWARDREF)
+else:
+    _read_signature = inspect.signature
+    _read_annotations = inspect.get_annotations
+
+
+def read_parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
+    """Return the parameters of a function, whose annotations may use undefined names."""
+    return _read_signature(function).parameters
 
 
 def unresolved_error(subject: str, error: NameError) -> UsageError:
@@ -45,7 +61,7 @@ def _scopes(owner: Any) -> Iterator[tuple[dict[str, Any], dict[str, Any], dict[s
         for base in owner.__mro__:
             # The module's names are the local ones, so that a field's default does not hide a type of the same name.
             module_names = getattr(sys.modules.get(base.__module__), "__dict__", {})
-            yield inspect.get_annotations(base), dict(vars(base)), module_names
+            yield _read_annotations(base), dict(vars(base)), module_names
     else:
         type_parameters = {parameter.__name__: parameter for parameter in getattr(owner, "__type_params__", ())}
-        yield getattr(owner, "__annotations__", {}), getattr(inspect.unwrap(owner), "__globals__", {}), type_parameters
+        yield _read_annotations(owner), getattr(inspect.unwrap(owner), "__globals__", {}), type_parameters

@@ -11,7 +11,7 @@ from functools import cache, partial
 from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast
 
 from .. import models
-from ..annotations import evaluate_annotation
+from ..annotations import evaluate_annotation, read_parameters
 from .large_results import fetch_complete
 
 Methods = TypeVar("Methods")
@@ -90,7 +90,7 @@ class _Method(NamedTuple):
 @cache
 def _read_declaration(methods: type, name: str) -> _Method:
     function = getattr(methods, name)
-    _self, *parameters = inspect.signature(function).parameters
+    _self, *parameters = read_parameters(function)
     result = evaluate_annotation(function, "return")
     return _Method(name.removesuffix("_"), tuple(parameters), result)
 

@@ -8,7 +8,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from ..annotations import evaluate_annotation, explaining_unresolved
+from ..annotations import evaluate_annotation, explaining_unresolved, read_parameters
 from ..messages import Role
 from .interface import Interface
 from .service import Verb
@@ -38,7 +38,7 @@ def _compare(declared: Callable[..., Any], handler: Callable[..., Any]) -> Itera
     verb = Verb(handler.__name__, handler.__get__(object()), Role.LOOK)
     accepted = get_type_hints(verb.signature.arguments)
     hints = get_type_hints(declared)
-    _self, *parameters = inspect.signature(declared).parameters.values()
+    _self, *parameters = read_parameters(declared).values()
     for parameter in parameters:
         name = parameter.name
         if name not in accepted and not verb.signature.takes_any_keyword:

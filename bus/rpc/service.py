@@ -18,7 +18,7 @@ import msgspec
 
 from ...errors import BadArguments, CoveyError, Denied, Malformed, NoVerb, UsageError, WrongCluster
 from .. import models
-from ..annotations import evaluate_annotation, explaining_unresolved
+from ..annotations import evaluate_annotation, explaining_unresolved, read_parameters
 from ..codec import DECODE_ERRORS, check_body, split_items
 from ..messages import MAX_CONCURRENT_REQUESTS, Header, Role, split_address
 
@@ -146,7 +146,7 @@ def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
     bound = _bound_keywords(function)
     if isinstance(function, partial):  # update_wrapper would hide the bound positional arguments.
         function = partial(function.func, *function.args)
-    parameters = inspect.signature(function).parameters
+    parameters = read_parameters(function)
     return [parameter for name, parameter in parameters.items() if name not in bound]
 
 

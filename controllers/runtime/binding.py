@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from ...bus.annotations import read_parameters
 from ...config.suggestions import closest_match
 from ...errors import PluginError
 from ..api.base import Controller, find_action_methods
@@ -214,7 +215,7 @@ def _check_action_methods(
 
 
 def _check_signature(label: str, method: Callable[..., Any], action: Action) -> Iterator[str]:
-    parameters = list(inspect.signature(method).parameters.values())[1:]  # Skip `self`.
+    parameters = list(read_parameters(method).values())[1:]  # Skip `self`.
     positional = [
         parameter
         for parameter in parameters

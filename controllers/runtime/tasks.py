@@ -10,6 +10,7 @@ from contextvars import copy_context
 from functools import wraps
 from typing import Any, NamedTuple
 
+from ...bus.annotations import read_parameters
 from ...bus.backoff import backoff
 from ...bus.rpc.wakeups import wait_for_event
 from ...bus.threads import thread_policy
@@ -134,7 +135,7 @@ class Tasks:
 
 def takes_reporter(method: Callable[..., Any]) -> bool:
     """Whether a set-up hook or a task has a parameter, which receives a `Reporter`."""
-    return bool(inspect.signature(method).parameters)
+    return bool(read_parameters(method))
 
 
 async def _has_finished(call: Call, wait: float) -> bool:
