@@ -5,27 +5,27 @@ Otherwise a write after a restart would get an earlier write's result, and never
 
 from __future__ import annotations
 
-import os
+import subprocess
+import sys
 
 from covey.components.registry.runtime.remote_call import RequestIds
 
+# The test's own process has threads, so it cannot fork safely.
+FORKING_PROGRAM = """
+import os
+from covey.components.registry.runtime.remote_call import RequestIds
 
-def ids_of_a_child() -> bytes:
-    reading, writing = os.pipe()
-    child = os.fork()
-    if child == 0:
-        os.write(writing, RequestIds().generate().encode())
-        os._exit(0)
-    os.close(writing)
-    with os.fdopen(reading, "rb") as pipe:
-        generated = pipe.read()
-    os.waitpid(child, 0)
-    return generated
+for _ in range(2):
+    if os.fork() == 0:
+        break
+    os.wait()
+print(RequestIds().generate())
+"""
 
 
 def test_a_forked_process_draws_its_own_prefix() -> None:
-    generated = [ids_of_a_child(), ids_of_a_child(), RequestIds().generate().encode()]
-    assert all(generated) and len(set(generated)) == 3
+    generated = subprocess.check_output([sys.executable, "-c", FORKING_PROGRAM]).split()
+    assert len(set(generated)) == 3
 
 
 def test_each_write_gets_a_distinct_id() -> None:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
+from contextlib import ExitStack
 from pathlib import Path
+from subprocess import PIPE, Popen
 from typing import Any
 
 import pytest
@@ -81,16 +84,30 @@ def test_a_read_returns_the_last_lines_and_a_cursor_continues_after_them(path: P
     assert messages_of(read_log(path, everything, 2, result["next"])) == ["g"]
 
 
-def test_concurrent_writers_lose_nothing_during_rotation(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_log, "MAX_FILE_BYTES", 16_000)
-    children = []
-    for process in range(4):
-        child = os.fork()
-        if not child:
-            write(path, *(f"{process}.{number}" for number in range(100)), process=f"p{process}")
-            os._exit(0)
-        children.append(child)
-    assert [os.waitpid(child, 0)[1] for child in children] == [0] * 4
+WRITER = """
+import logging, pathlib, sys
+from covey.components.dcm.storage import node_log
+
+_, path, process = sys.argv
+node_log.MAX_FILE_BYTES = 16_000
+print("ready", flush=True)
+sys.stdin.read()
+handler = node_log.LogFile(pathlib.Path(path), f"p{process}")
+for number in range(100):
+    handler.handle(logging.LogRecord("covey.test", logging.INFO, "", 0, f"{process}.{number}", (), None))
+handler.close()
+"""
+
+
+def test_concurrent_writers_lose_nothing_during_rotation(path: Path) -> None:
+    with ExitStack() as stack:
+        commands = [[sys.executable, "-c", WRITER, path, str(process)] for process in range(4)]
+        writers = [stack.enter_context(Popen(command, stdin=PIPE, stdout=PIPE)) for command in commands]
+        for writer in writers:
+            writer.stdout.readline()
+        for writer in writers:  # They all start now.
+            writer.stdin.close()
+    assert [writer.returncode for writer in writers] == [0] * 4
     files = sorted(path.parent.iterdir())
     assert 2 <= len(files) <= ROTATED_FILES + 1
     assert all(file.stat().st_size < 17_000 for file in files), "each process may be one line late"

@@ -6,7 +6,9 @@ import errno
 import json
 import os
 import shutil
+import sys
 from pathlib import Path
+from subprocess import PIPE, Popen
 from typing import Any
 
 import pytest
@@ -168,24 +170,24 @@ def test_only_an_empty_state_directory_is_accepted(saved_backup: backup.Backup, 
         restore(saved_backup, state_directory)
 
 
+LOCK_HOLDER = """
+import pathlib, sys
+from covey.components.dcm.recovery.stopped_node import lock_stopped_node
+
+with lock_stopped_node(pathlib.Path(sys.argv[1])):
+    print("locked", flush=True)
+    sys.stdin.read()
+"""
+
+
 def test_a_running_daemon_is_named_in_the_refusal(
     saved_backup: backup.Backup, state_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("covey.components.dcm.storage.lock.LOCK_TIMEOUT_SECONDS", 0.0)
-    holder, ready = os.pipe(), os.pipe()
-    child = os.fork()
-    if child == 0:
-        with lock_stopped_node(state_directory):
-            os.write(ready[1], b"x")
-            os.read(holder[0], 1)
-        os._exit(0)
-    try:
-        os.read(ready[0], 1)
-        with pytest.raises(AlreadyRunning, match=f"process {child} "):
+    with Popen([sys.executable, "-c", LOCK_HOLDER, state_directory], stdin=PIPE, stdout=PIPE) as holder:
+        holder.stdout.readline()
+        with pytest.raises(AlreadyRunning, match=f"process {holder.pid} "):
             restore(saved_backup, state_directory)
-    finally:
-        os.write(holder[1], b"x")
-        os.waitpid(child, 0)
     assert not (state_directory / "dcm").exists()
     restore(saved_backup, state_directory)
     check_restored(state_directory)
