@@ -1,4 +1,4 @@
-"""Says how to install an optional library.
+"""Says how to install a plugin or an optional library into covey's own environment.
 
 A hint names the libraries themselves. covey is not on a package index, where its name could belong to somebody else.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import shlex
 import sys
 from importlib.util import find_spec
+from pathlib import Path
 
 PLUGIN_INTERPRETER = "/var/lib/covey-plugins/bin/python"
 """With the Debian package, libraries go into this interpreter's environment, because covey's own is replaced."""
@@ -30,11 +31,27 @@ def requirements_of(extra: str) -> list[str]:
 
 
 def install_hint(*requirements: str) -> str:
-    """Return a hint with the command that installs libraries for the running interpreter."""
+    """Return a hint with the command that installs packages for the running interpreter."""
+    return f"run `{shlex.join([*_install_command(), *requirements])}`"
+
+
+def _install_command() -> list[str]:
+    environment = Path(sys.prefix)
     if is_packaged():
-        command = ["pip", "--python", PLUGIN_INTERPRETER, "install", *requirements]
-    elif find_spec("pip") is not None:
-        command = [sys.executable, "-m", "pip", "install", *requirements]
-    else:
-        command = ["pip", "--python", sys.executable, "install", *requirements]
-    return f"run `{shlex.join(command)}`"
+        return ["pip", "--python", PLUGIN_INTERPRETER, "install"]
+    if (environment / "pipx_metadata.json").exists():
+        # `pipx inject` may first install a directory into an empty environment, which would ask the index for covey.
+        return ["pipx", "runpip", environment.name, "install"]
+    if find_spec("pip") is not None:
+        return [sys.executable, "-m", "pip", "install"]
+    if _is_made_by_uv(environment):
+        return ["uv", "pip", "install", "--python", sys.executable]
+    return ["pip", "--python", sys.executable, "install"]
+
+
+def _is_made_by_uv(environment: Path) -> bool:
+    try:
+        settings = (environment / "pyvenv.cfg").read_bytes()
+    except OSError:
+        return False
+    return any(line.startswith(b"uv =") for line in settings.splitlines())

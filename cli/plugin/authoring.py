@@ -57,8 +57,11 @@ def new(kind: str, name: str, cls: str | None) -> int:
 
     def render(_: Any) -> list[Block]:
         change_directory = "" if plan.directory == Path() else f"cd {plan.directory} && "
-        lines = [f"created {path}" for path in created] + [f"changed {path}" for path in changed]
-        return [*lines, f"next: {change_directory}covey plugin test"]
+        lines: list[Block] = [f"created {path}" for path in created]
+        lines += [f"changed {path}" for path in changed]
+        lines.append(f"next: {change_directory}covey plugin test")
+        lines.append(f"to install it, {install_hint(str(plan.directory.absolute()))}")
+        return lines
 
     return print_local_result(data, render)
 

@@ -10,7 +10,7 @@ from string import Template
 from ...errors import Refused, UsageError
 from ...plugins.discovery import RESERVED, RESERVED_PREFIXES, find_plugins
 from .scaffold import Plan
-from .templates import render_project
+from .templates import INSTALLATION, render_project
 
 PROJECT = render_project(
     summary="A component for covey: $name.",
@@ -32,9 +32,10 @@ A component for covey. It runs on every node where it is installed.
     covey plugin test    # run the tests on in-process nodes
     covey plugin dev     # run it on a throwaway node, and restart it on save
 
-To install it, run these in covey's environment:
+$installation
 
-    pip install .
+Then load and call it:
+
     covey reload
     covey call $name greet name=world
 
@@ -143,5 +144,6 @@ def plan(parent: Path, name: str) -> Plan:
         f"src/{package}/py.typed": "",
         f"tests/test_{module}.py": TEST,
     }
-    texts = {directory / path: Template(text).substitute(name=name, package=package) for path, text in files.items()}
+    values = {"name": name, "package": package, "installation": INSTALLATION}
+    texts = {directory / path: Template(text).substitute(values) for path, text in files.items()}
     return Plan(directory, texts, f'{name} = "{package}"')

@@ -24,11 +24,24 @@ where = ["src"]
 
 $package_data
 
+# covey is not on a package index, so uv must not look for it there.
+[tool.uv]
+override-dependencies = ["covey; sys_platform == 'never'"]
+
 # Provides fixtures and makes the package discoverable during tests.
 [tool.pytest.ini_options]
 addopts = "-p covey.testing"
 testpaths = ["tests"]
 """)
+
+
+INSTALLATION = """\
+Install it into covey's own environment. The command depends on how covey was installed:
+
+    pip install .                                              # in its activated virtual environment
+    uv pip install --python "$(uv tool dir)/covey" .           # with uv tool
+    pipx runpip covey install .                                # with pipx
+    pip --python /var/lib/covey-plugins/bin/python install .   # from the Debian package"""
 
 
 def render_project(*, summary: str, dependencies: str, entry_points: str, package_data: str) -> str:
@@ -151,5 +164,8 @@ A controller for covey. It adds the class `$cls`.
     covey plugin test      # run the tests
     covey plugin types     # generate Python types from the description
     covey plugin docs      # generate the class reference
-    pip install .          # then: covey reload && covey resource ls $cls
+
+$installation
+
+Then run `covey reload && covey resource ls $cls`.
 """)

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from ....config.install_hints import install_hint, requirements_of
 from ....errors import Failed
 from ...api.base import Controller, Found, Resource
 from ...api.replication import InstanceStatus, Primary, PrimarySettings, Replicable
@@ -52,7 +53,8 @@ class Postgresql(Controller, Replicable):
             from .instance import Instance
             from .primary import PrimaryRole
         except ImportError as error:
-            raise Failed(f"psycopg cannot be imported: {error}", "pip install 'covey[postgresql]'") from None
+            hint = install_hint(*requirements_of("postgresql"))
+            raise Failed(f"psycopg cannot be imported: {error}", hint) from None
         for name, options in self.options.instances.items():
             self._instances[name] = Instance(options, self.node.name)
             self._primaries[name] = PrimaryRole(self._instances[name])
