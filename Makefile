@@ -1,8 +1,9 @@
 # Every target works in a fresh clone: it creates .venv and installs what it needs.
 # The system's Python is preferred: the Debian package runs on it, and it is a third faster than a build without
 # optimisations, such as pyenv's. Set PYTHON for another interpreter.
-PYTHON ?= $(shell /usr/bin/python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
-	&& echo /usr/bin/python3 || echo python3)
+PYTHON_CANDIDATES := /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11 python3.15
+IS_SUITABLE := -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+PYTHON ?= $(shell for python in $(PYTHON_CANDIDATES); do $$python $(IS_SUITABLE) && echo $$python && exit; done; echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
 # Tests start hundreds of interpreters, which should share cached bytecode.
@@ -13,10 +14,11 @@ DOCS_TOOLS := $(VENV)/.docs-tools
 SITE := $(VENV)/site
 RELEASES := 52fbf17 6645589 60d644b 60786a9
 MINIMUM := $(VENV)/minimum
+NEWEST := $(VENV)/newest
 ANSIBLE := $(VENV)/ansible
 STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py
 
-.PHONY: scale-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: pythons-test newest-python-test scale-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -27,6 +29,7 @@ SEED ?= 0
 DURATION ?= 60
 TARGETS ?= $(sort $(basename $(notdir $(wildcard tests/fuzz/targets/*.py))))
 REVISION ?= 1
+PYTHONS ?= 3.11 3.12 3.13 3.14
 
 help:
 	@echo "make demo          run a three-node cluster on this host"
@@ -46,6 +49,8 @@ help:
 	@echo "make scale-test    start labs of 64 and 128 nodes, overload one, and kill 16 nodes of each (an idle host with 8 GB; minutes)"
 	@echo "make upgrade-test  upgrade clusters under load from the releases $(RELEASES), and run their manuals (needs the git history)"
 	@echo "make minimum-test  run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
+	@echo "make pythons-test  run the demo and the tests in a fresh clone, as an ordinary user, on Python $(PYTHONS) (PYTHONS=; resumes)"
+	@echo "make newest-python-test  run the tests of plugins and handlers on Python $(lastword $(PYTHONS))"
 	@echo "make ansible-test  run the example playbook against four hosts in namespaces (needs root; minutes)"
 	@echo "make template-test render templates with ansible-core and with covey, and compare the bytes (minutes)"
 	@echo "make ha-test       put PostgreSQL on three hosts with systemd through seeded faults and admins' mistakes (root; ROUNDS=, SEED=, SERIES=, FAULTS=, CASES=, WORKERS=; hours)"
@@ -66,12 +71,22 @@ help:
 	@echo "make fuzz          fuzz the parsers with atheris, one minute per target (DURATION= in seconds, TARGETS=)"
 	@echo "make clean         remove $(VENV) and all build output"
 
+# An environment keeps a suitable interpreter. With an unsuitable one it is cleared, because `venv` would mix the two.
+define create_environment
+	@test "$$(uname -s)" = Linux || { echo "covey runs only on Linux: use a Linux virtual machine or container." >&2; exit 1; }
+	@if test -x $(BIN)/pip && $(BIN)/python $(IS_SUITABLE); then exit; fi; \
+	if ! $(PYTHON) $(IS_SUITABLE); then \
+		echo "covey needs Python 3.11 or later with venv, which $(PYTHON) is not." >&2; \
+		echo "Install one (RHEL 9: dnf install python3.12; Debian, Ubuntu: apt install python3-venv), or name it with PYTHON=." >&2; \
+		exit 1; \
+	fi; \
+	$(PYTHON) -m venv $$(test -L $(BIN)/python && ! $(BIN)/python $(IS_SUITABLE) && echo --clear) $(VENV)
+endef
+
 # $(call install,REQUIREMENTS) installs them in $(VENV).
-# An existing environment keeps its interpreter, because `venv` with another one would mix the two.
 # Most installed modules are never imported, so pip compiles none. Unlike the option, the variable also reaches the build tools.
 # Type checkers cannot follow this editable install, so plugin authors get the sources as a stub package (PEP 561).
 define install
-	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	PIP_COMPILE=0 $(BIN)/pip install --quiet --disable-pip-version-check $(1)
 	@stubs="$$($(BIN)/python -I -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/covey-stubs" && mkdir -p "$$stubs" && \
 		for part in $(dir $(wildcard */__init__.py)) errors.py testing.py; do ln -sf "$(CURDIR)/$${part%/}" "$$stubs"; done && \
@@ -79,12 +94,14 @@ define install
 endef
 
 $(INSTALLED): pyproject.toml
+	$(create_environment)
 	@echo "Installing covey and its development tools in $(VENV); this takes about a minute."
 	$(call install,--editable '.[dev]')
 	@touch $@ $(DEMO_INSTALLED)
 
 # The walkthroughs continue in this environment, and `covey plugin test` needs pytest.
 $(DEMO_INSTALLED): pyproject.toml
+	$(create_environment)
 	@echo "Installing covey in $(VENV)."
 	$(call install,--editable . pytest)
 	@touch $@
@@ -156,6 +173,29 @@ minimum-test:
 		tests/cluster/test_cluster_daemon.py tests/cluster/test_cluster_messaging.py
 	$(MINIMUM)/bin/pip install --quiet --disable-pip-version-check -c $(MINIMUM)/extras.txt textual
 	$(MINIMUM)/bin/pytest -q tests/unit/cli/test_cli_top*.py
+
+# This tests the last commit. A file records each version that has passed with it, so a second run skips those.
+pythons-test:
+	@mkdir -p $(VENV)/passed
+	@commit=$$(git rev-parse HEAD) && for version in $(PYTHONS); do \
+		record=$(VENV)/passed/$$commit-$$version; \
+		test -e $$record || tests/pythons/fresh_clone.sh $$version $$commit || exit; \
+		touch $$record; \
+		echo "Python $$version passed with $$commit"; \
+	done
+
+$(NEWEST)/.installed: pyproject.toml | $(INSTALLED)
+	python=$$(tests/pythons/provide.sh $(lastword $(PYTHONS)) "$(abspath $(NEWEST))-python") && \
+		"$$python" -m venv --clear $(NEWEST)
+	PIP_COMPILE=0 $(NEWEST)/bin/pip install --quiet --disable-pip-version-check --editable . \
+		$$($(BIN)/pip freeze --exclude-editable | grep -E '^(pytest|pytest.xdist|anyio|hypothesis|jsonschema)==')
+	@touch $@
+
+# These tests cover the code that inspects an author's functions, or depends on the interpreter's limits.
+newest-python-test: $(NEWEST)/.installed
+	$(NEWEST)/bin/pytest -q --suite=fast -m 'not hypothesis' tests/unit/plugins \
+		$(patsubst %,tests/unit/bus/test_bus_%.py,annotations codec interface nesting pending_calls request_dispatch) \
+		$(patsubst %,tests/unit/controllers/test_controllers_%.py,binding options rpc)
 
 $(ANSIBLE)/.installed: | $(INSTALLED)
 	$(PYTHON) -m venv $(ANSIBLE)

@@ -155,6 +155,7 @@ def _load(name: str) -> Any:
     elif name in ("errors", "testing"):
         value = import_module(f".{name}", __name__)
     elif name in _HOMES:
+        _require_linux()
         value = getattr(import_module(f".{_HOMES[name]}", __name__), name)
     elif name[:1].isupper() and name in _errors():
         value = _errors()[name]
@@ -162,6 +163,13 @@ def _load(name: str) -> Any:
         raise AttributeError(f"module 'covey' has no attribute {name!r}")
     globals()[name] = value
     return value
+
+
+def _require_linux() -> None:
+    from .config.operating_system import unsupported_system
+
+    if reason := unsupported_system():
+        raise ImportError(reason)
 
 
 if not TYPE_CHECKING:  # a type checker would accept any misspelt name

@@ -10,11 +10,14 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from ..config.operating_system import unsupported_system
 from .core.imports import permanent_imports
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run `covey ARGUMENTS` (default: `sys.argv`) and exit with the command's exit code."""
+    if reason := unsupported_system():
+        raise SystemExit(reason)
     if sys.stdin is None:  # The caller closed standard input, so treat it as empty.
         sys.stdin = Path(os.devnull).open(encoding="utf-8")  # noqa: SIM115 (it stays open)
     try:
