@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from covey.testing import Cluster, Node, _short_temp_directory
+from covey.testing import _START, Cluster, Node, _short_temp_directory
 
 from .namespaced import fork_covey
 
@@ -54,7 +54,18 @@ class NetNode(Node):
         words = ["node", "start", str(self.file)]
         environment = {name: value for name, value in self.environment.items() if name != "COVEY_STATE"}
         with self.log.open("ab") as log:
-            self._child = fork_covey(self.command_prefix(), words, environment, log, self.file.parent)
+            if self.python is None:
+                self._child = fork_covey(self.command_prefix(), words, environment, log, self.file.parent)
+            else:
+                self._child = subprocess.Popen(
+                    [*self.command_prefix(), self.python, "-P", "-c", _START, *words],
+                    cwd=self.file.parent,
+                    env=environment,
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    start_new_session=True,
+                )
 
     def command_prefix(self) -> list[str]:
         """Return a command that runs its arguments in the daemon's namespaces. It starts beside the node file."""
@@ -71,18 +82,22 @@ class NetCluster(Cluster):
         environment: Mapping[str, str] | None = None,
         networks: int = 1,
         node_type: type[NetNode] = NetNode,
+        isolation: str = "inline",
     ) -> None:
         self.servers = servers
         self.networks = range(1, networks + 1)
         self.folder = Path(tempfile.mkdtemp(prefix="cv", dir=_short_temp_directory()))
         self._nodes = []
-        self.namespaces = {number: f"cv{os.getpid()}r{number}" for number in range(nodes + 1)}
+        self.namespaces = {number: f"{self.folder.name}r{number}" for number in range(nodes + 1)}
         self._repairs: list[list[str]] = []
         for number in range(1, nodes + 1):
-            adapters = [f"10.78.{network}.{number}/24" for network in self.networks]
-            node = node_type(number, self.folder, adapters, PORT, "inline", environment or {})
+            node = node_type(number, self.folder, self.choose_adapters(number), PORT, isolation, environment or {})
             node.namespace = self.namespaces[number]
             self._nodes.append(node)
+
+    def choose_adapters(self, number: int) -> list[str]:
+        """Return a node's addresses, one for each network."""
+        return [f"10.78.{network}.{number}/24" for network in self.networks]
 
     def up(self) -> None:
         self.connect()
@@ -103,7 +118,7 @@ class NetCluster(Cluster):
                 port = f"p{node.number}" if network == 1 else f"p{node.number}n{network}"
                 ip("-n", switch, "link", "add", port, "type", "veth", "peer", "name", interface, "netns", name)
                 ip("-n", switch, "link", "set", port, "master", bridge, "up")
-                ip("-n", name, "addr", "add", f"10.78.{network}.{node.number}/24", "dev", interface)
+                ip("-n", name, "addr", "add", node.adapters[network - 1], "dev", interface)
                 ip("-n", name, "link", "set", interface, "up")
 
     def close(self) -> None:
