@@ -176,7 +176,8 @@ class Coordinator:
         self._queues: dict[str, GroupQueue] = {}
         self._appends: dict[str, PendingAppend] = {}  # By log entry id.
         self._ballots: dict[str, Ballot] = {}
-        self._ready_groups: deque[str] = deque()
+        self._ready_system_groups: deque[str] = deque()
+        self._ready_user_groups: deque[str] = deque()
         # Each node that joins the cluster also joins system groups and broadcasts in them. To let such nodes share
         # decisions, these groups are *held* for the view's `sharing_interval` once their queue is empty.
         self._sharing_interval = 0.0
@@ -215,7 +216,8 @@ class Coordinator:
         self._appends.clear()
         self._ballots.clear()
         self._sequencer.retire()
-        self._ready_groups.clear()
+        self._ready_system_groups.clear()
+        self._ready_user_groups.clear()
         self._held_until.clear()
         self._abandoned_members.clear()
         self._takeover_request = None
@@ -347,12 +349,25 @@ class Coordinator:
         queue = self._queue_for(name)
         if not queue.scheduled and queue.pending_append is None and name not in self._held_until:
             queue.scheduled = True
-            self._ready_groups.append(name)
+            ready = self._ready_system_groups if name.startswith(SYSTEM_PREFIX) else self._ready_user_groups
+            ready.append(name)
+
+    def _pop_ready_group(self) -> str | None:
+        """Return the next scheduled group for which the limits on appends have room."""
+        if len(self._appends) >= self._settings.max_appends:
+            return None
+        if self._ready_system_groups:
+            return self._ready_system_groups.popleft()
+        if not self._ready_user_groups:
+            return None
+        append_bytes = sum(len(pending.request.body) for pending in self._appends.values())
+        if append_bytes >= self._settings.max_user_append_bytes:
+            return None
+        return self._ready_user_groups.popleft()
 
     def _draft_ready_groups(self, now: float) -> None:
         """Draft and append the next decision of each scheduled group, up to the limit on appends."""
-        while self._ready_groups and len(self._appends) < self._settings.max_appends:
-            name = self._ready_groups.popleft()
+        while (name := self._pop_ready_group()) is not None:
             queue = self._queues[name]
             queue.scheduled = False
             group = self._replica.get(name)
@@ -398,6 +413,9 @@ class Coordinator:
         )  # fmt: skip
         for node in sorted(nodes):
             self._send(node, call, queued.cause)
+
+    def _next_call_at(self, ballot: Ballot) -> float:
+        return ballot.called_at + self._settings.retry_delay(len(ballot.queued.proposal.body))
 
     def handle_votes(self, now: float, node: int, message: Votes) -> None:
         """Record the votes of a node's members."""
@@ -557,9 +575,10 @@ class Coordinator:
         retry = self._settings.retry_interval
         times = [self._heartbeat_at, *(pending.sent_at + retry for pending in self._appends.values())]
         times += self._held_until.values()
-        # While no append is possible, an expired vote could not be concluded, and its deadline would fire forever.
-        if len(self._appends) < self._settings.max_appends:
-            times += [min(ballot.expires_at, ballot.called_at + retry) for ballot in self._ballots.values()]
+        for name, ballot in self._ballots.items():
+            # A vote cannot be concluded while its group waits for room to append, so its deadline would fire forever.
+            if not self._queues[name].scheduled:
+                times.append(min(ballot.expires_at, self._next_call_at(ballot)))
         if (flush_deadline := self._sequencer.deadline) is not None:
             times.append(flush_deadline)
         return min(times)
@@ -578,7 +597,7 @@ class Coordinator:
         for name, ballot in sorted(self._ballots.items()):
             if now >= ballot.expires_at:
                 self._schedule(name)
-            elif now >= ballot.called_at + self._settings.retry_interval:
+            elif now >= self._next_call_at(ballot):
                 self._call_vote(now, ballot, name, ballot.nodes_with_missing_votes() & self._nodes.keys())
         self._sequencer.tick(now)
         if overdue := self._sequencer.overdue_nodes(now):

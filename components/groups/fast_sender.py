@@ -61,8 +61,12 @@ class FastSender:
         )
         # Only the first message of a queue starts the retry timer, or steady traffic would postpone the retry forever.
         if not after:
-            queue.retry_at = now + self._settings.retry_interval
+            self._schedule_retry(now, queue)
         self._send(group, queue, after, items=queue.items[-1:])
+
+    def _schedule_retry(self, now: float, queue: _Queue) -> None:
+        body_bytes = sum(len(item.body) for item in queue.items[: self._settings.window])
+        queue.retry_at = now + self._settings.retry_delay(body_bytes)
 
     def _send(self, group: str, queue: _Queue, after: int, items: list[_PendingMessage]) -> None:
         """Send `items`, which must not be sequenced before message number `after` (0 if there is none)."""
@@ -74,7 +78,7 @@ class FastSender:
     def resend(self, now: float, group: str | None = None) -> None:
         """Resend one batch of unsequenced messages for one group, or for all."""
         for name, queue in sorted(self._busy_queues.items() if group is None else [(group, self._queues[group])]):
-            queue.retry_at = now + self._settings.retry_interval
+            self._schedule_retry(now, queue)
             bytes_left, count = self._settings.max_batch_bytes, 0
             for item in queue.items[: self._settings.window]:
                 bytes_left -= len(item.body)

@@ -114,7 +114,7 @@ class Proposer:
             PendingProposal(proposal, request, now + vote_duration + self._settings.decision_timeout, cause)
         )
         if len(queue.items) == 1:
-            queue.retry_at = now + self._settings.retry_interval
+            self._schedule_retry(now, queue)
         self._next_due_at = min(self._next_due_at, queue.retry_at)
         self._send_new(group, queue)
 
@@ -155,9 +155,14 @@ class Proposer:
                     item.expires_at = now + self._settings.decision_timeout
             self._send_all(now, name, queue)
 
+    def _schedule_retry(self, now: float, queue: ProposalQueue) -> None:
+        body_bytes = sum(len(item.original.body) for item in queue.items[: self._settings.window])
+        queue.retry_at = now + self._settings.retry_delay(body_bytes)
+        self._next_due_at = min(self._next_due_at, queue.retry_at)
+
     def _send_all(self, now: float, group: str, queue: ProposalQueue) -> None:
         queue.last_sent = 0
-        queue.retry_at = now + self._settings.retry_interval
+        self._schedule_retry(now, queue)
         self._send_new(group, queue)
 
     def _send_new(self, group: str, queue: ProposalQueue) -> None:
@@ -212,7 +217,7 @@ class Proposer:
         if not queue.items:
             self._busy_queues.pop(group.name, None)
         elif progressed:
-            queue.retry_at = now + self._settings.retry_interval
+            self._schedule_retry(now, queue)
             self._send_new(group.name, queue)
 
     def _reply_to_settled(

@@ -13,7 +13,7 @@ from typing import Literal
 
 from ..interfaces.groups import Op
 from .messages import Decision, Event, Frontier, GroupState, Member, MemberKey, Settled, Snapshot, Tally
-from .settings import Settings
+from .settings import SYSTEM_PREFIX, Settings
 
 MEMBER_BYTES = 100  # The approximate encoded size of a member, or of any other part of a message except a body.
 CAST_BYTES = 40  # The approximate encoded size of a vote without its reason.
@@ -35,6 +35,10 @@ def advance_frontier(frontier: Frontier | None, settled: Settled, window: int) -
     earlier = frontier.aborted if frontier and frontier.session == settled.session else ()
     aborted = tuple(n for n in (*earlier, *settled.aborted) if n > settled.number - 2 * window)
     return Frontier(settled.session, settled.number, aborted)
+
+
+def _system_groups_first(name: str) -> tuple[bool, str]:
+    return (not name.startswith(SYSTEM_PREFIX), name)
 
 
 class Group:
@@ -176,7 +180,7 @@ class Replica:
         decisions: list[Decision] = []
         snapshots: list[Snapshot] = []
         bytes_left = self._settings.max_batch_bytes
-        for name in sorted(self.groups.keys() | peer_versions.keys()):
+        for name in sorted(self.groups.keys() | peer_versions.keys(), key=_system_groups_first):
             group = self.get(name)
             peer_version, term = peer_versions.get(name, (0, 0))
             rolled_back = not group.is_in_history(peer_version, term)

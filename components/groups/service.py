@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -17,6 +18,7 @@ from ...bus.machine import Address, Effect, Notify, Publish, Received, Send
 from ...bus.messages import CLIENT_TOPIC, Role
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background, Driver, Outbox, PeerDecoder
+from ...bus.rpc.interface import ping
 from ...bus.rpc.retry_delay import RetryDelay
 from ...bus.rpc.service import Request, Seconds, verb
 from ...bus.server.interface import call_broker
@@ -56,6 +58,7 @@ from .requests import (
     Show,
     Transcript,
 )
+from .send_window import SendWindow
 from .settings import Settings
 
 T = TypeVar("T")
@@ -67,6 +70,9 @@ RETRY_SECONDS = 1.0
 
 REFRESH_SECONDS = 5.0
 """Seconds between checks for missed primary or view events."""
+
+PING_TIMEOUT_SECONDS = 20.0
+"""Seconds after which unconfirmed messages to a node count as lost."""
 
 MAX_QUEUED_MESSAGES = 20_000
 """Maximum messages queued for the local broker. Further ones are dropped and retried."""
@@ -82,6 +88,7 @@ class GroupsEngine:
         self._driver = Driver(self._machine, self._perform)
         self._background = Background()
         self._outbox = Outbox(context.bus, MAX_QUEUED_MESSAGES)
+        self._windows: dict[int, SendWindow] = {}  # By node.
         self._decoder = PeerDecoder(GroupsMessage)
         self._log = SystemLog(context.bus)
         self._primary = 0  # The node of the registry primary, or 0 while it is unknown.
@@ -126,8 +133,16 @@ class GroupsEngine:
             # A message to this node skips the bus. It is fed in later, after the current step's other effects.
             received = Received(Address(SERVICE, self.node), effect.message, effect.cause)
             asyncio.get_running_loop().call_soon(self._driver.feed, received)
-        elif isinstance(effect, Send | Publish):
+        elif isinstance(effect, Send):
+            self._window_for(effect.to.node).put(effect)
+        elif isinstance(effect, Publish):
             self._outbox.put(effect)
+
+    def _window_for(self, node: int) -> SendWindow:
+        if node not in self._windows:
+            ping_node = partial(ping, self._bus, SERVICE, node=node, timeout=PING_TIMEOUT_SECONDS)
+            self._windows[node] = SendWindow(self._outbox.put, ping_node, self._background)
+        return self._windows[node]
 
     def _handle_notification(self, notify: Notify) -> None:
         if notify.what == SYNCED:

@@ -17,6 +17,8 @@ class Settings(msgspec.Struct, frozen=True):
     """Coordinator heartbeat interval, 0.1 to 2, so that two fit in `freeze_timeout`. Bounds loss detection time."""
     retry_interval: float = 0.5
     """Retry interval, 0.1 to 5. Longer than a slow commit."""
+    retry_bytes: int = 32 * 1024
+    """A retry waits one more interval for each this many bytes, so that retries cannot fill a slow line."""
     freeze_timeout: float = 5.0
     """Time without coordinator contact before groups freeze. Longer than an election, shorter than liveness's 8 s."""
     decision_timeout: float = 6.0
@@ -57,9 +59,15 @@ class Settings(msgspec.Struct, frozen=True):
     """Maximum members per group."""
     max_appends: int = 64
     """Maximum concurrent log appends across groups."""
+    max_user_append_bytes: int = 256 * 1024
+    """Users' groups wait while the appends in flight have this size, since views and locks follow them in the log."""
     retained_log_entries: int = 64
     """Decisions per group kept in the log, for nodes that lag at a takeover."""
     max_recent_decisions: int = 256
     """Decisions per group kept in memory, for pollers and lagging nodes."""
     max_recent_bytes: int = 512 * 1024
     """Approximate size limit of those decisions."""
+
+    def retry_delay(self, body_bytes: int) -> float:
+        """Return the time before bodies of this size are sent again. One retry carries at most a batch."""
+        return self.retry_interval * (1 + min(body_bytes, self.max_batch_bytes) // self.retry_bytes)

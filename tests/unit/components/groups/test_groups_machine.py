@@ -171,6 +171,31 @@ def test_a_takeover_appends_an_entry_reads_the_log_and_sends_a_heartbeat() -> No
     assert [e.what for e in node.effects if isinstance(e, Notify)] == ["synced"]
 
 
+def test_a_system_group_does_not_wait_for_the_large_appends_of_users_groups() -> None:
+    node = coordinator()
+    names = [*(f"app{number}" for number in range(70)), "sys.resources"]
+    for name in names:
+        node.receive(Propose(name, "b2", 1, (Proposal(1, "join", "me"),)))
+    node.serve_log()
+    for name in names:
+        node.receive(Propose(name, "b2", 1, (Proposal(2, "message", "me", body=bytes(65_536)),)))
+    assert [append.slot for append in node.sent(AppendSystem)] == [*names[:4], "sys.resources"]
+    node.advance(0.5)
+    node.serve_log()
+    assert {node.machine.replica.get(name).version for name in names} == {2}
+
+
+def test_large_proposals_are_retried_less_often() -> None:
+    node = follower()
+    node.request(JoinGroup("db", "me"))
+    node.receive(Announce(7, 1, joined()))
+    node.effects.clear()
+    for _ in range(4):
+        node.request(Broadcast("db", "me", bytes(65_000)))
+    node.advance(4.0)
+    assert [len(message.proposals) for message in node.sent(Propose)] == [1, 1, 1, 1, 4]
+
+
 def test_a_takeover_is_retried_until_a_newer_epoch_refuses_it() -> None:
     node = NodeStepper()
     node.install_view(1, 2)
