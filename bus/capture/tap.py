@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import time
 import zlib
 from collections import deque
 
@@ -18,6 +19,7 @@ from ...config.expressions.predicate import FieldType, compile_predicate
 from ...errors import Denied, NotFound, Overloaded, UsageError
 from .. import codec
 from ..messages import Kind, Role
+from .fetch_size import MAX_FETCH_BYTES, FetchSize
 from .flight_recorder import Replay
 from .record import CapturedMessage, Key, Record, TapCounters
 from .redaction import Redaction
@@ -42,8 +44,8 @@ MAX_TOTAL_BUFFER_BYTES = 2 * 1024**3
 
 MAX_LEASE_SECONDS = 300.0
 
-MAX_FETCH_BYTES = 4 * 1024 * 1024
-"""Body bytes per fetch, so that the response fits into one message."""
+REMOTE_LEASE_SECONDS = 60.0
+"""The shortest lease of a reader on another node, whose fetches may wait on a full line."""
 
 MAX_SHOWN_BODY_BYTES = codec.MAX_BODY_BYTES - 64 * 1024
 """Largest body that fits into a response. Of a larger one, only the size is reported."""
@@ -215,6 +217,12 @@ class Tap:
         self._gap = 0  # Records dropped since the newest message in the ring.
         self._tokens, self._tokens_updated_at = float(self._max_records), 0.0
         self._readable = asyncio.Event()
+        self._fetch_size: FetchSize | None = None  # A local reader gets the largest responses.
+
+    def expect_remote_reader(self) -> None:
+        """Allow for a slow line to the reader."""
+        self.lease = max(self.lease, REMOTE_LEASE_SECONDS)
+        self._fetch_size = FetchSize()
 
     def offer(self, message: CapturedMessage) -> None:
         """Buffer the matching items of a live message, or count them as dropped."""
@@ -281,40 +289,48 @@ class Tap:
         """Return up to `limit` records. A live tap waits up to `wait` seconds for the first."""
         # The lease runs from the latest end of the wait, so that it cannot expire during this fetch.
         self.last_fetch_at = now + wait
+        if self._fetch_size is not None:
+            self._fetch_size.record_fetch(now)
+        started_at = time.monotonic()
         if not self._buffered_records and self._replay is None:
             self._readable.clear()
             try:
                 await asyncio.wait_for(self._readable.wait(), wait)
             except TimeoutError:
                 return []
-        return self.take_now(limit)
+        records = self.take_now(limit)
+        if self._fetch_size is not None:
+            waited = time.monotonic() - started_at
+            self._fetch_size.record_response(now + waited, sum(map(_fetched_size, records)))
+        return records
 
     def take_now(self, limit: int) -> list[Record]:
-        """Return up to `limit` buffered records with at most `MAX_FETCH_BYTES` of bodies, but at least one."""
+        """Return up to `limit` buffered records that fit into a response, but at least one."""
+        max_bytes = MAX_FETCH_BYTES if self._fetch_size is None else self._fetch_size.limit
         if self._replay is not None:
-            return self._scan_replay(self._replay, limit)
+            return self._scan_replay(self._replay, limit, max_bytes)
         records: list[Record] = []
-        body_bytes = 0
+        total_bytes = 0
         while self._buffered_records and len(records) < limit:
             if not self._unpacked:
                 self._unpack_oldest()
-            size = len(self._unpacked[0].body or b"")
-            if records and body_bytes + size > MAX_FETCH_BYTES:
+            size = _fetched_size(self._unpacked[0])
+            if records and total_bytes + size > max_bytes:
                 break
-            body_bytes += size
+            total_bytes += size
             records.append(self._unpacked.popleft())
             self._buffered_records -= 1
         self.fetched += len(records)
         return records
 
-    def _scan_replay(self, replay: Replay, limit: int) -> list[Record]:
+    def _scan_replay(self, replay: Replay, limit: int, max_bytes: int) -> list[Record]:
         """Scan recorded messages until a limit of one fetch is reached. Messages are never split."""
         records: list[Record] = []
-        body_bytes = scanned = 0
-        while replay and len(records) < limit and body_bytes < MAX_FETCH_BYTES and scanned < MAX_SCANNED_PER_FETCH:
+        total_bytes = scanned = 0
+        while replay and len(records) < limit and total_bytes < max_bytes and scanned < MAX_SCANNED_PER_FETCH:
             matching = [self._prepare_record(record) for record in self._matcher.take(replay.pop())]
             scanned += 1
-            body_bytes += sum(len(record.body or b"") for record in matching)
+            total_bytes += sum(map(_fetched_size, matching))
             records += matching
         self.fetched += len(records)
         return records
@@ -396,6 +412,10 @@ class Taps:
         """Show a message to every tap."""
         for tap in self._taps.values():
             tap.offer(message)
+
+
+def _fetched_size(record: Record) -> int:
+    return RECORD_BYTES + len(record.body or b"")
 
 
 def _is_short_error(record: Record) -> bool:

@@ -12,8 +12,9 @@ import msgspec
 
 from ...errors import Denied, Malformed, Refused
 from .. import codec
+from ..capture.fetch_size import MAX_FETCH_BYTES
 from ..capture.record import TapState
-from ..capture.tap import MAX_FETCH_BYTES, Tap, TapOptions
+from ..capture.tap import Tap, TapOptions
 from ..counters import SessionStatus, TrafficCounters
 from ..messages import CUT_TOPIC, TAPPED_TOPIC, NodeInfo, Peer, Role, SubnetRoute, Subscribe
 from ..peers.endpoints import add_to_counter
@@ -229,6 +230,8 @@ class BrokerService:
         number = self._broker.router.node.number
         replay = self._broker.recorder.replay(last, number) if last > 0 else None
         tap = self._broker.taps.attach(options, time.monotonic(), self._tap_owner(request), replay, request.role)
+        if request.node not in (0, number):
+            self._find_tap(request, tap).expect_remote_reader()
         announcement = {"by": request.source, "uid": request.uid, "filter": filter, "payload": payload, "last": last}
         self._broker.publish(TAPPED_TOPIC, announcement)
         self._broker.announce_taps()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import signal
 import time
 from collections.abc import Awaitable, Callable, Mapping
@@ -32,6 +33,9 @@ FETCH_SECONDS = 0.5
 
 CALL_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS = 0.2
+
+REMOTE_DRAIN_SECONDS = 15.0
+"""How long a stopped capture reads the buffers of other nodes, unless --buffer was given. The rest counts as lost."""
 
 NAMES_INTERVAL_SECONDS = 5.0
 """Interval between requests for the nodes' names, since a node may be added or renamed during a capture."""
@@ -281,21 +285,28 @@ class Capture:
             self.stop_requested.set()
 
     async def _detach(self, tap: BrokerTap) -> TapBatch:
-        return await self.session.broker(node=tap.target, timeout=5).tap_detach(tap=tap.tap)
+        return await self.session.broker(node=tap.target, timeout=CALL_TIMEOUT_SECONDS).tap_detach(tap=tap.tap)
 
     async def _finish(self) -> None:
         """Drain and detach the taps, then print the summary."""
         try:
             if not self.view.output_failed:
-                for tap in self.taps:
-                    await self._close(tap)
+                # One after the other, a tap's lease could expire while another is drained.
+                outcomes = await asyncio.gather(*map(self._close, self.taps), return_exceptions=True)
+                for outcome in outcomes:
+                    if outcome is not None:
+                        raise outcome
         finally:  # Even if output has failed, free the broker's buffer at once.
             for tap in self.taps:
                 if tap.connected:
                     with suppress(CoveyError):
                         await self._detach(tap)
-        if self.view.output_failed:
-            return
+            if not self.view.output_failed:
+                self._print_summary()
+
+    def _print_summary(self) -> None:
+        for tap in self.taps:
+            self.timeline.remove_node(tap.node)  # A second Ctrl-C may have interrupted its drain.
         self._flush()
         for tap in self.taps:
             tap.bodies.add_counts(
@@ -321,6 +332,11 @@ class Capture:
             self.view.gap(Gap(tap.node, tap.last_response_at, time.time(), tap.outage.code, counted=False))
         self.timeline.remove_node(tap.node)
 
+    def _drain_seconds(self, tap: BrokerTap) -> float:
+        is_local = tap.target in (None, self.session.bus.node.number)
+        has_chosen_buffer = "lease" in self.arguments
+        return math.inf if is_local or has_chosen_buffer else REMOTE_DRAIN_SECONDS
+
     async def _drain(self, tap: BrokerTap) -> None:
         if self.view.full and not (
             tap.bodies.active and self._live
@@ -328,7 +344,8 @@ class Capture:
             return
         self._process_response(tap, await self._fetch(tap, 0))
         expected = tap.counters.matched - tap.counters.sampled_out
+        deadline = time.monotonic() + self._drain_seconds(tap)
         # The broker's counters include responses lost in transit.
-        while tap.counters.fetched + tap.counters.dropped < expected:
+        while tap.counters.fetched + tap.counters.dropped < expected and time.monotonic() < deadline:
             await self._fetch_context()
             self._process_response(tap, await self._fetch(tap, 0))

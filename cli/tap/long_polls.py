@@ -13,6 +13,7 @@ _LONG_POLLS = frozenset(
         "groups.await_vote",
         "groups.poll",
         "registry.watch",
+        "registry.watch.user",
         "resources.action_wait",
         "resources.wait_local",
         "resources.watch",

@@ -285,3 +285,19 @@ def test_the_counters_always_balance(steps: list[Any], filter: str) -> None:
             )
         assert balanced(attached.counters())
         assert attached.counters().passed == passed
+
+
+@pytest.mark.parametrize("bytes_per_second", [20_000, 250_000, 1_250_000])
+async def test_a_remote_reader_gets_responses_that_fit_its_line(bytes_per_second: int) -> None:
+    taps = Taps()
+    number = taps.attach(TapOptions(payload=True), 0.0)
+    taps.get(number).expect_remote_reader()
+    offer(taps, "app.data", 2000, bytes(10_000))
+    durations: list[float] = []
+    for _ in range(8):
+        records = await taps.get(number).take(1000, 0.0, sum(durations))
+        durations.append(0.4 + len(records) * 10_000 / bytes_per_second)
+    assert max(durations) < 4
+    assert 0.8 < durations[-1] < 2
+    taps.sweep(sum(durations) + 30)
+    assert balanced(taps.detach(number))

@@ -104,6 +104,14 @@ def test_tap_finishes_although_a_response_was_lost(covey, bus) -> None:
     assert len(shown) == 1 and (summary["matched"], summary["shown"], summary["dropped"]) == (6, 1, 5)
 
 
+def test_what_another_node_cannot_send_in_time_counts_as_dropped(covey, bus, monkeypatch) -> None:
+    monkeypatch.setattr("covey.cli.tap.capture.REMOTE_DRAIN_SECONDS", 0.0)
+    tap = FakeTap([record(1)], matched=6).put_on(bus)
+    tap.waiting += 5  # These five never arrive.
+    _, summary = lines(covey("tap", "--node", "2"))
+    assert (summary["matched"], summary["shown"], summary["dropped"]) == (6, 1, 5)
+
+
 def test_node_0_means_the_local_node(covey, bus) -> None:
     FakeTap([record(1)]).put_on(bus)
     assert covey("tap", "--node", "0").exit_code == 0
