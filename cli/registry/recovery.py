@@ -149,11 +149,13 @@ async def _download_snapshot(session: Session, consistency: Consistency) -> byte
 
     transfer = await _begin_backup(session, consistency)
 
-    def show_progress(number: int) -> None:
+    def note_progress(number: int) -> None:
+        if session.settings.timeout is None:  # Only --timeout limits a download that advances.
+            session.restart_timeout(TRANSFER_TIMEOUT_SECONDS)
         if sys.stderr.isatty() and number % 16 == 15:
             print_note(f"… {(number + 1) * 100 // transfer.parts} %")
 
-    return await download_backup(lambda node: session.registry(node=node), transfer, show_progress)
+    return await download_backup(lambda node: session.registry(node=node), transfer, note_progress)
 
 
 async def _begin_backup(session: Session, consistency: Consistency) -> BackupTransfer:

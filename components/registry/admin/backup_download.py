@@ -14,7 +14,10 @@ CHUNK_BYTES = 512 * 1024
 """Chunk size in bytes, well below the message size limit."""
 
 IDLE_TIMEOUT_SECONDS = 15.0
-"""Seconds without a request after which the download is discarded."""
+"""Seconds without a request after which another backup may replace the download. A slow reader gets longer."""
+
+RETENTION_SECONDS = 120.0
+"""Seconds without a request after which the download is discarded. A chunk can take long on a full line."""
 
 
 async def download_backup(
@@ -34,23 +37,26 @@ async def download_backup(
 class BackupDownload:
     """The backup being downloaded."""
 
-    def __init__(self, chunk_bytes: int = CHUNK_BYTES, idle_timeout: float = IDLE_TIMEOUT_SECONDS) -> None:
-        self._chunk_bytes, self._idle_timeout = chunk_bytes, idle_timeout
+    def __init__(self, chunk_bytes: int = CHUNK_BYTES) -> None:
+        self._chunk_bytes = chunk_bytes
         self._token = ""
         self._data: Encoded = b""
-        self._last_chunk_served = False
+        self._requested_at = 0.0
+        self._busy_until = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def check_idle(self) -> None:
         """Raise `Busy` while a download is in progress."""
-        if self._token and not self._last_chunk_served:
+        if self._token and asyncio.get_running_loop().time() < self._busy_until:
             raise Busy("another backup is being taken from this server", "try again when it is done")
 
     def start(self, node: int, data: Encoded) -> BackupTransfer:
         """Hold `data` for download from this node."""
         self.check_idle()
-        self._token, self._data, self._last_chunk_served = secrets.token_hex(8), data, False
-        self._restart_idle_timer()
+        self._token = secrets.token_hex(8)
+        self._data = data
+        self._requested_at = asyncio.get_running_loop().time()
+        self._record_request()
         return BackupTransfer(node, self._token, len(data), parts=-(-len(data) // self._chunk_bytes))
 
     def read_chunk(self, token: str, number: int) -> bytes:
@@ -58,9 +64,11 @@ class BackupDownload:
         start = number * self._chunk_bytes
         if token != self._token or not token or not 0 <= start < len(self._data):
             raise NotFound("the backup is no longer available on this server", "start a new backup")
-        # The data stays, because the last chunk is requested again if its response is lost.
-        self._last_chunk_served = start + self._chunk_bytes >= len(self._data)
-        self._restart_idle_timer()
+        self._record_request()
+        if start + self._chunk_bytes >= len(self._data):
+            # The data stays briefly, because the last chunk is requested again if its response is lost.
+            self._busy_until = 0.0
+            self._discard_after(IDLE_TIMEOUT_SECONDS)
         return self._data[start : start + self._chunk_bytes]
 
     def discard(self) -> None:
@@ -68,7 +76,14 @@ class BackupDownload:
             self._timer.cancel()
         self._token, self._data, self._timer = "", b"", None
 
-    def _restart_idle_timer(self) -> None:
+    def _record_request(self) -> None:
+        now = asyncio.get_running_loop().time()
+        last_chunk_seconds = now - self._requested_at
+        self._requested_at = now
+        self._busy_until = now + IDLE_TIMEOUT_SECONDS + 2 * last_chunk_seconds
+        self._discard_after(RETENTION_SECONDS)
+
+    def _discard_after(self, seconds: float) -> None:
         if self._timer:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(self._idle_timeout, self.discard)
+        self._timer = asyncio.get_running_loop().call_later(seconds, self.discard)

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.bus.virtual_clock import VirtualClockLoop
 from covey.components.interfaces.registry import Comparison, Operation
 from covey.components.registry.admin import backup, generation
 from covey.components.registry.admin.backup_download import BackupDownload
@@ -274,22 +275,23 @@ def test_a_backup_is_served_in_chunks() -> None:
     asyncio.run(scenario())
 
 
-def test_an_idle_download_is_discarded() -> None:
+def test_a_slow_download_continues_and_an_abandoned_one_is_discarded() -> None:
     async def scenario() -> None:
-        downloads = BackupDownload(chunk_bytes=4, idle_timeout=0.001)
+        downloads = BackupDownload(chunk_bytes=4)
         download = downloads.start(1, b"0123456789")
-        async with asyncio.timeout(10):
-            while True:
-                try:
-                    downloads.check_idle()
-                except Busy:
-                    await asyncio.sleep(0)
-                else:
-                    break
+        await asyncio.sleep(30)
+        downloads.check_idle()
+        assert downloads.read_chunk(download.token, 0) == b"0123"
+        await asyncio.sleep(30)
+        with pytest.raises(Busy):
+            downloads.check_idle()
+        await asyncio.sleep(100)
+        downloads.check_idle()
         with pytest.raises(NotFound):
-            downloads.read_chunk(download.token, 0)
+            downloads.read_chunk(download.token, 1)
 
-    asyncio.run(scenario())
+    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
+        runner.run(scenario())
 
 
 def test_only_a_stale_backup_has_a_new_format(tmp_path: Path, record: bytes) -> None:
