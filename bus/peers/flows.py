@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from ..codec import MAX_BATCH_BYTES
 from ..messages import HELLO, SUBSCRIBE, SUBSCRIBED, TALLY, Header, Kind, Role
-from ..transport.priorities import SMALL_BYTES, Priority, is_urgent
+from ..transport.priorities import SMALL_BYTES, Priority, is_for_user, is_urgent
 from ..transport.traffic import BULK_TOPIC_SUFFIXES
 
 _SIZE_CLASSES = (SMALL_BYTES, 2 * MAX_BATCH_BYTES)
@@ -61,12 +61,12 @@ def _belongs_to_events(header: Header) -> bool:
 
 def _request_flow(header: Header, sender: str, size: int) -> Flow:
     """A client's requests keep their order, so that a cancellation or a later write follows the earlier request."""
-    if header.role != Role.COMPONENT:
+    if header.role != Role.COMPONENT or is_for_user(header.topic):
         return Flow(Priority.CALL, sender)
     if is_urgent(header.topic):
         return Flow(Priority.URGENT, sender, header.topic, is_independent=True)
     if sender == "registry" and header.ids:
-        # The registry calls on behalf of all clients of its node, so one client's large write would delay the others.
+        # The registry calls for all components and locks of its node, so one large write would delay the others.
         return Flow(Priority.COMPONENT, sender, "registry", bisect_left(_SIZE_CLASSES, size))
     return Flow(Priority.COMPONENT, sender)
 
@@ -77,7 +77,7 @@ def _response_flow(header: Header, sender: str, receiver: str, size: int) -> Flo
         return BROKER
     size_class = bisect_left(_SIZE_CLASSES, size)
     # A response does not carry its caller's role. But a component calls its peers under the name of its service.
-    if not header.topic.startswith(f"{receiver}."):
+    if not header.topic.startswith(f"{receiver}.") or is_for_user(header.topic):
         return Flow(Priority.CALL, sender, receiver, size_class)
     if is_urgent(header.topic):
         return Flow(Priority.URGENT, sender, header.topic, size_class, is_independent=True)

@@ -19,7 +19,7 @@ from ..codec import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
 from ..messages import MAX_NAME_LENGTH, MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Header, ItemVariant, Kind
 from ..transport.inproc import Pipe
 from ..transport.ipc import IpcConnection
-from ..transport.priorities import is_urgent
+from ..transport.priorities import is_for_user, is_urgent, mixed_topic
 from ..transport.traffic import BULK_TOPIC_SUFFIXES
 
 log = logging.getLogger(__name__)
@@ -110,7 +110,7 @@ class Batch:
         if variants:
             # ERROR is the higher of the two response kinds, so a batch with any error is marked as one.
             kind = max(variant[0] for variant in variants)
-            topic, cluster, timeout = f"{topic.partition('.')[0]}.*", "", max(variant[3] for variant in variants)
+            topic, cluster, timeout = mixed_topic(topic), "", max(variant[3] for variant in variants)
         causes = self.causes
         # On the wire, a single trace id stands for all items.
         if causes and causes.count(causes[0]) == len(causes):
@@ -395,6 +395,8 @@ def _max_encoded_size(text: str) -> int:
 
 def _variant_overhead(batch: Batch, variant: ItemVariant) -> int:
     """Return the header bytes that a new variant adds. A topic with a priority of its own shares no batch."""
+    if is_for_user(variant[1]) != is_for_user(batch.variant[1]):
+        return MAX_HEADER_TEXT_BYTES + 1
     size = 0
     for _, topic, cluster, _ in (variant,) if batch.variants else (batch.variant, variant):
         has_own_priority = topic.endswith(BULK_TOPIC_SUFFIXES) or is_urgent(topic)

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Self, TypeVar
 
 from ..messages import Header, Role
+from ..transport.priorities import USER_LABEL, is_for_user
 
 T = TypeVar("T")
 
@@ -32,6 +33,8 @@ class LongPolls:
     def add(self, number: int, header: Header, position: int) -> int | None:
         """Record a poll, and return the number of one that must be evicted, if any."""
         caller = header.source if header.role > Role.LOOK else ""
+        if caller and is_for_user(header.topic):
+            caller += USER_LABEL  # Users' watches must not evict those of their node's locks and components.
         call = (header.source, header.ids[position] if header.ids else 0)
         self._entries[number] = (caller, call)
         self._by_call[call] = number

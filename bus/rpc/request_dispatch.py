@@ -39,6 +39,7 @@ from ...errors import (
 )
 from .. import codec
 from ..messages import Header, Kind, Role
+from ..transport.priorities import is_for_user
 from .batching import Outbox
 from .deadlines import Deadlines
 from .execution import Execution, executions
@@ -134,6 +135,8 @@ class RequestDispatcher:
             return
         make_request = request_factory(header) if verb.signature.takes_request else None
         limit = int(service.max_concurrent * _CONCURRENCY_SHARES[role_of(header)])
+        if is_for_user(header.topic):
+            limit = limit // 2  # The rest is for locks and components.
         try:
             if verb.handles_batches:
                 self._run_batch_handler(header, verb, decoded, limit)

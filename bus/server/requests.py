@@ -60,6 +60,7 @@ from ..peers.endpoints import (
     node_of,
 )
 from ..transport.compression import compress
+from ..transport.priorities import mixed_topic
 from ..transport.traffic import BULK, service_of
 from .grants import Grants
 from .jobs import Job, JobKey, clamp_timeout, expiry_of, split_into_jobs, with_remaining_timeout
@@ -559,7 +560,7 @@ class Exchange:
         if header.abouts or (count > 1 and len({entry.topic for entry in set(entries) if entry}) > 1):
             variants, variant_indexes = self._describe_mixed_batch(header, [entry for entry in entries if entry], now)
             return self._forward_responses(
-                pending, source, header, body, f"{service_of(pending.topic)}.*", variants, variant_indexes
+                pending, source, header, body, mixed_topic(pending.topic), variants, variant_indexes
             )
         self.latencies.record_response(pending.topic, now - pending.sent_at, count, header.kind is ERROR, pending.route)
         return self._forward_responses(pending, source, header, body, pending.topic)

@@ -7,6 +7,9 @@ import enum
 SMALL_BYTES = 4096
 """A message of at most this size is small: it takes a few packets, and delays no other noticeably."""
 
+USER_LABEL = ".user"
+"""Ends the topic of a request that a registry forwards for a user. A service ignores what follows a method's name."""
+
 _URGENT_PREFIXES = ("registry.lease_renew", "registry.message", "liveness.")
 _LOG_TOPICS = ("registry.message.append", "registry.message.part")
 
@@ -18,6 +21,17 @@ class Priority(enum.IntEnum):
     COMPONENT = 1  # The other calls between components.
     CALL = 2  # Users' calls.
     STREAM = 3  # Events, taps, snapshots and backups.
+
+
+def is_for_user(topic: str) -> bool:
+    """Whether a topic has a user's priority, although a component sends its requests."""
+    return topic.endswith(USER_LABEL) and topic.startswith("registry.")
+
+
+def mixed_topic(topic: str) -> str:
+    """Return the topic of a mixed batch that has an item on `topic`. It has the same priority."""
+    label = USER_LABEL if is_for_user(topic) else ""
+    return f"{topic.partition('.')[0]}.*{label}"
 
 
 def is_urgent(topic: str) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -54,6 +55,9 @@ from .runtime.lifecycle import GROUP, ReplicaLifecycle
 from .runtime.remote_call import TIMEOUT_MARGIN_SECONDS
 from .settings import NEWEST_FORMAT
 
+MAX_RUNNING_REQUESTS = 2400
+"""Even the read-only role's half exceeds the reads and writes that a node forwards, which leaves room for locks."""
+
 
 class Put(msgspec.Struct, forbid_unknown_fields=True):
     """Arguments of `put`."""
@@ -81,18 +85,24 @@ def _resolve_caller(request: Request, forwarded: Caller | None = None) -> Caller
     return forwarded
 
 
-async def _gather_results(calls: Sequence[Awaitable[Any]]) -> list[Any]:
-    """Run the requests of a batch concurrently, and return a result or CoveyError for each."""
+def _gather_results(calls: Sequence[Callable[[], Awaitable[Any]]]) -> Awaitable[list[Any]]:
+    """Run the requests of a batch concurrently, and return a result or CoveyError for each.
 
-    async def result_of(call: Awaitable[Any]) -> Any:
+    All start in the next turn of the event loop, as a lone request does, so that a later one cannot overtake them.
+    """
+
+    async def result_of(call: Callable[[], Awaitable[Any]]) -> Any:
         try:
-            return await call
+            return await call()
         except CoveyError as error:
             return error
 
-    if len(calls) == 1:  # A task would add several turns of the event loop to the latency of a lone write.
+    async def run_alone() -> list[Any]:
         return [await result_of(calls[0])]
-    return await asyncio.gather(*map(result_of, calls))
+
+    if len(calls) == 1:  # A task would add several turns of the event loop to the latency of a lone write.
+        return run_alone()
+    return asyncio.gather(*map(result_of, calls))
 
 
 class RegistryService:
@@ -156,7 +166,7 @@ class RegistryService:
         puts = requests.arguments
         if any(put.lease is not None or put.ttl is not None for put in puts):
             return _gather_results(
-                [self._put_one(requests.request(position), put) for position, put in enumerate(puts)]
+                [partial(self._put_one, requests.request(position), put) for position, put in enumerate(puts)]
             )
         return self._write_batch(requests, [Operation("put", put.key, put.value) for put in puts])
 
@@ -241,16 +251,16 @@ class RegistryService:
                 return results
         return self._write_separately(transactions, requests.request)
 
-    async def _write_separately(
+    def _write_separately(
         self, transactions: list[messages.Transact], request_at: Callable[[int], Request]
-    ) -> list[Any]:
+    ) -> Awaitable[list[Any]]:
         """Check and route each transaction by itself."""
 
-        async def write(position: int, transaction: messages.Transact) -> Any:
-            return await self._transact(request_at(position), transaction, [transaction.then[0].key])
+        def write(position: int, transaction: messages.Transact) -> Any:
+            return self._transact(request_at(position), transaction, [transaction.then[0].key])
 
-        return await _gather_results(
-            [write(position, transaction) for position, transaction in enumerate(transactions)]
+        return _gather_results(
+            [partial(write, position, transaction) for position, transaction in enumerate(transactions)]
         )
 
     def _transact(self, request: Request, transaction: messages.Transact, keys: list[str]) -> Awaitable[WriteResult]:
@@ -419,6 +429,7 @@ async def main(context: ComponentContext) -> None:
             asyncio.TaskGroup() as tasks,
         ):
             service.cluster_id = local.cluster_id
+            service.max_concurrent = MAX_RUNNING_REQUESTS
             service.checks_callers_of = APPLICATION_METHODS
             tasks.create_task(engine.run())
             tasks.create_task(lifecycle.run())

@@ -15,7 +15,7 @@ from ...bus import models
 from ...bus.rpc.client import Client
 from ...bus.rpc.long_polls import PollingIterator
 from ...bus.rpc.retry_delay import RetryDelay, jittered
-from ...errors import Compacted, CoveyError, Denied, UsageError, WrongCluster
+from ...errors import Compacted, CoveyError, Denied, Timeout, UsageError, WrongCluster
 from ..interfaces.registry import Consistency, Prefix, RegistryEntry, RegistryMethods, call_registry
 
 log = logging.getLogger(__name__)
@@ -27,6 +27,9 @@ PAGE_KEYS = 2000
 
 CATCH_UP_SECONDS = 0.05
 """Delay before polling a replica again that has not yet applied the revision of a listing."""
+
+MAX_EXTRA_TIMEOUT_SECONDS = 120.0
+"""The most that a watch adds to its timeout for a slow line. The largest page then arrives at under 1 Mbit/s."""
 
 
 class RegistryChange(msgspec.Struct, frozen=True):
@@ -110,6 +113,7 @@ class RegistryWatch(PollingIterator):
         self._bus = bus
         self._prefix = to_prefix(prefix)
         self._timeout = timeout
+        self._extra_timeout = 0.0
         self._retry = retry or RetryDelay(1.0, 8.0)
         self._keep_retrying = keep_retrying
         self._cluster_id = ""
@@ -146,27 +150,38 @@ class RegistryWatch(PollingIterator):
 
     async def _next_batch(self) -> RegistryBatch | None:
         """Return a listing or a batch with changes, retrying after failures. Return None at the end."""
+        now = asyncio.get_running_loop().time
         while not self._bus.closed:
+            due_at = now()
             try:
                 self._follow_cluster()
                 if self._revision is None:
                     batch = await self._list()
                 else:
                     # One change completes the polls of all nodes, which without jitter would then expire together.
-                    batch = await self._poll(self._revision, jittered(self.poll))
+                    wait = jittered(self.poll)
+                    due_at += wait
+                    batch = await self._poll(self._revision, wait)
                     self._retry.reset()
             except (UsageError, Denied):
                 raise
             except CoveyError as error:
                 log.debug("cannot watch %s: %s", self._prefix, error)
+                if isinstance(error, Timeout):
+                    self._allow_for_delay(now() - due_at)
                 if not await self._recover(error):
                     break
             else:
+                self._allow_for_delay(now() - due_at)
                 self._revision = batch.revision
                 self._cluster_id = self._cluster_id or self._bus.node.cluster_id
                 if batch.changes or batch.is_listing:
                     return batch
         return None
+
+    def _allow_for_delay(self, seconds: float) -> None:
+        """Give the next request twice the delay of the last. With a fixed timeout, a slow one would repeat forever."""
+        self._extra_timeout = min(max(2 * seconds - self._timeout, 0.0), MAX_EXTRA_TIMEOUT_SECONDS)
 
     def _follow_cluster(self) -> None:
         """Start over if the node has moved. An empty id is no move: a restarted broker has none at first."""
@@ -199,4 +214,4 @@ class RegistryWatch(PollingIterator):
         return RegistryBatch(changes, response.to)
 
     def _registry(self, timeout: float) -> RegistryMethods:
-        return call_registry(self._bus, timeout=timeout, cluster=self._cluster_id)
+        return call_registry(self._bus, timeout=timeout + self._extra_timeout, cluster=self._cluster_id)

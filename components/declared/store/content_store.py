@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import base64
 import copy
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from ....bus.rpc.client import Client
@@ -51,6 +52,11 @@ MIN_STAGED_BYTES = 1024
 """What a small content counts as, which bounds their number."""
 
 CONCURRENT_WRITES = 8
+CONCURRENT_WRITE_BYTES = MAX_CONTENT_BYTES
+"""The contents that are written at once. Lock changes and views wait behind them in the registry's log."""
+
+TRANSFER_TIMEOUT_SECONDS = 60.0
+"""Timeout for reading or writing one content, which may share a slow line with many others."""
 
 MAX_SHOWN_BYTES = 1024 * 1024
 """The text that one plan or diff shows. Further contents appear by their size and digest."""
@@ -64,6 +70,7 @@ class ContentStore:
         self._variants = variants
         self._staged: dict[str, bytes] = {}
         self._staged_bytes = 0
+        self._reads: dict[str, asyncio.Task[bytes]] = {}
         self._expiry: asyncio.TimerHandle | None = None
 
     def stage(self, contents: Collection[bytes]) -> None:
@@ -122,11 +129,24 @@ class ContentStore:
     async def commit(self, references: Sequence[str]) -> None:
         """Write staged contents, each in a transaction of its own. Raises CoveyError, such as QuotaExceeded."""
         try:
-            for start in range(0, len(references), CONCURRENT_WRITES):
-                await asyncio.gather(*map(self._write, references[start : start + CONCURRENT_WRITES]))
+            for batch in self._split_writes(references):
+                await asyncio.gather(*map(self._write, batch))
         except QuotaExceeded as error:
             message = "the registry's quota has no room for the new contents; the settings were not changed"
             raise QuotaExceeded(message, error.hint, **error.details) from None
+
+    def _split_writes(self, references: Sequence[str]) -> Iterator[list[str]]:
+        batch: list[str] = []
+        batch_bytes = 0
+        for reference in references:
+            size = len(self._staged.get(reference, b""))
+            if len(batch) == CONCURRENT_WRITES or batch_bytes + size > CONCURRENT_WRITE_BYTES:
+                yield batch
+                batch = []
+                batch_bytes = 0
+            batch.append(reference)
+            batch_bytes += size
+        yield batch
 
     async def show(self, changes: Sequence[Change]) -> list[Change]:
         """Return changes in which each changed reference is replaced by its text, or followed by its size."""
@@ -150,8 +170,24 @@ class ContentStore:
         return shown
 
     async def read(self, reference: str) -> bytes:
-        """Return a staged or stored content. Raises as `read_content`."""
-        return self._staged[reference] if reference in self._staged else await read_content(self._bus, reference)
+        """Return a staged or stored content. Raises as `read_content`.
+
+        A read outlasts a caller that times out, so that its next attempt need not start the transfer again.
+        """
+        if reference in self._staged:
+            return self._staged[reference]
+        if reference not in self._reads:
+            self._reads[reference] = asyncio.create_task(read_content(self._bus, reference))
+            self._reads[reference].add_done_callback(partial(self._on_read_done, reference))
+        data = await asyncio.shield(self._reads[reference])
+        self._reads.pop(reference, None)
+        return data
+
+    def _on_read_done(self, reference: str, read: asyncio.Task[bytes]) -> None:
+        if read.cancelled() or read.exception():
+            self._reads.pop(reference, None)
+        else:
+            asyncio.get_running_loop().call_later(STAGING_SECONDS, self._reads.pop, reference, None)
 
     async def _read_text(self, reference: str) -> str | None:
         with suppress(CoveyError):
@@ -165,7 +201,7 @@ class ContentStore:
             Operation("put", DATA_PREFIX + reference, base64.b64encode(data).decode()),
             Operation("put", SIZES_PREFIX + reference, len(data)),
         )
-        await call_registry(self._bus).txn(then=operations)
+        await call_registry(self._bus, timeout=TRANSFER_TIMEOUT_SECONDS).txn(then=operations)
 
     async def _read_sizes(self) -> dict[str, int]:
         return (await read_stored(self._bus, SIZES_PREFIX)).values
@@ -189,7 +225,8 @@ async def read_content(bus: Client, reference: str) -> bytes:
 
 
 async def _read_verified(bus: Client, reference: str, consistency: Consistency) -> bytes:
-    stored = await call_registry(bus).get(key=DATA_PREFIX + reference, consistency=consistency)
+    registry = call_registry(bus, timeout=TRANSFER_TIMEOUT_SECONDS)
+    stored = await registry.get(key=DATA_PREFIX + reference, consistency=consistency)
     with suppress(TypeError, ValueError):
         if content_reference(data := base64.b64decode(stored.value)) == reference:
             return data

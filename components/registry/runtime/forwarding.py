@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from ....bus import models
 from ....bus.counters import TrafficCounters
 from ....bus.machine import Address, Effect, Message, Notify, Publish, Received, Send
-from ....bus.messages import PEER_TOPIC
+from ....bus.messages import MAX_CONCURRENT_REQUESTS, PEER_TOPIC
 from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background, Driver, Outbox, settle
 from ....bus.rpc.retry_delay import jittered
@@ -37,6 +37,7 @@ from ....errors import (
     NoService,
     NotPrimary,
     NoVerb,
+    Overloaded,
     Refused,
     RequestExpired,
     ServiceDied,
@@ -67,10 +68,10 @@ POLL_TIMEOUT_SECONDS = 5.0
 """Timeout in seconds for a `FindPrimary` poll. A node gets one at a time, so polls do not pile up at a slow one."""
 
 PEER_STATUS_TIMEOUT_SECONDS = 0.5
-"""Timeout in seconds for a peer's status when the local replica's status is available."""
+"""Timeout in seconds for the status of a server other than the primary, when the local replica's is available."""
 
 PER_SERVER_TIMEOUT_SECONDS = 2.0
-"""Seconds to wait for one server before trying the next."""
+"""Seconds for which one server may be silent before the next is tried."""
 
 SLOW_REQUEST_SECONDS = 0.25
 """Seconds a request may be outstanding before the primary is polled."""
@@ -109,7 +110,9 @@ class RequestRouter:
         self._server_order = servers
         self._remote_calls: dict[asyncio.Timeout, int] = {}  # The node that each call to a primary went to.
         self._polls_in_flight: set[int] = set()
+        self._poll_answered_at: dict[int, float] = {}  # By node.
         self._prompt_calls = 0  # How many of those should return promptly, which is all but watches.
+        self._user_calls = 0  # How many of the prompt ones are users' reads and writes.
         self._slow_call_timer: asyncio.TimerHandle | None = None
         self._last_logged_codes: dict[int, str] = {}  # By server.
 
@@ -344,6 +347,8 @@ class RequestRouter:
                 if result := await self._handle_failed_attempt(call, primary, error):
                     return result
             except RequestExpired as error:
+                # Otherwise each write would be sent twice for as long as this node's replica lags.
+                self.discovery.commit_index = max(self.discovery.commit_index, error.details.get("index", 0))
                 if call.unknown_outcome or not generated_id:
                     raise
                 # No attempt can have been applied, so the request expired only because this node's commit index was
@@ -373,6 +378,10 @@ class RequestRouter:
     async def _call_remote(self, call: ForwardedCall, primary: int) -> Any:
         """Send a request to the primary, and abandon it as soon as another primary is known."""
         is_prompt = not isinstance(call.request, messages.Watch)
+        is_user_call = is_prompt and call.is_user_data
+        if is_user_call and self._user_calls >= MAX_CONCURRENT_REQUESTS and not call.was_rejected:
+            raise Overloaded(f"{self._user_calls} requests of this node wait for the primary", "reduce concurrency")
+        self._user_calls += is_user_call
         self._prompt_calls += is_prompt
         if is_prompt and self._slow_call_timer is None:
             self._slow_call_timer = self._loop.call_later(SLOW_REQUEST_SECONDS, self._on_slow_call)
@@ -388,6 +397,7 @@ class RequestRouter:
         finally:
             self._remote_calls.pop(timeout, None)
             self._prompt_calls -= is_prompt
+            self._user_calls -= is_user_call
 
     def _on_slow_call(self) -> None:
         """Poll the primary while calls are outstanding, to detect early that it is gone."""
@@ -487,16 +497,14 @@ class RequestRouter:
         primary = leading.primary
         if local_report is not None and primary == node:
             return local_report
-        max_seconds = (
-            min(PER_SERVER_TIMEOUT_SECONDS, call.seconds_left / 2)
-            if local_report is None
-            else PEER_STATUS_TIMEOUT_SECONDS
-        )
+        max_seconds = min(PER_SERVER_TIMEOUT_SECONDS, max(call.seconds_left / 2, PEER_STATUS_TIMEOUT_SECONDS))
         remote_report = await self._fetch_status(call, primary, max_seconds) if primary else None
         if remote_report is not None and remote_report.primary != primary:  # That node is no longer the primary.
             self._driver.feed(PollNow())
             remote_report, primary = None, 0
         if remote_report is None:
+            if local_report is not None:
+                max_seconds = PEER_STATUS_TIMEOUT_SECONDS
             servers = [server for server in self.discovery.servers if server != node]
             responses = await asyncio.gather(*(self._fetch_status(call, server, max_seconds) for server in servers))
             reports = {server: report for server, report in zip(servers, responses, strict=True) if report is not None}
@@ -537,10 +545,33 @@ class RequestRouter:
         servers = [server for server in dict.fromkeys(order) if server not in (0, self.discovery.node)]
         for server in servers:
             try:
-                return await call.send_to(server, float("inf") if server == servers[-1] else PER_SERVER_TIMEOUT_SECONDS)
+                if server == servers[-1]:
+                    return await call.send_to(server)
+                return await self._call_unless_silent(call, server)
             except (*PRIMARY_MOVED_ERRORS, Timeout, Damaged) as error:
                 self._log_failure(server, error)
         return None
+
+    async def _call_unless_silent(self, call: ForwardedCall, server: int) -> Any:
+        """Call a server, and raise Timeout if it does not answer polls meanwhile.
+
+        A large result takes long on a slow line. Asking the next server would put a second copy on that line.
+        """
+        started_at = self._loop.time()
+        response = asyncio.create_task(call.send_to(server))
+        try:
+            while True:
+                await asyncio.wait([response], timeout=SLOW_REQUEST_SECONDS)
+                if response.done():
+                    return response.result()
+                heard_at = max(started_at, self._poll_answered_at.get(server, started_at))
+                silence = self._loop.time() - heard_at
+                if silence >= PER_SERVER_TIMEOUT_SECONDS:
+                    raise Timeout(f"it was silent for {PER_SERVER_TIMEOUT_SECONDS:g} s")
+                if silence >= SLOW_REQUEST_SECONDS:
+                    self._perform(Send(Address(SERVICE, server), FindPrimary()))
+        finally:
+            response.cancel()
 
     def _unreachable_status(self) -> RegistryStatus:
         """Return the status, apart from the server list, for when no server responds. Unknown values are null."""
@@ -607,6 +638,7 @@ class RequestRouter:
             return  # Discovery polls again.
         finally:
             self._polls_in_flight.discard(node)
+        self._poll_answered_at[node] = self._loop.time()
         if response is not None:
             message: Message = _message_decoder.decode(response)
             self._driver.feed(Received(Address(SERVICE, node), message))

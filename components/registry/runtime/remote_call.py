@@ -9,8 +9,12 @@ from typing import Any
 
 import msgspec
 
+from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.service import Request
+from ....bus.transport.priorities import USER_LABEL
+from .. import messages
+from ..locks.queue import LOCKS_PREFIX
 from ..messages import SERVICE, RegistryRequest
 
 TIMEOUT_MARGIN_SECONDS = 0.25
@@ -18,6 +22,27 @@ TIMEOUT_MARGIN_SECONDS = 0.25
 
 DEFAULT_TIMEOUT_SECONDS = 10.0
 """Timeout in seconds for a request that has none."""
+
+
+def _is_user_data(request: RegistryRequest[Any], rpc: Request) -> bool:
+    """Whether a user reads, writes or watches keys. Locks, leases and components must not wait behind such requests."""
+    if rpc.role >= Role.COMPONENT:
+        return False
+    match request:
+        case messages.Transact():
+            keys = tuple(operation.key for operation in (*request.then, *request.otherwise))
+            return not _are_lock_keys(keys)
+        case messages.List() | messages.Watch():
+            return not _are_lock_keys(request.prefix)
+        case messages.GrantLease():
+            return request.single_use  # Such a lease is part of a put with a time to live.
+    return isinstance(request, messages.Get | messages.ListLeases | messages.ListSystem)
+
+
+def _are_lock_keys(keys: str | tuple[str, ...]) -> bool:
+    if isinstance(keys, str):
+        return keys.startswith(LOCKS_PREFIX)
+    return bool(keys) and all(key.startswith(LOCKS_PREFIX) for key in keys)
 
 
 class RequestIds:
@@ -43,6 +68,7 @@ class ForwardedCall:
     ) -> None:
         self.request: Any = request
         self.rpc = rpc
+        self.is_user_data = _is_user_data(request, rpc)
         self.unknown_outcome: Exception | None = None
         self.was_rejected = False  # An attempt at the presumed primary has failed.
         self._bus, self._cluster_id = bus, cluster_id
@@ -60,9 +86,12 @@ class ForwardedCall:
     async def send_to(self, node: int, max_seconds: float = float("inf")) -> Any:
         """Send the request to a node and wait at most `max_seconds`, within the deadline."""
         arguments = msgspec.structs.asdict(self.request)
+        method = self.request.method
+        if self.is_user_data:
+            method += USER_LABEL
         return await self._bus.call(
             SERVICE,
-            self.request.method,
+            method,
             node=node,
             timeout=max(min(self.seconds_left, max_seconds), 0.01),
             request_id=arguments.pop("id", ""),
