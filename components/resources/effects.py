@@ -179,7 +179,9 @@ class EffectRunner:
 def _to_call_failure(id: str, to: Address, error: CoveyError) -> CallFailed:
     """Describe a failed call, naming a missing controller instead of its bus service."""
     is_missing = isinstance(error, NoService) and error.details.get("service") == to.service
+    name = to.service.removeprefix("controller.")
     if is_missing and to.service.startswith("controller."):
-        name = to.service.removeprefix("controller.")
-        return CallFailed(id, error.code, f"the controller {name} is not running; see `covey plugin why {name}`")
-    return CallFailed(id, error.code, error.message, error.hint)
+        reason = f"the controller {name} is not running; see `covey plugin why {name}`"
+        return CallFailed(id, error.code, reason, is_unavailable=True)
+    is_stopping = error.details.get("stopping") == name
+    return CallFailed(id, error.code, error.message, error.hint, is_unavailable=is_stopping)

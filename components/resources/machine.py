@@ -39,6 +39,7 @@ from .messages import (
     ControllerGone,
     ControllerRemoved,
     ControllersListed,
+    ControllerStarted,
     DescribeClass,
     Described,
     DiscoverAll,
@@ -125,7 +126,7 @@ class ResourcesMachine:
         self._request_versions_at: float | None = None
         self._version_request_fanout = 1
         self._reported_steps: list[int] = []
-        self._declared_classes: dict[str, tuple[float, str] | None] = {}  # The listing that was last announced.
+        self._declared_classes: dict[str, tuple[float, str, bool] | None] = {}  # What was last announced.
 
     @property
     def deadline(self) -> float | None:
@@ -204,6 +205,12 @@ class ResourcesMachine:
             or any(resource.cls == cls for supervisor in silent for resource in self.writer.resources(supervisor.name))
         )
 
+    def expects_controller(self, cls: str) -> bool:
+        """Return whether the controller of a class is expected. Any controller may bring a class that none has."""
+        if (owner := self.pending_requests.owner(cls)) is not None:
+            return owner.is_expected
+        return not self._controllers_listed or any(each.is_expected for each in self.controllers.values())
+
     def check_invariants(self) -> None:
         """Raise AssertionError if an invariant is violated."""
         for name, supervisor in sorted(self.controllers.items()):
@@ -237,7 +244,7 @@ class ResourcesMachine:
                 return self._announce_versions()
             case ControllersListed(entries):
                 self._add_controllers(now, entries)
-            case ControllerAppeared() | ControllerGone() | ControllerRemoved():
+            case ControllerStarted() | ControllerAppeared() | ControllerGone() | ControllerRemoved():
                 return self._handle_controller_event(now, event)
             case MembersChanged(nodes, missed):
                 self._set_members(now, nodes, missed)
@@ -255,13 +262,15 @@ class ResourcesMachine:
         return []
 
     def _handle_controller_event(
-        self, now: float, event: ControllerAppeared | ControllerGone | ControllerRemoved
+        self, now: float, event: ControllerStarted | ControllerAppeared | ControllerGone | ControllerRemoved
     ) -> list[Effect]:
         match event:
             case ControllerAppeared(name) if self._controllers_listed:  # Otherwise `ControllersListed` will include it.
                 self._handle_appeared(now, self._ensure_supervisor(name))
-            case ControllerGone(name, reason) if name in self.controllers:
-                self.controllers[name].handle_gone(now, reason)
+            case ControllerStarted(name) if self._controllers_listed:
+                self._ensure_supervisor(name).handle_started(now)
+            case ControllerGone(name, reason, is_blocked) if name in self.controllers:
+                self.controllers[name].handle_gone(now, reason, is_blocked)
             case ControllerGone(name, reason) if name not in self._unstarted:
                 self._unstarted[name] = self._new_supervisor(name)
                 self._unstarted[name].handle_not_started(reason)
@@ -423,8 +432,9 @@ class ResourcesMachine:
         for cls, announced in self._declared_classes.items():
             supervisor = self.pending_requests.owner(cls)
             listing = (supervisor.listed_at, supervisor.listing_problem(cls)) if supervisor else (0.0, "absent")
-            if listing != announced:
-                self._declared_classes[cls] = listing
+            observed = (*listing, self.expects_controller(cls))
+            if observed != announced:
+                self._declared_classes[cls] = observed
                 effects.append(Notify("class_observed", cls))
         return effects
 

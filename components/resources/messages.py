@@ -140,6 +140,8 @@ class CallFailed(Message, frozen=True):
     code: str
     reason: str
     hint: str = ""
+    is_unavailable: bool = False
+    """Whether the controller has not begun the call, because it is stopping or not running."""
 
 
 # --- to and from the registry -----------------------------------------------------------------------------------
@@ -237,6 +239,12 @@ class ControllersListed(msgspec.Struct, frozen=True):
     entries: tuple[ControllerEntry, ...]
 
 
+class ControllerStarted(msgspec.Struct, frozen=True):
+    """The DCM has started or restarted a controller after the boot. `ControllerAppeared` should follow."""
+
+    name: str
+
+
 class ControllerAppeared(msgspec.Struct, frozen=True):
     """A controller's service is on the bus, for the first time or after a restart."""
 
@@ -248,6 +256,8 @@ class ControllerGone(msgspec.Struct, frozen=True):
 
     name: str
     reason: str
+    is_blocked: bool = False
+    """Whether the DCM will not start it again."""
 
 
 class ControllerRemoved(msgspec.Struct, frozen=True):

@@ -238,7 +238,8 @@ class Operations:
                 "inline`, restart the node)",
             )
         if self._drains or now < self._refuse_until:
-            raise Retry(f"the controller {self._name} is about to stop or restart", "nothing was done; retry shortly")
+            message = f"the controller {self._name} is about to stop or restart"
+            raise Retry(message, "nothing was done; retry shortly", stopping=self._name)
         operation = self._held[resource_key] = _Operation(name, run, resource)
         return operation
 

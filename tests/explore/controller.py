@@ -11,6 +11,7 @@ import covey
 from .host import BROKEN, UNITS, Host
 
 SLOW_CHANGE_SECONDS = 12.0
+SLOW_SET_UP_SECONDS = 12.0
 
 UNDISCOVERED = "undiscovered"
 """A key that no host has. A read of it sets the flag of this name."""
@@ -62,6 +63,15 @@ class SimulatedHost(covey.Controller):
 
     def describe(self) -> Any:
         return {"covey": 4, "classes": {name: body | {"format": 1} for name, body in CLASSES.items()}}
+
+    @covey.discovery_deadline
+    def discovery_seconds(self) -> float:
+        return 2 * SLOW_SET_UP_SECONDS
+
+    @covey.setup
+    async def set_up(self) -> None:
+        if self._host.has("slow-set-up"):
+            await asyncio.sleep(SLOW_SET_UP_SECONDS)
 
     async def discover(self) -> list[covey.Found]:
         found = [covey.Found("Unit", key={"Name": unit}) for unit in UNITS]

@@ -225,6 +225,13 @@ REPRODUCTIONS = {
             "applied, but only the node's journal has the form in which the controller stored its values."
         },
     ),
+    "controller-restarts-in-rollout": Reproduction(
+        """
+        restart_controller_in_rollout node=n1 delay=0
+        restart_controller_in_rollout node=n3 delay=1
+        """,
+        {},
+    ),
     "processes": Reproduction(
         """
         break_controller node=n1 fault=slow-changes seconds=null

@@ -38,6 +38,7 @@ from ...resources.messages import (
     ControllerGone,
     ControllerRemoved,
     ControllersListed,
+    ControllerStarted,
     IntervalsConfigured,
     RegistryOpened,
 )
@@ -211,11 +212,12 @@ class Boot:
                 self._feed(ControllerRemoved(name))
                 continue
             if event.body["blocked"]:
-                self._feed(ControllerGone(name, "it is blocked"))
+                self._feed(ControllerGone(name, "it is blocked", is_blocked=True))
                 continue
             names = self._controllers_by_process.setdefault(event.body["process"], [])
             if name not in names:
                 names.append(name)
+            self._feed(ControllerStarted(name))
             self._start_waiting_for([name])
 
     def _start_waiting_for(self, names: Iterable[str]) -> None:

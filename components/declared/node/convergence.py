@@ -35,7 +35,7 @@ UNRELATED_WAIT_SECONDS = 5.0
 """How long an action or a check waits for changes that have nothing to do with it."""
 
 UNKNOWN_GRACE_SECONDS = 8.0
-"""How long a turn keeps quiet about a resource that cannot be checked. The same apply may restart its controller."""
+"""How long a turn keeps quiet about a resource that cannot be checked, since the next discovery may succeed."""
 
 MAX_WARNINGS = 8
 """The resources that the outcome of a turn names because they are not quite as declared."""
@@ -87,6 +87,9 @@ class _TurnState:
     failure: tuple[str, str] | None = None
     reported: Outcome | None = None
     is_over: bool = False
+    waited: float = 0.0
+    """The seconds spent waiting for controllers. They have their own deadlines, so `timeout` does not include that."""
+    waiting_since: float | None = None
 
 
 class Convergence:
@@ -212,6 +215,7 @@ class Convergence:
         """Decide what follows the changes. Afterwards, each planner with `needs_plan` must plan."""
         step, self._stopped = Step(), {}
         if (state := self._turn) and not state.is_over:
+            self._count_waiting(now, state)
             self._advance_turn(now, state)
         self._undo_late_removals(now)
         self._follow_order()
@@ -237,6 +241,12 @@ class Convergence:
                 record.attempts = Attempts(record.attempts.since)
             else:
                 planner.record_error(now, record, f"on_change failed: {job.trigger}: {error}")
+
+    def postpone(self, now: float, job: Job) -> None:
+        """Try an action again shortly, because its controller is starting or stopping."""
+        self._jobs = [each for each in self._jobs if each is not job]
+        for record in job.current:
+            record.attempts.retry_at = now + CHECK_INTERVAL_SECONDS
 
     def _finish_check(self, now: float, planner: ClassPlanner, record: Record, error: str) -> None:
         attempts = record.attempts
@@ -489,6 +499,20 @@ class Convergence:
         for planner in self.planners.values():
             planner.guarded = guarded
 
+    def _count_waiting(self, now: float, state: _TurnState) -> None:
+        """Stop the clock of a turn while it needs a controller that is starting."""
+        if state.waiting_since is not None:
+            state.waited += now - state.waiting_since
+        classes = set()
+        for name in state.turn.names & self.entries.keys():
+            entry = self.entries[name]
+            classes.add(entry.declaration.cls)
+            classes.update(trigger.cls for trigger in entry.declaration.on_change)
+            if entry.wait and entry.wait.name in self.entries:
+                classes.add(self.entries[entry.wait.name].declaration.cls)
+        is_waiting = any(self._observe(cls).expects_controller for cls in classes)
+        state.waiting_since = now if is_waiting else None
+
     def _advance_turn(self, now: float, state: _TurnState) -> None:
         """Schedule the checks of a turn, or give up all its changes."""
         if state.is_guarded and not state.failure:
@@ -519,7 +543,7 @@ class Convergence:
         for name in sorted(self._due_names(state) & self.entries.keys()):
             if self.entries[name].standing == "failed":
                 return name, self.entries[name].reason
-        if now < state.started_at + state.timeout:
+        if now < state.started_at + state.timeout + state.waited:
             return None
         return self._problem(state) or self._overdue(state)
 
@@ -566,7 +590,7 @@ class Convergence:
                 return
         elif not problem and (overdue := self._overdue(state)):
             changed_at = [self.entries[name].changed_at for name in state.turn.names & self.entries.keys()]
-            if state.is_guarded or now < max([state.started_at, *changed_at]) + state.timeout:
+            if state.is_guarded or now < max([state.started_at, *changed_at]) + state.timeout + state.waited:
                 return
             problem = overdue
         elif not problem:

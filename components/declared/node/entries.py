@@ -52,6 +52,8 @@ class Observation:
     find: Callable[[str], tuple[str, Mapping[str, Any]] | None] = lambda _: None
     stamps: Mapping[str, str] = field(default_factory=dict)
     is_absent: bool = False
+    expects_controller: bool = False
+    """Whether the controller is starting or restarting within its deadlines, so that `problem` is no failure yet."""
 
 
 @dataclass(frozen=True)
@@ -99,6 +101,8 @@ class Entry:
     wait: Wait | None = None
     changed_at: float = -math.inf
     grace_until: float | None = None
+    was_interrupted: bool = False
+    """Whether the controller has stopped during the last change, which therefore did not count as an attempt."""
     _version: tuple[Declaration, str] | None = None
 
     @property

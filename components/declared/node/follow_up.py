@@ -11,7 +11,8 @@ from ....config.known_secrets import scrub
 from ....controllers.api.base import Node
 from ....controllers.commands.subprocesses import environment, run_command
 from ....controllers.schema.key_notation import to_key_text
-from ....errors import CoveyError, Failed, Refused, ResourceNotFound
+from ....errors import CoveyError, Failed, Refused, ResourceNotFound, ServiceDied
+from ...resources.local.changes import was_unavailable
 from ...resources.messages import SERVICE, ChangeRequest, DiscoverClass
 from ...resources.rpc.change_router import audit
 from ..model.declaration import Trigger, source_name
@@ -32,8 +33,12 @@ MAX_QUOTED_CHARACTERS = 300
 """The end of a failed check's output that its message has."""
 
 
+class Postponed(Exception):
+    """An action has no result, because its controller is starting or stopping."""
+
+
 async def run_job(job: Job, surroundings: Surroundings, node: Node) -> str:
-    """Carry out a job, and return why it has failed, or ""."""
+    """Carry out a job, and return why it has failed, or "". Raises Postponed."""
     try:
         if job.trigger is None:
             await _run_check(job, node)
@@ -41,6 +46,11 @@ async def run_job(job: Job, surroundings: Surroundings, node: Node) -> str:
             is_retry = any(record.error for record in job.current)
             await _run_action(job.trigger, [source_name(each.name) for each, _ in job.records], is_retry, surroundings)
     except CoveyError as error:
+        # A second exit of the controller suggests that the action causes it.
+        if isinstance(error, ServiceDied) and not any(attempts.was_interrupted for _, attempts in job.records):
+            for _, attempts in job.records:
+                attempts.was_interrupted = True
+            raise Postponed from None
         if isinstance(error, ResourceNotFound) and all(record.removed for record, _ in job.records):
             return ""  # The action's own resource may have been removed too.
         return scrub(error.message)
@@ -67,7 +77,7 @@ async def _run_check(job: Job, node: Node) -> None:
 
 
 async def _run_action(trigger: Trigger, names: list[str], is_retry: bool, surroundings: Surroundings) -> None:
-    """Run an action of `on_change` for some declarations. Raises CoveyError."""
+    """Run an action of `on_change` for some declarations. Raises CoveyError or Postponed."""
     resource_id = await _find_target(trigger, surroundings)
     observation = surroundings.observe(trigger.cls)
     action = observation.description.action(trigger.action) if observation.description else None
@@ -83,6 +93,8 @@ async def _run_action(trigger: Trigger, names: list[str], is_retry: bool, surrou
     try:
         await surroundings.runner.request(change)
     except CoveyError as error:
+        if was_unavailable(error):
+            raise Postponed from None
         if not is_retry:  # Endless retries must not flush the log.
             await audit(surroundings.bus, SERVICE, -1, "declared_on_change", error.code, details)
         raise
@@ -90,12 +102,14 @@ async def _run_action(trigger: Trigger, names: list[str], is_retry: bool, surrou
 
 
 async def _find_target(trigger: Trigger, surroundings: Surroundings) -> str:
-    """Return the id of an action's resource, which a change may just have created. Raises CoveyError."""
+    """Return the id of an action's resource, which a change may just have created. Raises CoveyError or Postponed."""
     started_at = asyncio.get_running_loop().time()
     with suppress(TimeoutError):
         async with asyncio.timeout(TARGET_WAIT_SECONDS):
             while True:
                 observation = surroundings.observe(trigger.cls)
+                if observation.expects_controller:
+                    raise Postponed
                 if found := observation.find(to_key_text(trigger.cls, trigger.key)):
                     return found[0]
                 if observation.listed_at >= started_at:

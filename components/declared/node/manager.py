@@ -49,7 +49,7 @@ from .controller_checks import is_unremovable, read_unlisted
 from .controller_view import ControllerView
 from .convergence import CLOCK_TICK_SECONDS, Convergence, Job, Step
 from .entries import Entry, Observation
-from .follow_up import run_job
+from .follow_up import Postponed, run_job
 from .journal import Journal
 from .planner import ClassPlanner
 from .reconciler import RETRY_SECONDS, ClassReconciler, Surroundings
@@ -326,7 +326,12 @@ class DeclaredResources:
     async def _run_job(self, job: Job) -> None:
         local = self._context.local
         node = Node(local.node, self._node_name, local.cluster_name, local.state_dir)
-        error = await run_job(job, self._surroundings, node)
+        try:
+            error = await run_job(job, self._surroundings, node)
+        except Postponed:
+            self._convergence.postpone(asyncio.get_running_loop().time(), job)
+            self._progressed.set()
+            return
         for record in job.current if error else ():
             if not record.attempts.failures:
                 log.warning("resources/%s: %s failed: %s", record.name, job.trigger or "a try of the check", error)

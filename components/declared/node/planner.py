@@ -123,10 +123,11 @@ class ClassPlanner:
     def plan(self, now: float, observation: Observation) -> Work:
         """Decide what to do next."""
         work = Work()
-        for identity in (
-            reversed(list(self.records)) if self._description else ()
-        ):  # Returns undo the last change first.
-            self._review(now, identity, observation, work)
+        records = list(self.records.items()) if self._description else []
+        for identity, record in reversed(records):  # Returns undo the last change first.
+            return_must_wait = record.has_failed and observation.expects_controller
+            if not return_must_wait:
+                self._review(now, identity, observation, work)
         for name, entry in self.entries.items():
             entry.standing, entry.reason = self._plan_entry(now, name, observation, work)
         return work
@@ -196,6 +197,8 @@ class ClassPlanner:
     def _standing(
         self, now: float, entry: Entry, assessment: Assessment, observation: Observation, work: Work
     ) -> tuple[Standing, str]:
+        if observation.expects_controller:
+            return "busy", ""
         if entry.grace_until is None:
             entry.grace_until = now + CLASS_GRACE_SECONDS
         if assessment.state == "invalid":
@@ -408,6 +411,7 @@ class ClassPlanner:
         """Note the outcome of a change. Retries fall on whole seconds, so that many share one discovery."""
         entry.attempts = entry.attempts + 1 if now - entry.attempted_at < ATTEMPT_MEMORY_SECONDS else 1
         entry.attempted_at, entry.error = now, error
+        entry.was_interrupted = False
         record = self.records.get(entry.id, _NO_RECORD)
         if error is None and record is not _NO_RECORD:
             record.is_created |= action == "define" and not entry.was_seen

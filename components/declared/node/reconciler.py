@@ -17,10 +17,11 @@ from ....bus.rpc.wakeups import wait_for_event
 from ....bus.wall_clock import current_timestamp
 from ....controllers.schema.classes import resource_path
 from ....controllers.schema.key_notation import names_resource
-from ....errors import BadAttribute, Busy, CoveyError, Failed, Refused, ResourceNotFound
+from ....errors import BadAttribute, Busy, CoveyError, Failed, Refused, ResourceNotFound, ServiceDied
 from ...interfaces.dcm import call_dcm
 from ...interfaces.resources import DeclaredCorrection
 from ...resources.effects import EffectRunner
+from ...resources.local.changes import was_unavailable
 from ...resources.machine import ResourcesMachine
 from ...resources.messages import SERVICE, ChangeRequest, DiscoverClass
 from ...resources.rpc.change_router import audit
@@ -44,7 +45,13 @@ BATCH_SIZE = 16
 """Changes in flight per class. They share one read of the registry and one audit record."""
 
 RETRY_SECONDS = (1.0, 8.0)
-"""Back-off in seconds while the registry is unavailable."""
+"""Back-off in seconds while the registry or the controller is unavailable."""
+
+SETTINGS_TIMEOUT_SECONDS = 30.0
+"""Covers the DCM's own limit on the wait for new controller settings."""
+
+_POSTPONED = "postponed"
+"""The outcome of a change that must be planned again, because its controller has stopped or is about to."""
 
 
 @dataclass(frozen=True)
@@ -71,9 +78,11 @@ class Surroundings:
         for planner in planners:
             planner.describe(local_class.description if local_class else None)
         managed = managed_resources(cls, self.mirror.failover_items)
+        is_expected = self.machine.expects_controller(cls)
         if supervisor is None or local_class is None:
             problem = f"no running controller has the class {cls}"
-            return Observation(None, problem, managed=managed, is_absent=not self.machine.may_have_class(cls))
+            is_absent = not self.machine.may_have_class(cls)
+            return Observation(None, problem, managed=managed, is_absent=is_absent, expects_controller=is_expected)
         persistent = {field.name: None for field in local_class.description.attributes if field.kind == "persistent"}
 
         def attributes(resource_id: str) -> Mapping[str, Any] | None:
@@ -86,8 +95,20 @@ class Surroundings:
             resources = (each.resource for each in supervisor.poller.resources.values() if each.resource.cls == cls)
             return next(((each.id, each.key) for each in resources if names_resource(text, each.id, each.key)), None)
 
-        problem = supervisor.listing_problem(cls)
-        return Observation(local_class.description, problem, supervisor.listed_at, attributes, {}, managed, find)
+        return Observation(
+            local_class.description,
+            supervisor.listing_problem(cls),
+            supervisor.listed_at,
+            attributes,
+            managed=managed,
+            find=find,
+            expects_controller=is_expected,
+        )
+
+    async def wait_for_settings(self) -> None:
+        """Wait a limited time until this node has switched its controllers to the cluster's newest settings."""
+        with suppress(CoveyError):
+            await call_dcm(self.bus, timeout=SETTINGS_TIMEOUT_SECONDS).controllers_catch_up()
 
     async def observe_with_secrets(self, cls: str, planner: ClassPlanner, record_units: bool = False) -> Observation:
         """Like `observe`, but read the units of the planner's numbers and its secret files first."""
@@ -131,6 +152,9 @@ class ClassReconciler:
         self.wake.clear()
         surroundings = self._surroundings
         observation = await surroundings.observe_with_secrets(self._cls, self.planner, record_units=True)
+        if self._may_need_new_settings(observation):
+            await surroundings.wait_for_settings()
+            observation = await surroundings.observe_with_secrets(self._cls, self.planner, record_units=True)
         work = self._convergence.plan(asyncio.get_running_loop().time(), self._cls, observation)
         surroundings.progressed.set()
         if work.discover_since is not None:
@@ -149,6 +173,14 @@ class ClassReconciler:
         else:
             await surroundings.mirror.save_applied(surroundings.applied)
         return work.next_at
+
+    def _may_need_new_settings(self, observation: Observation) -> bool:
+        """Return whether a new declaration lacks a working class that fits it. The same apply may bring that class."""
+        if observation.expects_controller:
+            return False
+        new = (entry for entry in self.planner.entries.values() if entry.grace_until is None)
+        unusable = (entry for entry in new if observation.problem or entry.invalid)
+        return any(not self.planner.record_of(entry).has_failed for entry in unusable)
 
     def _batch_size(self) -> int:
         supervisor = self._surroundings.machine.pending_requests.owner(self._cls)
@@ -222,11 +254,13 @@ class ClassReconciler:
         results = await asyncio.gather(*(self._change(change, observation, unsaved) for change in batch))
         by_outcome: dict[tuple[str, str], list[str]] = {}
         for change, outcome in zip(batch, results, strict=True):
-            if outcome:
+            if outcome and outcome != _POSTPONED:
                 by_outcome.setdefault((change.assessment.action, outcome), []).append(change.name)
         for (action, outcome), changed in by_outcome.items():
             details = {"class": self._cls, "declarations": list(map(source_name, changed))}
             await audit(self._surroundings.bus, SERVICE, -1, f"declared_{action}", outcome, details)
+        if _POSTPONED in results:
+            raise Busy("their controller is stopping")
 
     async def _change(self, change: _Change, observation: Observation, unsaved: str) -> str:
         """Change one resource if that is still allowed. Return the outcome, unless it is not news."""
@@ -247,6 +281,13 @@ class ClassReconciler:
                 planner.learn_normal_forms(entry, request.values, row.attributes, current_timestamp())
         except CoveyError as error:
             self._surroundings.progressed.set()
+            if was_unavailable(error):
+                planner.cancel(entry.id, change.previous)
+                return _POSTPONED
+            # The record stays pending, as after a crash of the node. A second exit suggests that the change causes it.
+            if isinstance(error, ServiceDied) and not entry.was_interrupted:
+                entry.was_interrupted = True
+                return _POSTPONED
             return self._note_attempt(change, observation, error)
         return self._note_attempt(change, observation, None)
 

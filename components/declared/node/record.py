@@ -28,6 +28,8 @@ class Attempts:
     retry_at: float = -math.inf
     failures: int = 0
     passes: int = 0
+    was_interrupted: bool = False
+    """Whether the controller has stopped during an action, which did not count as a failure."""
     deadline: float = math.inf
     observe_at: float = math.inf
     """A discovery that begins after this time decides whether the change has taken effect."""

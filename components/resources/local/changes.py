@@ -32,6 +32,7 @@ from ....errors import (
     PluginError,
     ResourceExists,
     ResourceNotFound,
+    ServiceDied,
     Timeout,
     from_wire,
 )
@@ -131,9 +132,7 @@ class ChangeQueue:
         if change is None and timed_out is None:
             return None
         if isinstance(message, CallFailed):
-            details = {"controller": supervisor.name} if message.code == NoService.code else {}
-            failure = from_wire(message.code, message.reason, message.hint, details)
-            return [] if change is None else self._refuse(change, failure)
+            return [] if change is None else self._handle_failure(now, change, supervisor, message)
         target = change or timed_out
         assert target is not None
         local_class = supervisor.classes.get(target.query.cls)
@@ -147,6 +146,19 @@ class ChangeQueue:
             change.apply_event("answered")
             change.expires_at = now + self._settings.write_deadline
         return []
+
+    def _handle_failure(
+        self, now: float, change: PendingChange, supervisor: ControllerSupervisor, message: CallFailed
+    ) -> list[Effect]:
+        details: dict[str, Any] = {}
+        if message.code == NoService.code:
+            details["controller"] = supervisor.name
+        if message.is_unavailable:
+            details["unavailable"] = True
+        is_missing = message.is_unavailable and message.code == NoService.code
+        if is_missing or message.code == ServiceDied.code:
+            supervisor.handle_gone(now, message.reason)
+        return self._refuse(change, from_wire(message.code, message.reason, message.hint, details))
 
     def tick(self, now: float, owner: Callable[[str], ControllerSupervisor | None]) -> list[Effect]:
         """Start, complete and time out changes."""
@@ -322,6 +334,11 @@ class ChangeQueue:
     def _finish(self, change: PendingChange, result: Row | ActionOutcome | CoveyError) -> list[Effect]:
         self.pending.remove(change)
         return [Reply(change.request, result, change.cause)]
+
+
+def was_unavailable(error: CoveyError) -> bool:
+    """Return whether a change has not begun, because its controller was stopping or not running."""
+    return "unavailable" in error.details
 
 
 def _require_action(description: ClassDescription, query: ChangeRequest) -> Action:

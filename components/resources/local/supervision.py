@@ -3,6 +3,9 @@
 At most one describe or discover call is in flight. A call that times out counts as failed, but its late response is
 accepted, and the next call waits up to twice the timeout for it. Read errors fail the controller only if every resource
 fails. A discovery that fails for some classes is applied to the others, and retried like one that failed.
+
+A controller is *expected* from its start, or from an exit after it has worked, until its first discovery ends. It must
+appear within `appear_deadline`, and its calls have their own deadlines. Further exits do not extend that time.
 """
 
 from __future__ import annotations
@@ -98,6 +101,7 @@ class ControllerSupervisor:
         self._failed_by_reads = False
         self._last_report: dict[str, Any] = {}
         self._restart_deadline: float | None = None  # Set after its process has exited.
+        self._expected_by: float | None = None  # When an expected controller must have appeared.
         self._effects: list[Effect] = []
         self._must_rediscover = False  # Another discovery must follow the one in flight.
         self._unwritten_attempt = 0  # The attempt whose discovery is in the backlog, or 0.
@@ -138,6 +142,11 @@ class ControllerSupervisor:
         """Whether the controller is running and can be asked to read."""
         return self._described
 
+    @property
+    def is_expected(self) -> bool:
+        """Whether the controller is starting or restarting, and has missed no deadline."""
+        return self._expected_by is not None
+
     def has_listed(self, cls: str) -> bool:
         """Whether the resources of a class are current, so that one that is missing is gone."""
         if self.undiscovered:
@@ -171,6 +180,12 @@ class ControllerSupervisor:
         """Restart discovery after the service registers. Known resources remain in the meantime."""
         if self.state == "starting" and self.call is not None:
             return
+        if self._discovered:  # It has restarted, and its exit went unnoticed.
+            self._expected_by = now + self._settings.appear_deadline
+        self._begin_start()
+        self.next_call_at = now
+
+    def _begin_start(self) -> None:
         self._apply_event("appeared")
         self._was_started = True
         self._described = self.awaits_dependencies = self._failed_by_reads = False
@@ -178,16 +193,18 @@ class ControllerSupervisor:
         self._unwritten_attempt = 0  # The backlog itself stays valid until the next discovery.
         self.call = self.overdue_call = self.outcome = None
         self._stop_polling()
-        self.next_call_at = now
 
     def handle_started(self, now: float) -> None:
         """Start the timeout for the service to register."""
-        self.next_call_at = now + self._settings.appear_deadline
+        self._begin_start()
+        self.next_call_at = self._expected_by = now + self._settings.appear_deadline
 
-    def handle_gone(self, now: float, reason: str) -> None:
+    def handle_gone(self, now: float, reason: str, is_blocked: bool = False) -> None:
         """Mark the controller as failed. Retry with backoff, in case its return is missed."""
         if self._described or self.state == "starting":
             self._fail(now, reason, process_down=True)
+        if is_blocked:
+            self._expected_by = None
 
     def handle_not_started(self, reason: str) -> None:
         """Record that the DCM could not start the controller. No calls are made until it appears."""
@@ -239,6 +256,7 @@ class ControllerSupervisor:
         """Leave the described classes to another controller. This one then runs without classes, and is not called."""
         if self._finish_call(message.id, "describe"):
             self._apply_event("yielded")
+            self._expected_by = None
             self.reason, self.outcome, self.finished_attempt = reason, "done", self.attempt
 
     def start_first_discovery(self, now: float) -> None:
@@ -288,6 +306,7 @@ class ControllerSupervisor:
         self._discovered |= not message.cached
         if not message.cached:
             self.listed_at, self._listing_failure = self._call_started_at, ""
+            self._expected_by = None
         if self._pushes and self._discovered and not self._report_poll_id:
             self._next_report_poll_at = now
 
@@ -450,6 +469,7 @@ class ControllerSupervisor:
         self.failures += 1
         self.next_call_at = now + self._settings.backoff(self.failures)
         self._failed_by_reads = False
+        self._update_expectation(now, process_down)
         if process_down and self._described:
             self._restart_deadline = now + self._settings.appear_deadline
         elif not process_down or (self._restart_deadline is not None and self._restart_deadline <= now):
@@ -460,6 +480,17 @@ class ControllerSupervisor:
         self.poller.mark_unreadable(now, reason, except_polled=self._discovered)
         self.finished_attempt = self.attempt
         self.outcome = "failed"
+
+    def _update_expectation(self, now: float, process_down: bool) -> None:
+        """Decide whether the controller is expected after a failure, and if so, call it by its deadline."""
+        if process_down and self._discovered:
+            self._expected_by = now + self._settings.appear_deadline
+        if self._expected_by is None:
+            return
+        if not process_down or self._expected_by <= now:
+            self._expected_by = None
+        elif self.next_call_at is not None:
+            self.next_call_at = min(self.next_call_at, self._expected_by)
 
     def _update_state_from_reads(self) -> None:
         if self.state == "running" and self.poller.all_reads_failing:

@@ -11,6 +11,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+import covey
+
 from ..cluster_file import EDITS, Document, fix_mistakes, has_misspelt_program, initial_file, job_class
 from ..host import JOBS
 from ..steps import step
@@ -92,6 +94,25 @@ class Edits(Area):
         await self._apply(edit, "")
         await asyncio.wait([interruption], timeout=30)
         interruption.cancel()
+
+    @step("rollouts", weight=2, commands=_APPLY, node=("n1", "n3"), delay=(0, 1, 3))
+    async def restart_controller_in_rollout(self, node: str, delay: float) -> None:
+        """A controller restarts slowly, but within its deadlines. That is no fault, so the rollout must succeed."""
+        await self._declare_site()
+        world = self.world
+
+        async def restart() -> None:
+            while await world.area(Rollouts).state() != "running":  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            await asyncio.sleep(delay)
+            with suppress(covey.CoveyError):
+                await world.buses[node].call("dcm", "plugin_restart", name="simulated", timeout=60)
+
+        world.hosts[node].set_flag("slow-set-up", True)
+        restarting = world.spawn(restart())
+        await self._apply("change-site-good", "", options="--wait")
+        restarting.cancel()
+        world.hosts[node].set_flag("slow-set-up", False)
 
     async def _declare_site(self) -> None:
         if "site" not in self.world.settings.get("resources", {}):
