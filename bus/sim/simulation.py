@@ -15,6 +15,7 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from mmap import mmap
 from random import Random
 from typing import Any, Literal
@@ -36,6 +37,7 @@ from ..machine import (
     Reply,
     Send,
 )
+from .line import Line
 
 LOCAL_DELAY_SECONDS = 0.00005
 MAX_TIMER_STEPS_PER_INSTANT = 2000
@@ -48,7 +50,8 @@ Transport = Literal["udp", "tcp"]
 class Link:
     """A one-way link. `low` and `high` bound the delay in seconds; a reordered message takes up to `late` longer.
 
-    `loss`, `duplicate` and `reorder` are probabilities.
+    `loss`, `duplicate` and `reorder` are probabilities. With a `line`, which several links may share, a message first
+    waits in its queue and is transmitted at its rate.
     """
 
     loss: float = 0.0
@@ -57,6 +60,7 @@ class Link:
     duplicate: float = 0.0
     reorder: float = 0.0
     late: float = 0.2
+    line: Line | None = None
 
 
 @dataclass
@@ -602,6 +606,13 @@ class World:
         ):
             self.counts["lost"] += 1
             return
+        propagate = partial(self._propagate, link_key, link, effect.to.service, received)
+        if link.line:
+            link.line.transmit(link_key, effect.message, propagate, self._schedule)
+        else:
+            propagate()
+
+    def _propagate(self, link_key: tuple[int, int], link: Link, service: str, received: Received) -> None:
         copies = 2 if self.random.random() < link.duplicate else 1
         self.counts["doubled"] += copies - 1
         for _ in range(copies):
@@ -611,7 +622,7 @@ class World:
             else:
                 # Unless it is reordered, a message must not overtake the previous one on its link.
                 at = self._busy_until[link_key] = max(at, self._busy_until.get(link_key, 0.0))
-            self._schedule(at - self.now, lambda: self._arrive(link_key, effect.to.service, received))
+            self._schedule(at - self.now, lambda: self._arrive(link_key, service, received))
 
     def _arrive(self, link_key: tuple[int, int], service: str, received: Received) -> None:
         if link_key in self.cut_ways:
