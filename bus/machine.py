@@ -15,6 +15,11 @@ import msgspec
 class Message(msgspec.Struct, frozen=True, tag=True):
     """Base class of protocol messages. Subclasses document sender, receiver, and the effect of loss or duplication."""
 
+    @property
+    def topic_label(self) -> str:
+        """The last part of the message's topic, which names it in taps and decides whether it is urgent on a link."""
+        return str(self.__struct_config__.tag).lower()
+
 
 class Address(NamedTuple):
     """A service name and a node number (0: this node)."""

@@ -4,7 +4,7 @@ They use the brokers' sessions, keys and authorization. Each instance listens on
 (`reach`). The node with the lower number connects, and one session carries both directions. Ports are reused, so both
 sides verify the other's node number, cluster and key.
 
-A link is `ready` only while it has recent traffic. Otherwise the component falls back to the brokers.
+A link is `ready` only while it has recent traffic. Otherwise the component sends what is urgent through the brokers.
 """
 
 from __future__ import annotations
@@ -171,6 +171,10 @@ class DirectLinks:
             key = self._inbound_sessions.get(number)
             last_heard_at = None if key is None else self._inbound.last_heard_at(key)
         return None if last_heard_at is None else self._loop.time() - last_heard_at
+
+    def is_up(self, number: int) -> bool:
+        """Whether there is a link to a node, however slow."""
+        return self.silence(number) is not None
 
     def ready(self, number: int) -> bool:
         """Whether the link has had recent traffic, so that a message will probably arrive promptly."""

@@ -252,9 +252,9 @@ async def perform_common(bus: Client, effect: Send | Publish) -> None:
     """
     if isinstance(effect, Send):
         message, (service, node) = effect.message, effect.to
-        # The label only names the message's type in taps, and node 0 in an address means this node.
-        label, body = str(message.__struct_config__.tag).lower(), msgspec.msgpack.encode(message)
-        await bus.send(service, "message", node=node or None, about=label, cause=effect.cause, body=body)
+        body = msgspec.msgpack.encode(message)
+        # Node 0 in an address means this node.
+        await bus.send(service, "message", node=node or None, about=message.topic_label, cause=effect.cause, body=body)
     else:
         body = effect.body
         plain = msgspec.to_builtins(body, builtin_types=(bytes,)) if isinstance(body, Message) else body

@@ -385,7 +385,7 @@ def _satisfies(status: ClusterStatus, predicate: str) -> bool:
     if name == "members":
         return len(status.view.members) == int(count)
     if name == "servers":
-        working = [each for each in status.registry.servers if each.voter and each.state in ("primary", "follower")]
+        working = [each for each in status.registry.servers if each.voter and each.is_caught_up]
         return len(working) == int(count)
     return True
 

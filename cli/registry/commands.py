@@ -82,7 +82,8 @@ def status() -> int:
     rejected        connections and messages rejected on direct links
 
     Each server is primary, follower, learner (catching up, not voting), damaged or offline. LAG is the number of log
-    entries it is behind. The primary supplies this data; without a primary, each server is queried.
+    entries it is behind. A follower that is far behind needs a snapshot or lags by more than 3 s, and counts as
+    failed. The primary supplies this data; without a primary, each server is queried.
     """
     return run_query(lambda session: session.registry().status(), render_registry_status)
 

@@ -50,7 +50,9 @@ def servers_table(servers: list[ServerStatus]) -> Table:
 
 
 def _format_state(server: ServerStatus) -> str:
-    """Return a server's state. Offline learners are marked, since they do not affect the quorum."""
+    """Return a server's state. Offline learners and lagging followers are marked, since no quorum relies on them."""
+    if server.far_behind:
+        return f"{server.state}, far behind"
     return "learner, offline" if server.state == "offline" and not server.voter else server.state
 
 

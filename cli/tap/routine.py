@@ -24,7 +24,7 @@ _UPKEEP = {
     "dcm": ("ping",),
     "groups": ("message.beat",),
     "liveness": ("message.probekey",),
-    "registry": ("lease_renew", "message.append", "message.appended"),
+    "registry": ("lease_renew", "message.heartbeat", "message.append", "message.appended"),
 }
 
 # These methods only read. They are routine in a trace that a component has begun.

@@ -142,6 +142,8 @@ class _Survey:
             yield f"it does not see {self._names[unseen[0]]} online"
         if any(server.number == number and server.voter is False for server in registry.servers):
             yield "its registry server does not vote yet"
+        if any(server.number == number and server.far_behind for server in registry.servers):
+            yield "its registry server is far behind"
 
     async def check_plugins(self, node: NodeStatus) -> list[Obstacle]:
         """Its components must run, and its controllers must have stored their resources."""

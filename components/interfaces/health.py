@@ -79,12 +79,10 @@ class ClusterStatus(Result, frozen=True):
         return {node.number: node.name for node in self.nodes}
 
     def voters(self) -> dict[str, bool]:
-        """Return whether each voting registry server works, by the name of its node."""
-        states = {server.number: server.state for server in self.registry.servers if server.voter}
-        voters = [node for node in self.nodes if node.number in states]
-        return {
-            node.name: node.state != "offline" and states[node.number] in ("primary", "follower") for node in voters
-        }
+        """Return whether each voting registry server works and has caught up, by the name of its node."""
+        servers = {server.number: server for server in self.registry.servers if server.voter}
+        voters = [node for node in self.nodes if node.number in servers]
+        return {node.name: node.state != "offline" and servers[node.number].is_caught_up for node in voters}
 
     def has_quorum_without(self, names: Collection[str]) -> bool:
         """Return whether the other registry servers suffice. On etcd, any one does."""

@@ -177,7 +177,8 @@ class ServerStatus(Result, frozen=True):
     """A registry server. `incarnation` is its log position, and `lag` the number of entries that it lacks.
 
     `outdated` tells whether its release predates leases, where that matters. `disk_full` is the disk's error, and
-    `write_seconds` the time that it has recently taken to make a write durable.
+    `write_seconds` the time that it has recently taken to make a write durable. A follower is `far_behind` while it
+    needs a snapshot, or lacks a committed entry that is more than 3 s old.
     """
 
     number: int
@@ -189,6 +190,12 @@ class ServerStatus(Result, frozen=True):
     disk_full: Maybe[str] = UNSET
     name: Maybe[str] = UNSET
     write_seconds: Maybe[Number] = UNSET
+    far_behind: Maybe[bool] = UNSET
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether it votes, and could take another server's place in the quorum without stalling writes."""
+        return self.state in ("primary", "follower") and not self.far_behind
 
 
 class EtcdProblem(Result, frozen=True):
@@ -287,7 +294,7 @@ def last_recovery_time(status: RegistrySummary) -> int | None:
 
 
 def count_failed_voters(status: RegistrySummary) -> dict[str, int]:
-    """Return the number of voters that cannot store a write, by a description of their failure."""
+    """Return the number of voters that cannot store a write now, by a description of their failure."""
     voters = [server for server in status.servers if server.voter]
     return {
         "offline": sum(server.state == "offline" for server in voters),
@@ -295,6 +302,7 @@ def count_failed_voters(status: RegistrySummary) -> dict[str, int]:
         "with a full disk": sum(
             server.state in ("primary", "follower") and bool(server.disk_full) for server in voters
         ),
+        "far behind": sum(bool(server.far_behind) and not server.disk_full for server in voters),
     }
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from mmap import mmap
 from typing import Any
@@ -54,6 +55,7 @@ from .requests.pending_writes import (
 )
 from .requests.read_index import PendingRead, ReadIndex
 from .requests.watchers import PendingWatch, Watchers
+from .requests.write_queue import RESERVE_FACTOR, QueuedWrite, WriteQueue, goes_ahead
 from .settings import LEASE_FORMAT, Settings
 from .state import entries
 from .state.jobs import ROW_COST_BYTES, Job
@@ -77,6 +79,7 @@ class RegistryMachine:
         self._group_formed = False
         self._writes_opened_index = 0  # The entry that enabled writes in this epoch.
         self._pending = PendingWrites()
+        self._write_queue = WriteQueue(self.raft, self._pending)
         self._read_index = ReadIndex()
         self._lease_timers = LeaseTimers()
         self._transfer_requests = PendingTransfers()
@@ -174,6 +177,8 @@ class RegistryMachine:
         self._process_raft_changes(leadership)
         if raft.state is State.WRITABLE_LEADER and (expired := self._lease_timers.pop_expired(now, self.store.leases)):
             self._propose(entries.LeaseRevocation("", expired), [])
+        if self._write_queue.waiting:
+            self._propose_queued_writes()
         for watch in self._watchers.pop_expired(now):
             self._respond_to_watch(watch, self.store.revision + 1)
         if self._next_slice_at is None and (self._has_backlog or self._snapshots.queue or raft.has_snapshot_work):
@@ -238,6 +243,7 @@ class RegistryMachine:
             max_cost -= size + ROW_COST_BYTES * (store.change_count - change_count)
             self._snapshots.count_applied(size)
             if proposal:
+                self._write_queue.on_committed(self._now, size)
                 outcomes = outcomes or (Outcome(entry.index, entry.term, store.revision, True),)
                 for write, outcome in zip(proposal.writes, outcomes, strict=False):
                     for waiter in write.waiters:
@@ -419,7 +425,26 @@ class RegistryMachine:
 
     def _handle_transaction(self, request: messages.Transact, waiter: Waiter) -> None:
         body, size = validation.transaction_entry(request)
-        self._require_writable(request.id, request.system)
+        if self._must_wait(body, size):
+            self._write_queue.add(QueuedWrite(size, waiter, partial(self._batch_transaction, body, size, waiter)))
+        else:
+            self._batch_transaction(body, size, waiter)
+
+    def _must_wait(self, body: entries.Transaction, size: int) -> bool:
+        """Whether a transaction waits for its turn outside the log. A retry adds nothing to the log, and does not."""
+        if self._write_queue.is_clear(self._now) or self.state is not State.WRITABLE_LEADER:
+            return False
+        return not goes_ahead(body, size) and not self._is_known_request(body.id)
+
+    def _propose_queued_writes(self) -> None:
+        while write := self._write_queue.pop_ready(self._now):
+            try:
+                write.propose()
+            except CoveyError as error:
+                self._reply(write.waiter, error)
+
+    def _batch_transaction(self, body: entries.Transaction, size: int, waiter: Waiter) -> None:
+        self._require_writable(body.id, body.system)
         if self._admit_write(body, waiter):
             growth = quota.admit(self.store, body, self._pending.growth)
             if 0 < self._pending.batch_bytes > self.settings.max_batch_bytes - size:
@@ -463,8 +488,7 @@ class RegistryMachine:
         if (outcome := self.store.outcome_of(body.id)) is not None:
             self._respond_to_write(waiter, body, outcome)
             return False
-        if pending.count >= self.settings.max_proposals or pending.bytes >= self.settings.max_proposal_bytes:
-            raise Overloaded(f"{pending.count} writes are already waiting to be committed", "try again in a moment")
+        self._write_queue.check_reserve()
         if leadership and leadership.transfer:
             raise self._not_primary_error()  # Another server is about to take over.
         if leadership and leadership.blocking_full_disks and not self.raft.is_only_server:
@@ -560,7 +584,16 @@ class RegistryMachine:
         self._propose_with_lease(leases.revoke_entry(request, self.store.leases), request.lease, waiter)
 
     def _handle_leased_transaction(self, request: messages.LeasedTransact, waiter: Waiter) -> None:
-        body = validation.leased_transaction_entry(request)
+        body, size = validation.leased_transaction_entry(request)
+        propose = partial(self._propose_leased_transaction, request, body, waiter)
+        if self._must_wait(body, size):
+            self._write_queue.add(QueuedWrite(size, waiter, propose))
+        else:
+            propose()
+
+    def _propose_leased_transaction(
+        self, request: messages.LeasedTransact, body: entries.LeasedTransaction, waiter: Waiter
+    ) -> None:
         self._require_writable(request.id, request.system)
         if not self._is_known_request(request.id):  # A retry through another node may have another uid.
             leases.check_attachments(request, self.store.leases)
@@ -608,7 +641,7 @@ class RegistryMachine:
             self._reply(waiter, TransferResult(self.node, self.epoch))
         elif not self.raft.leadership.transfer_leadership(self._now, request.to):
             subject = f"node {request.to} cannot" if request.to else "no other server can"
-            raise Refused(f"{subject} become the primary: the target must be a reachable voter with an intact replica")
+            raise Refused(f"{subject} become the primary: the target must be a reachable, intact, caught-up voter")
         else:
             assert self.raft.leadership.transfer is not None
             self._transfer_requests.add(self.raft.leadership.transfer.deadline, waiter)
@@ -678,7 +711,7 @@ class RegistryMachine:
         messages.PeerDown: _on_peer_down,
         messages.NodePolled: lambda self, event: self._announcer.record_poll(event.node, self._now),
         messages.GenerationSeen: lambda self, event: self._feed_raft(self.raft.observe_generation, event.generation),
-        messages.SnapshotWritten: lambda self, event: self._snapshots.on_written(event.index),
+        messages.SnapshotWritten: lambda self, event: self._snapshots.on_written(self._now, event.index),
         messages.SnapshotFailed: lambda self, event: self._snapshots.schedule.on_write_failed(),
         messages.DiskSpaceExhausted: _on_disk_full,
         messages.ShuttingDown: _on_shutting_down,
@@ -721,5 +754,5 @@ class RegistryMachine:
             writes_opened_index, set(filter(self.store.outcome_of, self._pending.request_ids()))
         )
         self._watchers.check_invariants()
-        assert self._pending.count <= self.settings.max_proposals + 8, "INV-32: too many proposals"
+        assert self._pending.count <= RESERVE_FACTOR * self.settings.max_proposals + 8, "INV-32: too many proposals"
         self._announcer.check_invariants()

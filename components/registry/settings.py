@@ -71,10 +71,16 @@ class Settings(msgspec.Struct, frozen=True):
     # How long small entries for spare followers, and commit notices for all, are delayed.
     spare_batch_seconds: float = 0.05
     hedge_seconds: float = 0.01  # After this long without a commit, spare followers get entries immediately.
-    append_bytes: int = 1 * MIB  # The target size of an `AppendEntries`.
+    append_bytes: int = 1 * MIB  # The most in an `AppendEntries`, unless a single entry is larger.
     snapshot_chunk_bytes: int = 256 * KIB
-    # The log that is kept for a follower that catches up from a snapshot, or twice the snapshot's size if that is more.
+    # These size the windows on the bytes in flight to a follower and on uncommitted writes: see `ByteWindow`.
+    min_window_bytes: int = 128 * KIB
+    window_seconds: float = 0.25
+    max_lag_seconds: float = 3.0  # A follower that lacks a committed entry of this age is far behind.
+    # The log is kept for a follower that catches up from a snapshot: up to twice the snapshot's size in any case, and
+    # beyond that up to this size and age.
     max_catch_up_bytes: int = 256 * MIB
+    max_catch_up_seconds: float = 60.0
     max_promotion_lag: int = 100  # A learner is promoted once it lacks at most this many entries.
     transfer_timeout_seconds: float = 2.0
 

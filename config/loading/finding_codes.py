@@ -161,7 +161,7 @@ FINDINGS: dict[str, str] = {
     "keys, or raise it with `covey registry quota SIZE` if the servers have the memory.",
     "doctor.slow_disk": "A registry server's disk takes 100 ms or more to make a write durable. Writes that need this "
     "server take as long, and an election several times as long. Give the state directory a faster or less busy disk.",
-    "doctor.server": "A registry server is offline or its replica is corrupt. Another failure may cause quorum loss.",
+    "doctor.server": "A registry server is offline, corrupt or far behind. Another failure may cause quorum loss.",
     "doctor.etcd_unreachable": "No etcd endpoint responds, or etcd has lost its quorum. The registry serves only stale "
     "reads until it returns.",
     "doctor.etcd_credentials": "etcd rejects this node's certificate or password, or its own certificate is not "

@@ -269,7 +269,8 @@ async def test_direct_messages_are_copied_to_a_tap_only_while_it_is_on(folder: P
                 records += (await bus.call("bus", "tap_next", tap=tap, wait=0.1))["records"]
             tapped = next(item for item in records if item["direction"] == "out")
             assert (tapped["source"], tapped["destination"][:9]) == (f"registry@{number}", "registry@")
-            assert tapped["topic"] == ("registry.message.append" if number == 1 else "registry.message.appended")
+            labels = ("append", "heartbeat") if number == 1 else ("appended",)
+            assert tapped["topic"] in [f"registry.message.{label}" for label in labels]
             assert msgspec.msgpack.decode(tapped["body"])["type"] == ("Append" if number == 1 else "Appended")
             account = await bus.call("bus", "tap_detach", tap=tap)
             counted = account["counters"]

@@ -19,7 +19,7 @@ classes:
     attributes:
       Name:              {type: string, kind: persistent, summary: Always registry.}
       Servers:           {type: uint32, kind: dynamic, summary: Number of voting servers.}
-      FailedServers:     {type: uint32, kind: dynamic, summary: 'Voting servers that are offline, corrupt or out of disk space.'}
+      FailedServers:     {type: uint32, kind: dynamic, summary: 'Voting servers that are offline, corrupt, far behind or out of disk space.'}
       FailuresTolerated: {type: uint32, kind: dynamic, summary: How many more servers can fail.}
       Reason:            {type: string, kind: dynamic, summary: 'Which servers have failed, and how.'}
       Writable:          {type: bool, kind: dynamic, summary: Whether the registry accepts writes.}

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from ...failover.interface import Service
 from ...interfaces.health import Finding, NodeAssessment
-from ...interfaces.registry import RegistrySummary, failures_tolerated_now
+from ...interfaces.registry import RegistrySummary, ServerStatus, failures_tolerated_now
 
 MAX_TEXT_LENGTH = 1000
 """Maximum length of a reason, message or hint."""
@@ -49,14 +49,22 @@ def node_listing(nodes: Collection[NodeAssessment], fenced: Mapping[str, str]) -
     return Listing(rows)
 
 
+def _describe_failure(server: ServerStatus) -> str:
+    """Return why a quorum cannot rely on a server, or an empty string."""
+    if server.disk_full:
+        return "out of disk space"
+    if server.far_behind:
+        return "far behind"
+    return server.state if server.state in ("offline", "damaged") else ""
+
+
 def registry_listing(registry: RegistrySummary, names: Mapping[int, str]) -> Listing:
     """Describe the registry's part of `cluster status`. `names` has the node names."""
     voters = [server for server in registry.servers if server.voter]
     failures = {
         server.number: f"{names.get(server.number, server.number)} is {how}"
         for server in voters
-        for how in ["out of disk space" if server.disk_full else server.state]
-        if how in ("offline", "damaged", "out of disk space")
+        if (how := _describe_failure(server))
     }
     values = {
         "Servers": len(voters),

@@ -25,9 +25,6 @@ from .procedure import Move, Report
 
 log = logging.getLogger(__name__)
 
-VOTING_STATES = ("primary", "follower")
-"""Registry server states that count towards the quorum."""
-
 FORCE_HINT = "add another server with `covey registry define-server` first, or use --force"
 
 
@@ -204,9 +201,7 @@ class Mover:
             raise Refused(
                 f"cannot verify that the registry keeps its quorum without this node: {error}", FORCE_HINT
             ) from error
-        remaining = [
-            server.number for server in status.servers if server.state in VOTING_STATES and server.number != own_number
-        ]
+        remaining = [server.number for server in status.servers if server.is_caught_up and server.number != own_number]
         if len(remaining) <= len(servers) // 2:
             voters = ", ".join(map(replica.name_of, remaining))
             others = f"only {voters} of the others vote" if remaining else "none of the others votes"

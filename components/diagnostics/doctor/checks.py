@@ -172,6 +172,9 @@ def _check_registry(survey: Survey) -> Iterator[Finding]:
             if registry.etcd and number in running:
                 hint += ", or run `covey doctor` on that node: it may be unable to use etcd"
             yield Finding("doctor.server", "warning", number, message, hint)
+        elif server.far_behind:
+            hint = "it catches up by itself if its link and its disk are faster than the writes; stop no other server"
+            yield Finding("doctor.server", "warning", number, f"the registry server of {name} is far behind", hint)
     # Tolerating a failure takes three servers, so a smaller cluster could not follow the advice.
     if registry.tolerates == 0 and registry.writable and len(survey.names) >= 3:
         hint = (

@@ -12,6 +12,23 @@ import msgspec
 
 from ..settings import BASE_FORMAT
 from ..state.jobs import Job
+from .byte_window import ByteWindow
+
+
+class InFlight(msgspec.Struct, frozen=True, gc=False):
+    """An append or a snapshot chunk that is not acknowledged yet."""
+
+    end: int  # The index of an append's last entry, or the offset after a chunk.
+    size: int
+    round: int  # The heartbeat round in which it was sent.
+
+
+def _acknowledge(inflight: list[InFlight], end: int) -> int:
+    """Remove the messages up to `end`, and return their size."""
+    size = 0
+    while inflight and inflight[0].end <= end:
+        size += inflight.pop(0).size
+    return size
 
 
 class SnapshotTransfer(msgspec.Struct):
@@ -20,7 +37,27 @@ class SnapshotTransfer(msgspec.Struct):
     index: int
     encoding: Job[mmap]  # Nothing is sent until this is done.
     offset: int = 0
-    idle_heartbeats: int = 0  # Heartbeats since the last chunk was sent.
+    offset_round: int = 0  # The round in which `offset` last changed.
+    inflight: list[InFlight] = []
+
+    @property
+    def next_offset(self) -> int:
+        """The offset of the next chunk to send."""
+        return self.inflight[-1].end if self.inflight else self.offset
+
+    def on_response(self, offset: int, round: int, current_round: int) -> int:
+        """Record that the follower had `offset` bytes after a chunk of `round`. Return the bytes newly acknowledged."""
+        if offset < self.offset:
+            if round <= self.offset_round:
+                return 0  # The response may merely be late.
+            self.inflight.clear()  # The follower has discarded what it had.
+        if offset != self.offset:
+            self.offset = offset
+            self.offset_round = current_round
+        size = _acknowledge(self.inflight, offset)
+        if self.inflight and self.inflight[0].round < round:
+            self.inflight.clear()  # A later chunk has arrived, so this one was lost and those after it were ignored.
+        return size
 
 
 class Progress(msgspec.Struct):
@@ -29,8 +66,8 @@ class Progress(msgspec.Struct):
     next_index: int  # The next entry to send.
     match_index: int = 0  # The highest entry known to be durable on the follower.
     probing: bool = True  # The match point is unknown, so only one append is in flight.
-    inflight: int = 0  # The number of unacknowledged appends.
-    idle_heartbeats: int = 0  # Heartbeats since an append was last acknowledged.
+    inflight: list[InFlight] = []  # The unacknowledged appends, oldest first.
+    window: ByteWindow = msgspec.field(default_factory=ByteWindow)
     tracked_since: float = float("-inf")  # When the leader began to track it; reset when the link closes.
     last_response_at: float = float("-inf")
     is_spare: bool = False  # A quorum does not need this follower, so it gets entries in batches.
@@ -45,6 +82,11 @@ class Progress(msgspec.Struct):
     snapshot: SnapshotTransfer | None = None
     is_catching_up: bool = False  # It is being sent a snapshot or the entries after it, so compaction waits for it.
     format: int = BASE_FORMAT  # The newest log format that it reads.
+
+    @property
+    def sent_index(self) -> int:
+        """The last entry that the follower will have if nothing is lost."""
+        return self.inflight[-1].end if self.inflight else self.next_index - 1
 
     def accept_response(self, run_id: int, round: int, current_round: int) -> bool:
         """Record a response, or return False if it is from an earlier run of the follower."""
@@ -66,28 +108,35 @@ class Progress(msgspec.Struct):
         self.match_index = 0
         self.rebuild_min_index = 0
         self.snapshot = None
-        self.inflight = 0
+        self.inflight.clear()
         self.probing = True
         return True
 
-    def on_append_accepted(self, match_index: int) -> None:
-        """Record that the follower's log matches up to `match_index`."""
+    def on_append_accepted(self, match_index: int) -> int:
+        """Record that the follower's log matches up to `match_index`. Return the bytes newly acknowledged."""
         self.match_index = max(self.match_index, match_index)
-        if self.probing and self.inflight and match_index < self.next_index - 1:
-            return  # This answers an append that was sent before the probe.
-        self.next_index = max(self.next_index, self.match_index + 1)
-        self.probing = False
-        self.idle_heartbeats = 0
-        self.inflight = max(self.inflight - 1, 0)
+        if self.snapshot and match_index >= self.snapshot.index:
+            self.snapshot = None
+            self.probe_after(match_index)
+        size = _acknowledge(self.inflight, self.match_index)
+        # A lower index answers a heartbeat or an earlier append, and says nothing about a probe.
+        if match_index >= self.next_index - 1:
+            self.next_index = max(self.sent_index, self.match_index) + 1
+            self.probing = False
+        return size
 
-    def on_append_rejected(self, index: int) -> None:
-        """Record a rejected append. Repeated rejections for the same `index` cause only one probe."""
-        if not (self.probing and self.inflight and self.next_index == max(index, self.match_index) + 1):
-            self.probe_after(index)
+    def on_append_rejected(self, index: int, round: int) -> None:
+        """Record that an append of `round` was rejected, and that the logs match up to `index`.
+
+        Every append behind a lost one is rejected, and together they must cause only one retransmission.
+        """
+        is_probing_there = self.probing and self.next_index == max(index, self.match_index) + 1
+        if is_probing_there and self.inflight and round <= self.inflight[0].round:
+            return
+        self.probe_after(index)
 
     def probe_after(self, index: int) -> None:
         """Resume probing after `index`."""
         self.next_index = max(index, self.match_index) + 1
         self.probing = True
-        self.inflight = 0
-        self.idle_heartbeats = 0
+        self.inflight.clear()

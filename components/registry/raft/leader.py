@@ -5,6 +5,16 @@ heartbeat broadcast. A majority's responses prove that no other server led when 
 rely on (thesis 6.4). Leadership itself does not depend on clocks.
 
 Entries go at once only to as many followers as a quorum needs. The others are spare, and get them in batches.
+
+On a slow line an append can take many seconds, so no timer can tell whether it was lost. Two empty messages take the
+place of such a timer:
+
+- A *heartbeat* refers only to what the follower has acknowledged. It is therefore valid when it overtakes the appends in
+  flight, and leadership never waits for them.
+- A *loss check* refers to the last entry or snapshot byte that was sent, and travels behind it. If the follower lacks
+  that when the check arrives, it was lost and is sent again. Otherwise the response replaces any lost acknowledgement.
+
+Safety does not depend on this order. If a check overtakes the data after all, the data is merely sent twice.
 """
 
 from __future__ import annotations
@@ -19,12 +29,13 @@ from ..settings import BASE_FORMAT, LEASE_FORMAT
 from ..state import entries
 from ..state.store import Store
 from . import membership, peer_messages
-from .follower_progress import Progress, SnapshotTransfer
+from .follower_progress import InFlight, Progress, SnapshotTransfer
 from .interfaces import RaftNode
+from .memory_log import EMPTY_LOG_POSITION, Position
 from .states import ESTABLISHED
 
 MAX_INFLIGHT_APPENDS = 2
-"""Appends in flight per follower: one in transit and one being synced."""
+"""Appends in flight per follower: one in transit and one being synced. They share the follower's window."""
 
 MAX_DELAYED_ENTRY_BYTES = 32 * 1024
 """Size in bytes below which an entry may be delayed for a spare follower."""
@@ -32,8 +43,8 @@ MAX_DELAYED_ENTRY_BYTES = 32 * 1024
 IDLE_HEARTBEAT_FACTOR = 2
 """Heartbeat interval multiplier while idle. The shortest election timeout still tolerates one lost heartbeat."""
 
-RESEND_AFTER_HEARTBEATS = 3
-"""Unanswered heartbeats after which entries or a snapshot chunk are resent."""
+MAX_INFLIGHT_CHUNKS = 8
+"""Snapshot chunks in flight per follower. They share its window too."""
 
 
 class LeadershipTransfer(msgspec.Struct, frozen=True):
@@ -84,7 +95,7 @@ class Leadership:
         return self._log_time_at_election + max(int((now - self._elected_at) * 1000), 0)
 
     def tick(self, now: float) -> None:
-        """Run the expired timers: check quorum, send heartbeats and retransmit."""
+        """Run the expired timers: check quorum, and send heartbeats and loss checks."""
         if self.transfer and now >= self.transfer.deadline:
             self.transfer = None
         if now >= self._next_spare_send_at:
@@ -92,17 +103,13 @@ class Leadership:
         if now < self._next_heartbeat_at:
             return
         self._next_heartbeat_at = now + self._raft.settings.heartbeat_seconds
-        for progress in self.followers.values():
-            progress.idle_heartbeats += 1
-            if progress.inflight and progress.idle_heartbeats >= RESEND_AFTER_HEARTBEATS:
-                progress.probe_after(progress.match_index)
-            if progress.snapshot:
-                progress.snapshot.idle_heartbeats += 1
         if not self._check_quorum(now):
             return
         self._choose_spare_followers()
         is_idle = self._is_idle()
         self.broadcast_heartbeat(now)
+        for server, progress in self.followers.items():
+            self._maybe_send_loss_check(server, progress)
         if is_idle:
             self._next_heartbeat_at = now + IDLE_HEARTBEAT_FACTOR * self._raft.settings.heartbeat_seconds
 
@@ -181,7 +188,7 @@ class Leadership:
                 raise Refused(
                     f"without node {change.server} only {len(available)} of {len(new_configuration.voters)} registry"
                     f" servers would accept writes, and {membership.quorum_size(new_configuration)} are needed",
-                    "bring the other servers online first; see `covey registry status`"
+                    "bring the other servers online and let them catch up first; see `covey registry status`"
                     + ("; --force stops it anyway" if change.change == "stop" else ""),
                 )
         return new_configuration
@@ -192,12 +199,28 @@ class Leadership:
         """Whether a follower responded recently in this term."""
         return self.followers[server].last_response_at > now - self._raft.settings.max_election_seconds
 
+    def is_far_behind(self, now: float, server: int) -> bool:
+        """Whether a follower needs a snapshot or lacks an old committed entry. Commits that needed it would stall."""
+        log = self._raft.log
+        progress = self.followers[server]
+        # A new leader presumes that a follower has its log, until the follower rejects the probe.
+        reached = progress.next_index - 1 if progress.probing else progress.match_index
+        if self._needs_snapshot(progress) or reached < log.base.index:
+            return True
+        if reached >= log.commit_index:
+            return False
+        return self._age_seconds(now, reached + 1) > self._raft.settings.max_lag_seconds
+
+    def _age_seconds(self, now: float, index: int) -> float:
+        """Return the log time that has passed since an entry was proposed."""
+        return (self.log_time(now) - self._raft.log.entry_at(index).time) / 1000
+
     def healthy_servers(self, now: float) -> set[int]:
-        """Return the servers that responded recently, are intact and have disk space."""
+        """Return the servers that responded recently, are intact, are not far behind and have disk space."""
         followers = {
             server
-            for server, progress in self.followers.items()
-            if self.responded_recently(now, server) and not progress.damaged
+            for server in self.followers
+            if self.responded_recently(now, server) and not self.is_far_behind(now, server)
         }
         return {server for server in (self._raft.node, *followers) if not self.disk_full_reason_of(server)}
 
@@ -247,7 +270,6 @@ class Leadership:
         """Handle a closed link."""
         if progress := self.followers.get(node):
             progress.tracked_since = progress.last_response_at = -inf
-            progress.probe_after(progress.match_index)
             self._check_quorum(now)
 
     def _quorum_value(self, values: list[int], own_value: int) -> int:
@@ -266,7 +288,7 @@ class Leadership:
         self._update_confirmed_round()
 
     def broadcast_append(self, now: float, *, heartbeat: bool = False) -> None:
-        """Send pending entries. With `heartbeat`, followers that get none receive an empty append."""
+        """Send pending entries. With `heartbeat`, none are delayed, and each follower gets a heartbeat too."""
         # This ends the longer heartbeat interval of an idle leader.
         self._next_heartbeat_at = min(self._next_heartbeat_at, now + self._raft.settings.heartbeat_seconds)
         if heartbeat:
@@ -276,25 +298,27 @@ class Leadership:
             self._uncommitted_since = now
         self._next_spare_send_at = inf  # Each follower whose entries are still delayed sets this again.
         for server, progress in self.followers.items():
-            self._maybe_send_append(now, server, progress, heartbeat)
+            self._maybe_send_append(now, server, progress, may_delay=not heartbeat)
+            if heartbeat:
+                self._send_heartbeat(server, progress)
 
-    def _maybe_send_append(self, now: float, server: int, progress: Progress, heartbeat: bool) -> None:
+    def _needs_snapshot(self, progress: Progress) -> bool:
+        """Whether a follower is damaged, needs compacted entries or is already being sent a snapshot."""
+        return progress.damaged or progress.next_index <= self._raft.log.base.index or progress.snapshot is not None
+
+    def _maybe_send_append(self, now: float, server: int, progress: Progress, may_delay: bool = True) -> None:
         """Send a follower the entries or the snapshot that it needs, as far as flow control allows."""
         log = self._raft.log
+        settings = self._raft.settings
         if progress.format < self.format:  # It runs an older release, which cannot read the entries.
-            if heartbeat:
-                self._send_append(server, log.last_index, ())
             return
-        if progress.damaged or progress.next_index <= log.base.index:  # The entries that it needs are compacted.
-            if heartbeat:
-                self._send_append(server, log.last_index, ())
+        if self._needs_snapshot(progress):
             self._maybe_send_snapshot(now, server, progress)
             return
-        if not heartbeat and progress.next_index > log.last_index:
+        if progress.next_index > log.last_index or progress.disk_full_reason:
             return
-        if progress.is_spare and not heartbeat:
+        if progress.is_spare and may_delay:
             # Wait for the next batch, unless a commit has stalled for `hedge_seconds` and may need this follower.
-            settings = self._raft.settings
             send_at = min(
                 progress.last_sent_at + settings.spare_batch_seconds, self._uncommitted_since + settings.hedge_seconds
             )
@@ -302,26 +326,36 @@ class Leadership:
                 self._next_spare_send_at = min(self._next_spare_send_at, send_at)
                 return
         max_inflight = 1 if progress.probing else MAX_INFLIGHT_APPENDS
-        sent = False
-        while (
-            progress.next_index <= log.last_index and progress.inflight < max_inflight and not progress.disk_full_reason
-        ):
-            batch = log.records_from(progress.next_index, self._raft.settings.append_bytes)
-            self._send_append(server, progress.next_index - 1, batch)
-            progress.inflight += 1
+        while progress.next_index <= log.last_index and len(progress.inflight) < max_inflight:
+            share = progress.window.size(now, settings) // MAX_INFLIGHT_APPENDS
+            batch = log.records_from(progress.next_index, min(share, settings.append_bytes))
+            previous = log.position_at(progress.next_index - 1)
+            assert previous is not None
+            self._send_append(server, previous, batch)
+            progress.inflight.append(InFlight(previous.index + len(batch), sum(map(len, batch)), self.round))
             progress.last_sent_at = now
-            sent = True
-            if progress.probing:
-                break
-            progress.next_index += len(batch)
-        if heartbeat and not sent:
-            self._send_append(server, progress.next_index - 1, ())
+            if not progress.probing:
+                progress.next_index += len(batch)
 
-    def _send_append(self, server: int, prev_log_index: int, batch: tuple[bytes, ...]) -> None:
-        """Send the entries in `batch`, which follow `prev_log_index`. An empty batch is a heartbeat."""
+    def _send_heartbeat(self, server: int, progress: Progress) -> None:
+        # If the acknowledged entry is compacted, the heartbeat refers to the empty log, which every log matches.
+        acknowledged = self._raft.log.position_at(progress.match_index) or EMPTY_LOG_POSITION
+        self._send_append(server, acknowledged, is_heartbeat=True)
+
+    def _maybe_send_loss_check(self, server: int, progress: Progress) -> None:
+        """Ask a follower whether it has all that was sent, unless it has acknowledged that."""
+        if progress.snapshot and progress.snapshot.encoding.is_done:
+            self._send_snapshot_chunk(server, progress, progress.snapshot, b"")
+        elif progress.match_index < progress.sent_index and not self._needs_snapshot(progress):
+            last_sent = self._raft.log.position_at(progress.sent_index)
+            assert last_sent is not None
+            self._send_append(server, last_sent)
+
+    def _send_append(
+        self, server: int, previous: Position, batch: tuple[bytes, ...] = (), *, is_heartbeat: bool = False
+    ) -> None:
+        """Send the entries in `batch`, which follow `previous`."""
         raft = self._raft
-        position = raft.log.position_at(prev_log_index)
-        assert position is not None
         commit_index = self._announced_commit
         # Report no more than the commit index. A learner's rebuild may end there, and a delayed message from before the
         # rebuild must not make the new replica look as if it had lost entries.
@@ -332,14 +366,15 @@ class Leadership:
                 generation=raft.generation,
                 term=self.term,
                 round=self.round,
-                prev_log_index=prev_log_index,
-                prev_log_digest=position.digest,
+                prev_log_index=previous.index,
+                prev_log_digest=previous.digest,
                 leader_commit=commit_index,
                 entries=batch,
                 phase=raft.leader_status.phase,
                 writable=raft.leader_status.writable,
                 acknowledged_index=acknowledged_index,
                 upgraded_servers=raft.upgraded_servers,
+                is_heartbeat=is_heartbeat,
             ),
         )
 
@@ -359,22 +394,23 @@ class Leadership:
             self.update_blocking_full_disks(now)
         if message.success:
             progress.damaged = False
-            progress.on_append_accepted(message.match_index)
-            if progress.snapshot and message.match_index >= progress.snapshot.index:
-                progress.snapshot = None
+            if size := progress.on_append_accepted(message.match_index):
+                progress.window.on_acknowledged(now, size, self._raft.settings, progress.write_seconds)
         else:
             # Resume at the follower's suggestion if this log agrees there, or else at its commit index.
             position = log.position_at(message.match_index)
             hint_matches = position is not None and position.digest == message.match_digest
             progress.damaged = False
             if not progress.snapshot:
-                progress.on_append_rejected(message.match_index if hint_matches else message.commit_index)
+                progress.on_append_rejected(
+                    message.match_index if hint_matches else message.commit_index, message.round
+                )
         self._update_confirmed_round()
         self.maybe_commit(now)
         if self._raft.is_leader:  # Committing its own removal makes a leader step down.
             if source not in self._other_voters:
                 self._maybe_promote(now, source, progress)
-            self._maybe_send_append(now, source, progress, heartbeat=False)
+            self._maybe_send_append(now, source, progress)
             if self.transfer:
                 self._maybe_send_timeout_now()
 
@@ -441,7 +477,7 @@ class Leadership:
         self._announced_commit, self._commit_announced_at = commit_index, now
         for server, progress in self.followers.items():
             if several and not progress.is_spare:
-                self._maybe_send_append(now, server, progress, heartbeat=True)
+                self._send_heartbeat(server, progress)
 
     def _maybe_promote(self, now: float, server: int, progress: Progress) -> None:
         """Promote a learner that has nearly caught up, unless another membership change is in progress."""
@@ -469,85 +505,102 @@ class Leadership:
             self._maybe_send_snapshot(now, source, progress)
 
     def _maybe_send_snapshot(self, now: float, server: int, progress: Progress) -> None:
-        """Start a snapshot transfer once a suitable snapshot exists, or resend the chunk of one that has stalled."""
+        """Start a snapshot transfer once a suitable snapshot exists, unless one is in progress."""
         raft = self._raft
         if progress.format < self.format:
             return
         if not progress.run_id or (progress.damaged and raft.state not in ESTABLISHED):
             # A snapshot is addressed to a run id, and a `ReplicaDamaged` entry must wait for this term's first commit.
             return
-        if progress.snapshot is None:
-            if progress.damaged and not progress.rebuild_min_index:
-                if server not in raft.log.configuration.voters:
-                    progress.rebuild_min_index = raft.log.commit_index
-                else:
-                    # The voter may have acknowledged any entry so far. Committing one more without it ensures that
-                    # the snapshot gives them all back.
-                    progress.rebuild_min_index = raft.log.last_index + 1
-                    raft.propose(now, entries.ReplicaDamaged(server, progress.run_id))
-            assert raft.state_machine is not None
-            if progress.damaged and progress.rebuild_min_index > raft.state_machine.applied_index:
-                return
-            progress.snapshot = SnapshotTransfer(raft.state_machine.applied_index, raft.state_machine.take_snapshot())
-            progress.is_catching_up = True
-            self._encode_snapshot_slice(server, progress, progress.snapshot)
-        elif progress.snapshot.encoding.is_done and progress.snapshot.idle_heartbeats >= RESEND_AFTER_HEARTBEATS:
-            self._send_snapshot_chunk(server, progress, progress.snapshot)
+        if progress.snapshot:
+            return
+        if progress.damaged and not progress.rebuild_min_index:
+            if server not in raft.log.configuration.voters:
+                progress.rebuild_min_index = raft.log.commit_index
+            else:
+                # The voter may have acknowledged any entry so far. Committing one more without it ensures that the
+                # snapshot gives them all back.
+                progress.rebuild_min_index = raft.log.last_index + 1
+                raft.propose(now, entries.ReplicaDamaged(server, progress.run_id))
+        assert raft.state_machine is not None
+        if progress.damaged and progress.rebuild_min_index > raft.state_machine.applied_index:
+            return
+        progress.snapshot = SnapshotTransfer(raft.state_machine.applied_index, raft.state_machine.take_snapshot())
+        progress.is_catching_up = True
+        self._encode_snapshot_slice(now, server, progress, progress.snapshot)
 
-    def limit_compaction(self, index: int, max_lag_bytes: int) -> int:
-        """Return how far up to `index` the log may be compacted, without a follower needing a second snapshot.
-
-        A follower that lags by more than `max_lag_bytes` is not waited for.
-        """
-        log, limit = self._raft.log, index
+    def limit_compaction(self, now: float, index: int, snapshot_bytes: int) -> int:
+        """Return how far up to `index` the log may be compacted, without a follower needing a second snapshot."""
+        log = self._raft.log
+        limit = index
         for progress in self.followers.values():
             if not progress.is_catching_up:
                 continue
             reached = progress.snapshot.index if progress.snapshot else progress.match_index
-            if log.base.index <= reached < index and log.committed_bytes_after(reached) <= max_lag_bytes:
+            if log.base.index <= reached < index and self._is_worth_keeping(now, reached, snapshot_bytes):
                 limit = min(limit, reached)
             elif not progress.snapshot:
                 progress.is_catching_up = False
         return limit
 
-    def work_on_snapshots(self) -> None:
+    def _is_worth_keeping(self, now: float, index: int, snapshot_bytes: int) -> bool:
+        """Whether to keep the entries after `index` for a follower, instead of sending it another snapshot."""
+        settings = self._raft.settings
+        lag_bytes = self._raft.log.committed_bytes_after(index)
+        if lag_bytes <= 2 * snapshot_bytes:
+            return True
+        if lag_bytes > settings.max_catch_up_bytes:
+            return False
+        # A follower that has lagged for long is on a slow line, where the smaller snapshot saves much time.
+        return self._age_seconds(now, index + 1) <= settings.max_catch_up_seconds
+
+    def work_on_snapshots(self, now: float) -> None:
         """Encode a slice of each snapshot that a follower is waiting for."""
         for server, progress in self.followers.items():
             if progress.snapshot and not progress.snapshot.encoding.is_done:
-                self._encode_snapshot_slice(server, progress, progress.snapshot)
+                self._encode_snapshot_slice(now, server, progress, progress.snapshot)
 
-    def _encode_snapshot_slice(self, server: int, progress: Progress, snapshot: SnapshotTransfer) -> None:
+    def _encode_snapshot_slice(self, now: float, server: int, progress: Progress, snapshot: SnapshotTransfer) -> None:
         if snapshot.encoding.advance(self._raft.settings.slice_bytes):
-            self._send_snapshot_chunk(server, progress, snapshot)
+            self._send_snapshot_chunks(now, server, progress, snapshot)
         else:
             self._raft.has_snapshot_work = True
 
-    def _send_snapshot_chunk(self, server: int, progress: Progress, snapshot: SnapshotTransfer) -> None:
-        raft, record = self._raft, snapshot.encoding.result
-        snapshot.idle_heartbeats = 0
-        data, size = record[snapshot.offset : snapshot.offset + raft.settings.snapshot_chunk_bytes], len(record)
+    def _send_snapshot_chunks(self, now: float, server: int, progress: Progress, snapshot: SnapshotTransfer) -> None:
+        """Send the next chunks, as far as flow control allows."""
+        settings = self._raft.settings
+        record = snapshot.encoding.result
+        share = progress.window.size(now, settings) // MAX_INFLIGHT_CHUNKS
+        chunk_bytes = min(share, settings.snapshot_chunk_bytes)
+        while (offset := snapshot.next_offset) < len(record) and len(snapshot.inflight) < MAX_INFLIGHT_CHUNKS:
+            data = record[offset : offset + chunk_bytes]
+            self._send_snapshot_chunk(server, progress, snapshot, data)
+            snapshot.inflight.append(InFlight(offset + len(data), len(data), self.round))
+
+    def _send_snapshot_chunk(self, server: int, progress: Progress, snapshot: SnapshotTransfer, data: bytes) -> None:
+        raft = self._raft
+        size = len(snapshot.encoding.result)
+        offset = snapshot.next_offset
         raft.send(
             server,
             peer_messages.InstallSnapshot(
-                raft.generation, self.term, progress.run_id, self.round, snapshot.index, size, snapshot.offset, data
+                raft.generation, self.term, progress.run_id, self.round, snapshot.index, size, offset, data
             ),
         )
 
     def handle_install_snapshot_response(
         self, now: float, source: int, message: peer_messages.InstallSnapshotResponse
     ) -> None:
-        """Send the next snapshot chunk."""
+        """Continue a snapshot transfer, from an earlier offset if the response shows a loss."""
         progress = self._accept_response(now, source, message)
         if progress is None or progress.snapshot is None or progress.snapshot.index != message.last_included_index:
             return
         snapshot = progress.snapshot
         if not snapshot.encoding.is_done:
             return  # This responds to an earlier transfer.
-        # An unchanged offset may be a duplicate response, and answering it would double every later chunk. If the chunk
-        # was lost instead, `_maybe_send_snapshot` resends it.
-        if message.offset != snapshot.offset and message.offset < len(snapshot.encoding.result):
-            snapshot.offset = message.offset
-            self._send_snapshot_chunk(source, progress, snapshot)
+        if size := snapshot.on_response(message.offset, message.round, self.round):
+            progress.window.on_acknowledged(now, size, self._raft.settings, write_seconds=None)
+        self._send_snapshot_chunks(now, source, progress, snapshot)
 
     # --- reads ---
 

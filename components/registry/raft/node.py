@@ -141,7 +141,7 @@ class Raft:
         self.has_snapshot_work = False
         incoming = self._incoming_snapshot
         if self.leadership:
-            self.leadership.work_on_snapshots()
+            self.leadership.work_on_snapshots(now)
         elif incoming is None or not incoming.is_complete or incoming.decoding.is_done:
             return
         elif not incoming.decoding.advance(self.settings.slice_bytes):

@@ -63,7 +63,10 @@ class RequestVoteResponse(Message, frozen=True, tag="VoteGiven"):
 
 
 class AppendEntries(Message, frozen=True, tag="Append"):
-    """Replicates the encoded entries that follow `prev_log_index`, or is a heartbeat if there are none (thesis 3.5).
+    """Replicates the encoded entries that follow `prev_log_index` (thesis 3.5).
+
+    Without entries it is a heartbeat or a loss check, which `leader.py` defines. The recipient treats both alike, and
+    `is_heartbeat` only lets the message overtake others on its way.
 
     `prev_log_digest` takes the place of the paper's prevLogTerm. The response echoes the heartbeat `round`, which
     confirms leadership for reads. `phase` and `writable` describe the leader. `acknowledged_index` is the highest
@@ -82,6 +85,12 @@ class AppendEntries(Message, frozen=True, tag="Append"):
     writable: bool = False
     acknowledged_index: int = field(name="held", default=0)
     upgraded_servers: tuple[int, ...] = field(name="upgraded", default=())
+    is_heartbeat: bool = field(name="beat", default=False)
+
+    @property
+    def topic_label(self) -> str:
+        """`heartbeat`, which is urgent, or `append`, which keeps its order."""
+        return "heartbeat" if self.is_heartbeat else "append"
 
 
 class AppendEntriesResponse(Message, frozen=True, tag="Appended"):
@@ -119,7 +128,7 @@ class InstallSnapshot(Message, frozen=True, tag="Part"):
     """The chunk at `offset` of a snapshot of `size` bytes, for the recipient's run `run_id` (thesis 5.1).
 
     The paper's lastIncludedTerm is in the snapshot's own header. `size` replaces its `done` flag: the last chunk is the
-    one that reaches it.
+    one that reaches it. A chunk without data is a loss check.
     """
 
     generation: int = field(name="gen")

@@ -164,6 +164,9 @@ def _describe_server(now: float, raft: Raft, number: int) -> ServerStatus:
         outdated = True
     if leadership and leadership.format == BASE_FORMAT and state == "offline" and number in raft.upgraded_servers:
         outdated = False  # The first lease need not wait for this server.
+    far_behind: Maybe[bool] = UNSET
+    if leadership and state == "follower" and leadership.is_far_behind(now, number):
+        far_behind = True
     return ServerStatus(
         number,
         state,
@@ -173,6 +176,7 @@ def _describe_server(now: float, raft: Raft, number: int) -> ServerStatus:
         outdated=outdated,
         disk_full=disk_full_reason or UNSET,
         write_seconds=UNSET if write_seconds is None else round(write_seconds, 6),
+        far_behind=far_behind,
     )
 
 

@@ -47,16 +47,17 @@ def transaction_entry(request: Transact) -> tuple[Transaction, int]:
     return Transaction(request.id, compare, then, otherwise, request.system, request.since), size
 
 
-def leased_transaction_entry(request: LeasedTransact) -> LeasedTransaction:
-    """Return the entry of a transaction that attaches keys to leases. Raises like `transaction_entry`."""
-    entry, _ = transaction_entry(request)
+def leased_transaction_entry(request: LeasedTransact) -> tuple[LeasedTransaction, int]:
+    """Return the entry and size of a transaction that attaches keys to leases. Raises like `transaction_entry`."""
+    entry, size = transaction_entry(request)
     then, otherwise = (
         tuple((operation.key, operation.lease) for operation in branch if operation.lease is not None)
         for branch in (request.then, request.otherwise)
     )
-    return LeasedTransaction(
+    body = LeasedTransaction(
         entry.id, entry.compare, entry.then, entry.otherwise, entry.system, entry.since, then, otherwise
     )
+    return body, size
 
 
 def _pack_branch(operations: tuple[Operation, ...]) -> tuple[PackedOperations, int]:

@@ -3,6 +3,10 @@
 A direct link saves two broker hops and needs no configuration. Each server listens on its node's port + 2, announces
 that through the brokers (`DirectEndpoints`) and authenticates with the node's key. Any failure falls back to the
 brokers and is not reported to Raft, which tolerates the resulting loss, duplication and reordering.
+
+Heartbeats, votes and responses are small and valid in any order, so they use the brokers once the direct link falls
+silent. Appends stay on it for as long as it is up. A silent link may only be slow, and an append that overtook the
+others would make Raft send them again over the same line.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ import msgspec
 
 from ....bus import codec
 from ....bus.counters import TrafficCounters
-from ....bus.machine import Send
+from ....bus.machine import Message, Send
 from ....bus.messages import CUT_TOPIC, REFUSED_TOPIC, TAP_TOPIC, Header, Kind, NodeInfo, Peer, Role
 from ....bus.peers.direct_links import DirectLinks
 from ....bus.peers.endpoints import count_malformed
@@ -38,7 +42,7 @@ from ....config.node_labels import NodeNames
 from ....errors import CoveyError, KeyMismatch, Malformed, UsageError
 from ...interfaces.registry import DirectLink
 from ..messages import SERVICE
-from ..raft.peer_messages import DirectEndpoints, InstallSnapshot, PeerMessage
+from ..raft.peer_messages import AppendEntries, DirectEndpoints, InstallSnapshot, PeerMessage
 
 log = logging.getLogger(__name__)
 
@@ -155,7 +159,7 @@ class PeerTransport:
         number, message = effect.to.node, effect.message
         if self._direct is None or type(message) not in _DIRECT_MESSAGES:
             self._outbox.put(effect)
-        elif self._direct.ready(number):
+        elif _takes_direct_link(self._direct, number, message):
             self._send_direct(self._direct, number, message, effect.cause)
             if self._announced_endpoints.get(number, self._direct.endpoints) != self._direct.endpoints:
                 self._announce_endpoints(effect, number, self._direct)
@@ -210,7 +214,7 @@ class PeerTransport:
         stats = self._stats[number]
         body, compressed = compress(_encode(message))
         header_frame = _encode_header(
-            self._node.cluster_id, self._node.number, number, str(message.__struct_config__.tag), compressed, cause
+            self._node.cluster_id, self._node.number, number, message.topic_label, compressed, cause
         )
         try:
             direct.send(number, [header_frame, body])
@@ -289,14 +293,20 @@ class PeerTransport:
             await self._bus.publish(REFUSED_TOPIC, body)
 
 
+def _takes_direct_link(direct: DirectLinks, number: int, message: Message) -> bool:
+    if isinstance(message, AppendEntries) and not message.is_heartbeat:
+        return direct.is_up(number)
+    return direct.ready(number)
+
+
 @lru_cache(maxsize=64)
-def _encode_header(cluster: str, source: int, to: int, kind: str, compressed: bool, cause: str) -> bytes:
+def _encode_header(cluster: str, source: int, to: int, label: str, compressed: bool, cause: str) -> bytes:
     """Return a message's header frame. It is cached because consecutive messages usually have the same one."""
     header = Header(
         Kind.REQUEST,
         source=f"{SERVICE}@{source}",
         destination=f"{SERVICE}@{to}",
-        topic=f"{SERVICE}.message.{kind.lower()}",
+        topic=f"{SERVICE}.message.{label}",
         cluster=cluster,
         role=Role.COMPONENT,
         compressed=compressed,

@@ -84,8 +84,10 @@ def test_a_delayed_snapshot_removes_no_acknowledged_entry() -> None:
     sim.put(1, "y" * 4000)
     acknowledged = sim.put(1, "precious")
     sim.cuts = set()
-    sim.step(1, messages.PeerDown(3))
-    sim.send_heartbeat(1)  # Everything that server 3 lacks is in flight.
+    sim.send_heartbeat(1)
+    sim.deliver(1, 3, at=-1)  # Server 3 rejects the loss check.
+    sim.drop(1, 3)
+    sim.deliver(3, 1)  # Everything that it lacks is now in flight.
     sim.deliver(1, 2)
     sim.deliver(2, 1)  # This causes a second snapshot, and the log is trimmed.
     sim.put(1, "z", key="/app/z")  # The snapshot is therefore sent after those entries.

@@ -125,14 +125,17 @@ class Server:
             leadership = raft.leadership = object.__new__(Leadership)
             leadership.__dict__.update(old.leadership.__dict__)
             leadership._raft = raft
-            leadership.followers = {number: structs.replace(item) for number, item in leadership.followers.items()}
+            leadership.followers = {
+                number: structs.replace(item, inflight=list(item.inflight), window=structs.replace(item.window))
+                for number, item in leadership.followers.items()
+            }
         return raft
 
     def _key(self) -> tuple[Any, ...]:
         """Return the part of the state that affects future behaviour."""
         raft = self.raft
         leadership = raft.leadership and tuple(
-            (item.next_index, item.match_index, item.probing, item.inflight)
+            (item.next_index, item.match_index, item.probing, tuple(item.inflight))
             for item in raft.leadership.followers.values()
         )
         log = raft.log
@@ -382,7 +385,7 @@ class Explorer:
         self.steps += 1
         if raft.leadership:
             for item in raft.leadership.followers.values():
-                item.last_response_at = item.idle_heartbeats = 0
+                item.last_response_at = 0
         raft.election.leader_seen_at, raft.election.deadline = float("-inf"), 0.0
         return Server(raft, disk), sent
 

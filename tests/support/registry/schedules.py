@@ -254,10 +254,11 @@ def leader_commit_beyond_the_match() -> None:
     sim.deliver(3, 2, peer_messages.AppendEntries)
     # The append is rejected, so the leader sends earlier entries.
     sim.deliver(2, 3, peer_messages.AppendEntriesResponse)
+    probe = sim.intercept(3, 2, peer_messages.AppendEntries, at=-1)
     sim.drop(3, 2)
-    sim.send_heartbeat(3)
-    item = sim.deliver(3, 2, peer_messages.AppendEntries)
-    assert item.message.leader_commit > common_index and not item.message.entries, item
+    assert probe.message.leader_commit > common_index == probe.message.prev_log_index, probe
+    # Without its entries, the probe is the heartbeat that a leader of release 0.5.0 sends next.
+    sim.inject(probe._replace(message=replace(probe.message, entries=())))
     assert sim.commit_index(2) == common_index
     sim.heal_and_settle()
     assert sim.value() == "is"

@@ -8,6 +8,8 @@ PYTHONPATH=tests python -m support.registry.storm --merge DIRECTORY
 
 from __future__ import annotations
 
+import dataclasses
+import itertools
 import multiprocessing
 import os
 import sys
@@ -17,8 +19,11 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from covey.bus.machine import Message
+from covey.bus.sim.line import Line
 from covey.bus.sim.linearizability import NotLinearizable
 from covey.bus.sim.simulation import Link
+from covey.bus.transport.priorities import is_urgent
 
 from support.registry.cluster import CLIENT_NODES, SETTINGS, RegistryCluster, with_tiny_slices
 from support.registry.nemesis import PROFILES, RegistryNemesis
@@ -50,6 +55,8 @@ def run_simulation(
     cluster = RegistryCluster(
         seed, size, spares, link=link, settings=settings, generation=generation, old=old, **machines
     )
+    if seed % 5 == 2:
+        _slow_down_links(cluster, link, is_paced=seed % 2 == 0)
     clients = random.sample(
         [*cluster.server_nodes, *CLIENT_NODES, CLIENT_NODES[0], CLIENT_NODES[1]], min(4, len(cluster.server_nodes) + 2)
     )
@@ -82,6 +89,16 @@ def run_simulation(
     return cluster
 
 
+def _slow_down_links(cluster: RegistryCluster, link: Link, is_paced: bool) -> None:
+    """Give the links between the servers a rate at which a few messages make a queue."""
+
+    def overtakes(message: Message) -> bool:
+        return is_paced and is_urgent(f"registry.message.{message.topic_label}")
+
+    for source, target in itertools.permutations(cluster.server_nodes, 2):
+        cluster.world.set_link(source, target, dataclasses.replace(link, line=Line(30_000, overtakes)))
+
+
 def _stress_settings(random: Random) -> Any:
     """Return settings that make rare events common: evicted outcomes, tiny messages and frequent snapshots."""
     from msgspec.structs import replace
@@ -93,6 +110,7 @@ def _stress_settings(random: Random) -> Any:
         append_bytes=random.choice([150, 700]),
         snapshot_chunk_bytes=random.choice([300, 4000]),
         max_history_revisions=random.choice([15, 150]),
+        min_window_bytes=random.choice([100, SETTINGS.min_window_bytes]),
     )
 
 

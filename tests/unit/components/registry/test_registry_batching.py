@@ -17,7 +17,7 @@ BATCH_SIZE = 32
 
 
 def stepper_with_leader() -> Stepper:
-    sim = Stepper(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20))
+    sim = Stepper(3, settings=msgspec.structs.replace(SETTINGS, append_bytes=1 << 20, min_window_bytes=1 << 20))
     sim.establish_leader(1)
     return sim
 

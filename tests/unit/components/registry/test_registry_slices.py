@@ -267,7 +267,7 @@ def _write_and_run(sim: Stepper, rounds: int) -> None:
 
 def _start_slow_rebuild(**settings: int) -> Stepper:
     """Damage replica 3. The log grows by several snapshot intervals while a snapshot is sent to it."""
-    slow = replace(SETTINGS, append_bytes=4000, snapshot_interval_bytes=1, snapshot_chunk_bytes=1000, **settings)
+    slow = replace(SETTINGS, append_bytes=4000, snapshot_interval_bytes=1, snapshot_chunk_bytes=125, **settings)
     sim = Stepper(3, settings=slow)
     sim.establish_leader(1)
     _write_and_run(sim, 40)
