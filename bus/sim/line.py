@@ -49,9 +49,7 @@ class Line:
         self.queued_bytes = 0
         self.peak_queued_bytes = 0
         self._is_urgent = is_urgent
-        self._queues: dict[
-            tuple[int, int], _Queue
-        ] = {}  # Of the links with messages, in the order of their turns.
+        self._queues: dict[tuple[int, int], _Queue] = {}  # Of the links with messages, in the order of their turns.
 
     def __repr__(self) -> str:
         return f"Line({self.bytes_per_second:g})"

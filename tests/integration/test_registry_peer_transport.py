@@ -138,7 +138,23 @@ async def test_a_burst_of_messages_arrives_complete_and_in_order() -> None:
         for message in sent:
             second.send(message, "c" * 200)
         await wait_until(lambda: len(first.received) == len(sent))
-        assert [message for _, message, _ in first.received] == sent and second.link_state()["lost"] == 0
+        received = [message for _, message, _ in first.received]
+        # Votes and appends have different priorities, so each kind keeps only its own order.
+        assert sorted(received, key=lambda message: isinstance(message, AppendEntries)) == sent
+        assert second.link_state()["lost"] == 0
+
+
+async def test_only_urgent_messages_leave_a_direct_link_that_is_up_but_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running(Server(1), Server(2)) as (first, second):
+        await connect_directly(first, second)
+        monkeypatch.setattr("covey.bus.peers.direct_links.READY_SECONDS", -1.0)
+        append = AppendEntries(0, 1, 1, 3, b"", 3, (b"entry",))
+        loss_check = AppendEntries(0, 1, 2, 4, b"", 3)
+        for message in (append, loss_check, AppendEntries(0, 1, 2, 3, b"", 3, is_heartbeat=True), pre_vote(1)):
+            first.send(message)
+        await wait_until(lambda: len(first.bus.sent) + len(second.received) == 4)
+        assert first.bus.message_types() == ["heartbeat", "prevoteasked"]
+        assert [message for _, message, _ in second.received] == [append, loss_check]
 
 
 async def test_other_messages_use_the_brokers_and_a_full_link_drops(

@@ -9,8 +9,8 @@ Entries go at once only to as many followers as a quorum needs. The others are s
 On a slow line an append can take many seconds, so no timer can tell whether it was lost. Two empty messages take the
 place of such a timer:
 
-- A *heartbeat* refers only to what the follower has acknowledged. It is therefore valid when it overtakes the appends in
-  flight, and leadership never waits for them.
+- A *heartbeat* refers only to what the follower has acknowledged. It is therefore valid when it overtakes the appends
+  in flight, and leadership never waits for them.
 - A *loss check* refers to the last entry or snapshot byte that was sent, and travels behind it. If the follower lacks
   that when the check arrives, it was lost and is sent again. Otherwise the response replaces any lost acknowledgement.
 

@@ -251,8 +251,8 @@ def leader_commit_beyond_the_match() -> None:
     sim = Stepper(5)
     common_index = _create_conflicting_tail(sim)
     sim.send_heartbeat(3)
-    sim.deliver(3, 2, peer_messages.AppendEntries)
-    # The append is rejected, so the leader sends earlier entries.
+    sim.deliver(3, 2, peer_messages.AppendEntries, at=-1)
+    # The loss check is rejected, so the leader sends earlier entries.
     sim.deliver(2, 3, peer_messages.AppendEntriesResponse)
     probe = sim.intercept(3, 2, peer_messages.AppendEntries, at=-1)
     sim.drop(3, 2)
