@@ -196,6 +196,7 @@ def test_registry_status_names_the_nodes(covey, bus) -> None:
         (1, [OFFLINE, OFFLINE], "too many servers have failed (2 offline); 1 must recover"),
         (1, [OFFLINE], "no more server failures (1 offline)"),
         (1, [server_status(2, disk_full="no space")], "no more server failures (1 with a full disk)"),
+        (1, [server_status(2, far_behind=True)], "no more server failures (1 far behind)"),
         (1, [OFFLINE | {"voter": False}], "1 server failure"),
         (2, [OFFLINE], "1 more server failure (1 offline)"),
         (2, [OFFLINE, DAMAGED], "no more server failures (1 offline and 1 damaged)"),

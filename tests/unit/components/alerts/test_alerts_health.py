@@ -199,6 +199,13 @@ def test_the_manuals_examples_are_valid_and_each_built_in_condition_is_listed() 
     assert [name for name in BUILT_IN_CONDITIONS if f"\n| `{name}` |" not in page] == []
 
 
+def test_a_server_that_is_far_behind_counts_as_failed() -> None:
+    summary = registry_summary(servers=[server_status(3, far_behind=True)], tolerates=1)
+    (row,) = registry_listing(msgspec.convert(summary, RegistrySummary), {3: "n3"}).rows
+    assert row.values is not None
+    assert (row.values["Reason"], row.values["FailuresTolerated"]) == ("n3 is far behind", 0)
+
+
 def test_the_registry_names_its_failed_servers() -> None:
     servers = [server_status(2, "offline"), server_status(3, disk_full="no space")]
     registry = msgspec.convert(registry_summary(servers=servers, writable=False), RegistrySummary)

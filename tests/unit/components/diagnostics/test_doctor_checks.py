@@ -256,6 +256,12 @@ def test_the_hint_for_a_lost_quorum_depends_on_its_cause(third: dict[str, str], 
     assert finding.hint.startswith(hint)
 
 
+def test_a_server_that_is_far_behind_is_named() -> None:
+    status = registry(servers=[server_status(1, "primary"), server_status(2), server_status(3, far_behind=True)])
+    (finding,) = run_doctor(Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(),), {}, status))
+    assert finding.message == "the registry server of n3 is far behind"
+
+
 @pytest.mark.parametrize("quorate", [True, False])
 def test_a_slow_disk_is_named_and_the_network_is_not_blamed(quorate: bool) -> None:
     servers = [server_status(1, write_seconds=0.002), server_status(2, write_seconds=0.16), server_status(3)]
