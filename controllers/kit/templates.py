@@ -26,7 +26,7 @@ $package_data
 
 # covey is not on a package index, so uv must not look for it there.
 [tool.uv]
-override-dependencies = ["covey; sys_platform == 'never'"]
+override-dependencies = ["covey; python_version < '0'"]
 
 # Provides fixtures and makes the package discoverable during tests.
 [tool.pytest.ini_options]
