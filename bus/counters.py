@@ -44,6 +44,37 @@ class LinkStatus(Counters):
     node_name: str | msgspec.UnsetType = msgspec.UNSET
 
 
+class TopicShare(msgspec.Struct, frozen=True):
+    """A topic's share of the recent bytes on a link. `events` tells events from calls."""
+
+    topic: str
+    events: bool
+    share: float
+
+
+class LinkLoad(msgspec.Struct):
+    """One direction of all connections that the service `owner` has between two nodes. None means unknown.
+
+    `direction` is `out` or `in`, as the reporting node sees it. Only the sender knows `loss`, which is the share of
+    packets lost in the last minute, and the queue, whose oldest message has waited for `queue_seconds`.
+    """
+
+    owner: str
+    direction: str
+    from_node: int
+    to_node: int
+    bytes_per_second: int
+    rtt_seconds: float | None = None
+    loss: float | None = None
+    lossy: bool | None = None
+    queue_bytes: int | None = None
+    queue_seconds: float | None = None
+    congested: bool | None = None
+    topics: list[TopicShare] = []
+    from_node_name: str | msgspec.UnsetType = msgspec.UNSET
+    to_node_name: str | msgspec.UnsetType = msgspec.UNSET
+
+
 class TrafficCounters(msgspec.Struct, frozen=True):
     """What a service has sent and received on a network since it started."""
 

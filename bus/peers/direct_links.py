@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -20,6 +20,7 @@ import msgspec
 
 from ...errors import CoveyError, Malformed, UsageError
 from .. import codec
+from ..counters import LinkLoad
 from ..messages import HELLO, Header, Hello, Kind, NodeInfo, Peer, SubnetRoute
 from ..timers import call_aligned
 from ..transport.keys import Keys
@@ -28,6 +29,7 @@ from ..transport.trust import Refusal
 from .authorization import Authorizer
 from .endpoints import LinkKey, count_malformed
 from .inbound import InboundLinks
+from .link_meter import Connected, LinkMeter
 from .outbound import Links, endpoint, parse_endpoint
 
 READY_SECONDS = 0.5
@@ -86,6 +88,8 @@ class DirectLinks:
         self.port = port
         self._listen_error: CoveyError | None = None
         self.traffic = Traffic()
+        self._meter = LinkMeter(service, self._loop.time(), self._list_connected)
+        self._topic = f"{service}.message"
         self._outbound_links = Links(
             addresses,
             self._find_peer,
@@ -187,6 +191,11 @@ class DirectLinks:
             self._outbound_links.send(number, Kind.REQUEST, frames, self._service)
         else:
             self._inbound.send(self._inbound_sessions.get(number, b""), Kind.REQUEST, frames, self._service)
+        self._meter.count(number, "out", self._topic, Kind.REQUEST, len(frames[0]) + len(frames[1]))
+
+    def loads(self, peer: int) -> list[LinkLoad]:
+        """Return the load of the link with a node, or of all links if `peer` is 0."""
+        return self._meter.loads(self._loop.time(), self.local_node.number, peer)
 
     def state(self, number: int) -> dict[str, Any]:
         """Return the `session.Counters` of the session with a node, if there is one."""
@@ -232,7 +241,7 @@ class DirectLinks:
             return
         if header.kind is not Kind.CONTROL:
             if key in self._verified:
-                self._count_received(self._outbound_links.host(key), frames)
+                self._count_received(key, self._outbound_links.host(key), frames)
                 self._on_message(key, header, frames[1])
             return
         node = self._decode_hello(header, frames[1])
@@ -264,7 +273,7 @@ class DirectLinks:
         elif number is None:
             self.counters["refused_stranger"] += 1
         elif not self._end_if_impostor(key, number, public_key):
-            self._count_received(self._inbound.host(key), frames)
+            self._count_received(number, self._inbound.host(key), frames)
             self._on_message(number, header, frames[1])
 
     def _handle_inbound_hello(self, key: bytes, node: NodeInfo, public_key: str | None) -> None:
@@ -297,10 +306,19 @@ class DirectLinks:
             del self._inbound_sessions[number]
             self._on_change(number, False, reason)
 
-    def _count_received(self, host: str, frames: list[bytes]) -> None:
-        self.traffic.received(host, self._service, len(frames[0]) + len(frames[1]))
+    def _count_received(self, number: int, host: str, frames: list[bytes]) -> None:
+        size = len(frames[0]) + len(frames[1])
+        self.traffic.received(host, self._service, size)
+        self._meter.count(number, "in", self._topic, Kind.REQUEST, size)
 
     # --- both directions ----------------------------------------------------------------------------------------
+
+    def _list_connected(self) -> Iterator[tuple[int, Connected]]:
+        """Yield the sessions for the meter, which counts each under its node's number."""
+        yield from self._outbound_links.connected()
+        for key, connected in self._inbound.connected():
+            if number := self._inbound_nodes.get(key):
+                yield number, connected._replace(key=number)
 
     def _decode_header(self, frames: list[bytes]) -> Header | None:
         try:
@@ -320,6 +338,7 @@ class DirectLinks:
 
     def _sweep(self) -> None:
         self._sweeper = call_aligned(SWEEP_SECONDS, self._sweep)
+        self._meter.sweep(self._loop.time())
         if self._authorizer:
             self._authorizer.sweep()
         if self._listen_error:

@@ -6,7 +6,7 @@ import asyncio
 import secrets
 import socket
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -25,6 +25,7 @@ from ..transport.trust import RateLimit
 from . import framing
 from .acceptor import Acceptor
 from .endpoints import count_malformed
+from .link_meter import Connected
 from .pacing import TcpPath
 from .session import ACK_DELAY_SECONDS, Closed, Deliver, Down, Effect, Transmit
 
@@ -156,6 +157,13 @@ class InboundLinks:
         """Return the loop time of a session's last message, or None if it has no connection."""
         inbound = self._acceptor.sessions.get(int.from_bytes(key, "big"))
         return inbound.session.last_heard_at if inbound and inbound.connection is not None else None
+
+    def connected(self) -> Iterator[tuple[bytes, Connected]]:
+        """Yield the sessions that have a connection, each with its key."""
+        for inbound in self._acceptor.sessions.values():
+            connection = self._connections.get(inbound.connection or b"")
+            if connection and connection.descriptor:
+                yield inbound.key, Connected(inbound.key, inbound.session, connection.descriptor)
 
     def state(self) -> dict[bytes, SessionStatus]:
         """Return each session's state and counters. `peer` is empty, since only the owner knows who has connected."""

@@ -11,7 +11,7 @@ import ipaddress
 import os
 import random
 from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -25,6 +25,7 @@ from ..transport.sockets import Context, new_context
 from ..transport.traffic import Traffic, host_of
 from .dialer import AdoptProbe, CloseProbe, Connect, Dialer, DialerEffect, Disconnect, OpenProbe, State
 from .endpoints import LinkKey, count_malformed, node_of, split_link_address
+from .link_meter import Connected
 from .session import ACK_DELAY_SECONDS, END_REJECTED, END_SHUTDOWN, Closed, Deliver, Down, Transmit, Up, parse_frame
 from .tcp_connection import TcpConnection
 
@@ -350,6 +351,14 @@ class Links:
         link = self.links.pop(key, None)
         if link:
             link.perform(link.dialer.stop(link._loop.time(), reason=reason))
+
+    def connected(self) -> Iterator[tuple[int, Connected]]:
+        """Yield the links to nodes that are up, each with the node's number."""
+        for key, link in self.links.items():
+            number = node_of(key)
+            descriptor = link._connection.descriptor if link._connection else None
+            if number and descriptor and link.dialer.up and link.dialer.session:
+                yield number, Connected(key, link.dialer.session, descriptor)
 
     def state(self) -> list[LinkStatus]:
         """Return each link's peer, state and counters."""

@@ -14,6 +14,7 @@ import zmq
 from ...errors import CoveyError
 from ..codec import MAX_BODY_BYTES
 from ..transport.dealer import Dealer, Failure
+from ..transport.descriptor import Descriptor
 from ..transport.sockets import TCP_OPTIONS, Context
 from ..transport.traffic import host_of
 from . import framing
@@ -71,19 +72,24 @@ class TcpConnection:
         if self._dealer:
             self._dealer.send(framing.pack(message, bool(self._curve)))
 
+    @property
+    def descriptor(self) -> Descriptor | None:
+        """The kernel's view of the connection, while it is established."""
+        return self._dealer.descriptor if self._dealer else None
+
     def transferring(self) -> bool:
         """Whether a large message is making progress."""
-        return bool(self._dealer and self._dealer.descriptor and self._dealer.descriptor.transferring())
+        return bool(self.descriptor and self.descriptor.transferring())
 
     def path(self) -> TcpPath:
         """Return what the kernel knows of the path to the peer."""
-        if self._dealer and self._dealer.descriptor:
-            return TcpPath(*self._dealer.descriptor.window_and_min_rtt())
+        if self.descriptor:
+            return TcpPath(*self.descriptor.window_and_min_rtt())
         return TcpPath()
 
     def is_delivered(self) -> bool:
         """See `Descriptor.is_delivered`."""
-        return bool(self._dealer and self._dealer.descriptor and self._dealer.descriptor.is_delivered())
+        return bool(self.descriptor and self.descriptor.is_delivered())
 
     def close(self) -> None:
         """Close without calling `on_state`. Queued messages may still leave for a moment."""

@@ -10,7 +10,7 @@ import itertools
 import logging
 import os
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -56,6 +56,7 @@ from ..peers.endpoints import (
 )
 from ..peers.inbound import InboundLinks
 from ..peers.join_port import JoinPort
+from ..peers.link_meter import Connected, LinkMeter
 from ..peers.outbound import Links, endpoint, parse_endpoint
 from ..timers import call_aligned
 from ..transport.inproc import listeners
@@ -128,6 +129,7 @@ class Broker:
                 settings.keys, settings.join_topics, self.router.counters, self._publish_refusal
             )
         self.traffic = Traffic()
+        self.meter = LinkMeter("bus", time.monotonic(), self._list_connected)
         self.links = Links(
             settings.adapters,
             self._find_peer,
@@ -336,7 +338,9 @@ class Broker:
         header = self._decode_header(frames)
         if header is None:
             return
-        self.traffic.received(self.inbound.host(key), service_of(header.topic), len(frames[0]) + len(frames[1]))
+        size = len(frames[0]) + len(frames[1])
+        self.traffic.received(self.inbound.host(key), service_of(header.topic), size)
+        self.meter.count(key, "in", header.topic, header.kind, size)
         if header.kind is CONTROL and header.topic == HELLO:
             hello = self._decode_hello(frames[1])
             if hello and hello.node and not self._end_if_impostor(key, public_key, hello.node.number):
@@ -375,7 +379,9 @@ class Broker:
         header = self._decode_header(frames)
         if header is None:
             return
-        self.traffic.received(self.links.host(key), service_of(header.topic), len(frames[0]) + len(frames[1]))
+        size = len(frames[0]) + len(frames[1])
+        self.traffic.received(self.links.host(key), service_of(header.topic), size)
+        self.meter.count(key, "in", header.topic, header.kind, size)
         if header.kind is CONTROL and header.topic == HELLO_WANTED:
             self.links.repeat_hello()
             return
@@ -506,11 +512,13 @@ class Broker:
                     send_local(key, output.frame, output.body, output.update)
                 elif port == "peer":
                     self.inbound.send(key, output.kind, [output.frame, output.body], service_of(output.topic))
+                    self.meter.count(key, "out", output.topic, output.kind, len(output.frame) + len(output.body))
                 elif port == "join":
                     if self.join_port:
                         self.join_port.send(key, output.kind, output.frame, output.body)
                 else:
                     self.links.send(key, output.kind, [output.frame, output.body], service_of(output.topic))
+                    self.meter.count(key, "out", output.topic, output.kind, len(output.frame) + len(output.body))
             except CoveyError as error:
                 follow_ups += self.router.handle_undeliverable(output, error)
         if follow_ups:
@@ -567,6 +575,13 @@ class Broker:
         self._outputs += self.router.remove_inbound_peer(key)
         self._flush()
 
+    def _list_connected(self) -> Iterator[tuple[int, Connected]]:
+        yield from self.links.connected()
+        for key, connected in self.inbound.connected():
+            peer = self.router.inbound_peers.get(key)
+            if peer and peer.node.number in self.router.peers:
+                yield peer.node.number, connected
+
     def _has_inbound_session(self, number: int) -> bool:
         return any(peer.node.number == number for peer in self.router.inbound_peers.values())
 
@@ -614,6 +629,7 @@ class Broker:
         self._outputs += self.router.sweep(now)
         self._flush()
         self._open_files.shortage(len(self.router.clients))  # This logs a shortage, even one caused by plain sockets.
+        self.meter.sweep(now)
         self.taps.sweep(now)
         self.recorder.compress_block()
         self.announce_taps()

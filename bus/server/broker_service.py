@@ -15,7 +15,7 @@ from .. import codec
 from ..capture.fetch_size import MAX_FETCH_BYTES
 from ..capture.record import TapState
 from ..capture.tap import Tap, TapOptions
-from ..counters import SessionStatus, TrafficCounters
+from ..counters import LinkLoad, SessionStatus, TrafficCounters
 from ..messages import CUT_TOPIC, TAPPED_TOPIC, NodeInfo, Peer, Role, SubnetRoute, Subscribe
 from ..peers.endpoints import add_to_counter
 from ..rpc.client import Client, connect
@@ -24,9 +24,18 @@ from ..rpc.service import Request, Seconds, verb
 from .broker import Broker, BrokerSettings
 from .fanout import check_topic
 from .grants import Grant
-from .interface import BrokerStatus, ClientStatus, LatencyHistogram, Side, SubscriptionList, TapAttached, TapBatch
+from .interface import (
+    BrokerStatus,
+    ClientStatus,
+    LatencyHistogram,
+    LinkBacklog,
+    Side,
+    SubscriptionList,
+    TapAttached,
+    TapBatch,
+)
 from .router import is_loss
-from .subscription_list import list_subscriptions
+from .subscription_list import list_link_backlogs, list_subscriptions
 
 MAX_RECORDS_PER_FETCH = 1000
 """Tap records in one response: about 200 KiB without payload."""
@@ -77,6 +86,16 @@ class BrokerService:
                 }
                 events.append({**metadata, "body": msgspec.Raw(bytes(item))})
         return events
+
+    @verb()
+    def links(self, *, peer: int = 0) -> list[LinkLoad]:
+        """Return the round trip, loss, throughput, queue and topics of the links with a node, or with each one."""
+        return self._broker.meter.loads(time.monotonic(), self._broker.router.node.number, peer)
+
+    @verb()
+    def link_backlogs(self) -> list[LinkBacklog]:
+        """Return the subscriptions of other nodes for which events wait on this one."""
+        return list(list_link_backlogs(self._broker))
 
     @verb()
     def traffic(self) -> list[TrafficCounters]:

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal, Protocol
 from msgspec import UNSET
 
 from ..capture.record import Record, TapCounters, TapState
-from ..counters import LinkStatus, SessionStatus, TrafficCounters
+from ..counters import LinkLoad, LinkStatus, SessionStatus, TrafficCounters
 from ..messages import NodeInfo, Peer, Role, SubnetRoute
 from ..rpc.interface import Interface
 from ..rpc.results import Maybe, Result, one_of
@@ -65,6 +65,7 @@ class BrokerStatus(Result, frozen=True, kw_only=True):
 
     `plain_subscribers` counts the SUB sockets on `events.sock`, `waiting` all pending requests, and `last_events` the
     retained events. `callers` are the nodes with an inbound session. `losses` are the counters of lost messages.
+    `covey bus status` fills in `link_loads`.
     """
 
     node: NodeInfo
@@ -80,6 +81,7 @@ class BrokerStatus(Result, frozen=True, kw_only=True):
     last_events_bytes: int
     counters: dict[str, int]
     losses: dict[str, int]
+    link_loads: Maybe[list[LinkLoad] | None] = UNSET
 
 
 class SubscriptionStatus(Result, frozen=True):
@@ -109,6 +111,14 @@ class SubscriptionList(Result, frozen=True):
     subscriptions: list[SubscriptionStatus]
     is_published: bool
     plain_subscribers: int
+
+
+class LinkBacklog(Result, frozen=True):
+    """The events that wait for the link to a node that has subscribed to `pattern`. None means unknown."""
+
+    node: int
+    pattern: str
+    events: int | None
 
 
 class LatencyHistogram(Result, frozen=True):
@@ -141,6 +151,8 @@ class BrokerMethods(Protocol):
 
     async def status(self) -> BrokerStatus: ...
     async def subscriptions(self, *, topic: str = ...) -> SubscriptionList: ...
+    async def links(self, *, peer: int = ...) -> list[LinkLoad]: ...
+    async def link_backlogs(self) -> list[LinkBacklog]: ...
     async def traffic(self) -> list[TrafficCounters]: ...
     async def latencies(self, *, side: Side = ...) -> dict[str, LatencyHistogram]: ...
     async def echo(self, *, data: bytes) -> bytes: ...

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterator
 
-from ..messages import BACKLOG, Role, topic_matches
+from ..messages import BACKLOG, Kind, Role, matching_patterns, topic_matches
 from ..peers.endpoints import LocalClient
 from .broker import Broker
-from .interface import SubscriptionList, SubscriptionStatus
+from .interface import LinkBacklog, SubscriptionList, SubscriptionStatus
 from .router import Router
 
 ANSWER_DELAYS = (0.005, 0.02, 0.075, 0.2, 0.7)
@@ -32,6 +33,24 @@ async def list_subscriptions(broker: Broker, topic: str) -> SubscriptionList:
         is_published=any(key[2] == topic for key in router.fanout.retained.events),
         plain_subscribers=broker.plain_subscribers,
     )
+
+
+def list_link_backlogs(broker: Broker) -> Iterator[LinkBacklog]:
+    """Yield the subscriptions of other nodes whose backlog on this node is not known to be empty."""
+    for key, connected in broker.inbound.connected():
+        peer = broker.router.inbound_peers.get(key)
+        if peer is None:
+            continue
+        waiting: Counter[str] = Counter()
+        for message in connected.session.backlog:
+            if message.header.kind is Kind.EVENT:
+                for pattern in matching_patterns(message.header.topic):
+                    waiting[pattern] += message.header.count
+        for _, pattern in peer.subscriptions:
+            if not connected.session.is_paced:
+                yield LinkBacklog(peer.node.number, pattern, None)
+            elif waiting[pattern]:
+                yield LinkBacklog(peer.node.number, pattern, waiting[pattern])
 
 
 def _describe(router: Router, client: LocalClient) -> Iterator[SubscriptionStatus]:

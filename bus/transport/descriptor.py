@@ -16,6 +16,7 @@ import struct
 import termios
 import weakref
 from contextlib import suppress
+from dataclasses import dataclass
 from time import monotonic
 
 from .sockets import ZERO_COPY_BYTES
@@ -26,12 +27,25 @@ BASELINE_SECONDS = 3.0
 _CREDENTIALS = struct.Struct("3i")
 _TCP_INFO = struct.Struct("120x2Q")  # tcpi_bytes_acked, tcpi_bytes_received
 _TCP_WINDOW = struct.Struct("16xI60xI64xI")  # tcpi_snd_mss, tcpi_snd_cwnd, tcpi_min_rtt
+# tcpi_rtt, tcpi_total_retrans, tcpi_bytes_acked, tcpi_bytes_received, tcpi_data_segs_out, tcpi_dsack_dups
+_TCP_STATISTICS = struct.Struct("68xI28xI16x2Q20xI56xI")
 
 # Unix sockets have no byte counters, but every read lowers the peek offset by its size: see socket(7).
 _SO_PEEK_OFF = 42
 _PEEK_START = 2**31 - 1
 
 _attached: weakref.WeakSet[Descriptor] = weakref.WeakSet()
+
+
+@dataclass(slots=True)
+class TcpStatistics:
+    """A connection's smoothed round trip and its counters. Bytes count as sent once they are acknowledged."""
+
+    rtt_seconds: float = 0.0
+    bytes_sent: int = 0
+    bytes_received: int = 0
+    packets_sent: int = 0
+    packets_lost: int = 0
 
 
 class Descriptor:
@@ -99,6 +113,17 @@ class Descriptor:
                 segment_bytes, segments, microseconds = _TCP_WINDOW.unpack(info)
                 return segment_bytes * segments, microseconds / 1e6
         return math.inf, 0.0
+
+    def statistics(self) -> TcpStatistics:
+        """Return what the kernel has measured on a TCP connection. What it does not report is 0."""
+        info = b""
+        if self._socket:
+            with suppress(OSError):
+                info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_STATISTICS.size)
+        fields = _TCP_STATISTICS.unpack(info.ljust(_TCP_STATISTICS.size, b"\0"))
+        microseconds, repeated, bytes_sent, bytes_received, packets_sent, duplicates = fields
+        # TCP also repeats a packet whose acknowledgement is only late. The peer then reports a duplicate.
+        return TcpStatistics(microseconds / 1e6, bytes_sent, bytes_received, packets_sent, repeated - duplicates)
 
     def is_delivered(self) -> bool:
         """Whether the peer's process has ever sent on this TCP connection, and its host has acknowledged every byte."""

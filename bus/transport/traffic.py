@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Collection, Mapping
+from functools import lru_cache
 
 from ..counters import TrafficCounters
 from ..messages import SubnetRoute
@@ -98,6 +99,7 @@ class Traffic:
         return route.network if route else UNKNOWN_NETWORK
 
 
+@lru_cache(maxsize=1024)
 def service_of(topic: str) -> str:
     """Return a topic's service, such as `registry` for `registry.put`, or "" for a control message."""
     service, dot, _ = topic.partition(".")
@@ -107,3 +109,8 @@ def service_of(topic: str) -> str:
 def host_of(address: str) -> str:
     """Return the host of `host:port`."""
     return address.rpartition(":")[0].strip("[]")
+
+
+def is_loopback(host: str) -> bool:
+    """Whether a host is a loopback address."""
+    return host == "::1" or host.removeprefix("::ffff:").startswith("127.")

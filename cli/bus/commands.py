@@ -14,6 +14,7 @@ from ..core.options import DURATION
 from ..core.output import Block, Fields, Table, to_plain
 from ..core.session import Session, run_query
 from ..tap.brokers import fetch_names
+from .links import fetch_named_loads, load_table
 from .services import list_services, render_services
 from .subscriptions import list_subscriptions, render_subscriptions
 
@@ -34,15 +35,21 @@ command = CommandGroup(
 def status(node: str | None) -> int:
     """Show a broker's clients, links, queues and counts of dropped or rejected messages.
 
+    The link load has the round trip, packet loss, throughput and queueing delay to and from each connected node, and
+    the topics that fill the link. It includes the registry's direct links.
+
     A client's queue counts the messages that it has not acknowledged, which it does in batches. For the events that it
     has yet to read, see `covey bus subscriptions`. `no_target` counts calls of absent services, as during a start.
     """
     labels = NodeLabels()
 
     async def request(session: Session) -> BrokerStatus:
+        from msgspec.structs import replace
+
         target = await node_number(session, node) if node else None
         labels.update(await fetch_names(session))
-        return await session.broker(node=target).status()
+        broker_status = await session.broker(node=target).status()
+        return replace(broker_status, link_loads=await fetch_named_loads(session, target, labels.names))
 
     return run_query(request, lambda data: _render_status(data, labels))
 
@@ -76,8 +83,9 @@ def subscriptions(topic: str, node: str, built_in: bool) -> int:
     """List the subscriptions in the cluster, or tell who would receive the events of TOPIC.
 
     A subscription covers the events that are published on its own node, unless it names another node or all. The
-    backlog counts the events that a client has yet to read. It is unknown if the client does not answer within a
-    second, as when its event loop is blocked, or does not use this release's Python library.
+    backlog counts the events that a client has yet to read, including those that wait for a link on the publisher's
+    node. It is unknown if the client does not answer within a second, as when its event loop is blocked, or does not
+    use this release's Python library.
     """
     if "*" in topic:
         raise click.UsageError("TOPIC is the topic of an event, not a pattern")
@@ -114,6 +122,9 @@ def _render_status(status: BrokerStatus, labels: NodeLabels) -> list[Block]:
         "",
         Fields([("inbound peers", [labels.node(number) for number in status.callers])]),
         *_table("inbound links", ("peer", *_LINK_HEADINGS), sessions),
+        "",
+        "link load:",
+        load_table(None if status.link_loads is UNSET else status.link_loads),
         *_fields("counters", other_counters),
         *(_fields("dropped or rejected", status.losses) if status.losses else ["", "no messages dropped or rejected"]),
     ]

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from ...config.node_labels import NodeLabels
 from ...config.suggestions import closest_match
+from ...errors import CoveyError
 from ..core.output import Block, Table, fields_of, one_line
 from ..core.session import Session
-from ..tap.brokers import Brokers, fetch_names
+from ..tap.brokers import TIMEOUT_SHARE, Brokers, fetch_names
 from ..tap.processes import is_built_in
 
 if TYPE_CHECKING:
-    from ...bus.server.interface import SubscriptionStatus
+    from ...bus.server.interface import LinkBacklog, SubscriptionStatus
 
 
 async def list_subscriptions(session: Session, node: str, topic: str, built_in: bool) -> list[dict[str, Any]]:
@@ -48,7 +50,42 @@ async def list_subscriptions(session: Session, node: str, topic: str, built_in: 
         if similar := closest_match(topic, sorted(patterns)):
             session.warnings.append(f"there is a subscription to the similar {similar!r}")
     rows.sort(key=lambda row: (row["builtin"], row["pattern"], row["node"], row["name"]))
-    return [row for row in rows if built_in or topic or not row["builtin"]]
+    rows = [row for row in rows if built_in or topic or not row["builtin"]]
+    await _add_link_backlogs(session, rows)
+    return rows
+
+
+async def _add_link_backlogs(session: Session, rows: list[dict[str, Any]]) -> None:
+    """Add the events that still wait on the publishers' nodes."""
+    import asyncio
+
+    backlogs: dict[int, list[LinkBacklog]] = {}
+
+    async def fetch(number: int) -> None:
+        broker = session.broker(node=number, timeout=session.remaining_seconds * TIMEOUT_SHARE)
+        with suppress(CoveyError):  # The node does not respond, or is older than 0.6.0.
+            backlogs[number] = await broker.link_backlogs()
+
+    await asyncio.gather(*map(fetch, {number for row in rows for number in _remote_publishers(row)}))
+    for row in rows:
+        counts = [_count_waiting(row, backlogs.get(number)) for number in _remote_publishers(row)]
+        known = sum(count or 0 for count in counts)
+        row["link_backlog"] = None if None in counts else known
+        if row["backlog"] is not None:
+            row["backlog"] += known
+
+
+def _remote_publishers(row: dict[str, Any]) -> set[int]:
+    return set(row["nodes"]) - {row["node"], *row["unreachable"]}
+
+
+def _count_waiting(row: dict[str, Any], backlogs: list[LinkBacklog] | None) -> int | None:
+    if backlogs is None:
+        return None
+    for backlog in backlogs:
+        if backlog.node == row["node"] and backlog.pattern == row["pattern"]:
+            return backlog.events
+    return 0
 
 
 def _explain_miss(entry: SubscriptionStatus, origins: Collection[int], labels: NodeLabels) -> str:
@@ -69,6 +106,16 @@ def _format_verdict(row: dict[str, Any]) -> str:
     return "partly" if row["receives_from"] else "no"
 
 
+def _format_backlog(row: dict[str, Any]) -> int | str:
+    if row["backlog"] is None:
+        return "unknown"
+    if row["link_backlog"] is None:
+        return f"{row['backlog']} (unknown on links)"
+    if row["link_backlog"]:
+        return f"{row['backlog']} ({row['link_backlog']} on links)"
+    return int(row["backlog"])
+
+
 def _format_lost(row: dict[str, Any]) -> str:
     return f"about {row['lost']}" if row["lost"] and not row["lost_is_exact"] else str(row["lost"])
 
@@ -79,7 +126,7 @@ def render_subscriptions(rows: list[dict[str, Any]], topic: str) -> list[Block]:
     lines = [
         [
             *(one_line(row["name"]), row["node_name"], row["pid"] or None, one_line(row["pattern"]), row["scope"]),
-            *("unknown" if row["backlog"] is None else row["backlog"], _format_lost(row)),
+            *(_format_backlog(row), _format_lost(row)),
             *([_format_verdict(row)] if topic else []),
         ]
         for row in rows

@@ -241,6 +241,9 @@ answers:
   bus.status: {node: {number: int, name: text, id: text, cluster_id: text, cluster_name: text, boot_id: text},
     security: {mode: curve|open, (key): text, <counter>: int}, callers: [int], waiting: int, last_events: int,
     last_events_bytes: int, (plain_subscribers): int, counters: {<what>: int}, losses: {<what>: int},
+    link_loads~: [&link_load {owner: bus|registry, direction: out|in, from_node: int, to_node: int, from_node_name: text,
+      to_node_name: text, bytes_per_second: int, rtt_seconds~: number, loss~: number, lossy~: bool, queue_bytes~: int,
+      queue_seconds~: number, congested~: bool, topics: [{topic: text, events: bool, share: number}]}],
     parties: [{name: text, services: [text], role: text, uid: int, pid: int, waiting: int, queue: int, queue_bytes: int,
       subscriptions: int, events_dropped: int}],
     (pools): [{service: text, balanced: bool, capacity: int, queued: int,
@@ -258,7 +261,7 @@ answers:
     nodes: [{<<: *served, node: int, name: text, queued: int, providers: [{client: text, pid~: int}]}]}]
   bus.subscriptions: [{name: text, node: int, node_name: text, client: text, services: [text], pid: int, builtin: bool,
     pattern: text, scope: text, nodes: [int], all_nodes: bool, unreachable: [int], backlog~: int, lost: int,
-    lost_is_exact: bool, (receives): bool, (reason): text, (published_on): [int], (receives_from): [int]}]
+    link_backlog~: int, lost_is_exact: bool, (receives): bool, (reason): text, (published_on): [int], (receives_from): [int]}]
   components: plugins:ComponentOverview
   call: any
   publish: {topic: text}
@@ -309,7 +312,7 @@ lines:
   network.traffic --watch: *traffic
   web: {url: text, listen: text, token~: text}
   log.show --follow: *line
-  top: {at: time, cluster~: text, state~: text, registry~: text,
+  top: {at: time, cluster~: text, state~: text, registry~: text, (link_loads)~: [*link_load],
     nodes: [{number: int, name: text, state: text, (health): down|unknown}],
     services: [{topic: text, rate: number, p50_ms~: number, p99_ms~: number, errors: int, unanswered: int}],
     resources: [{class: text, key: *values, attributes: *values, changed: [text]}]}

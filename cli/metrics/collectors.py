@@ -11,8 +11,10 @@ from typing import NamedTuple, TypeVar
 
 from msgspec import UNSET
 
+from ...bus.counters import LinkLoad
 from ...components.backups import SCHEDULES_PREFIX
 from ...components.backups.interface import call_backups
+from ...components.diagnostics.link_loads import fetch_own_loads
 from ...components.failover.interface import ROLES, STATES, call_failover
 from ...components.failover.model.messages import SERVICES
 from ...components.interfaces.health import ClusterStatus
@@ -33,6 +35,9 @@ DAEMON_TIMEOUT_SECONDS = 5.0
 
 COLLECTOR_TIMEOUT_SECONDS = 3.0
 """Time for the collectors, which then run concurrently. The sum stays below Prometheus's default timeout of 10 s."""
+
+BUSY_LINK_BYTES_PER_SECOND = 10_000
+"""Topics are exported only above this throughput. Those of an idle link change with every scrape."""
 
 PLUGIN_STATES = ("found", "running", "blocked", "failed", "incompatible")
 
@@ -86,6 +91,22 @@ def _add_node_status(samples: Samples, status: ClusterStatus) -> None:
     for state in sorted({*states, "online", "offline", "unknown"}):
         samples.add("covey_nodes", states[state], state)
     samples.add("covey_nodes_down", sum(node.health == "down" for node in status.nodes))
+
+
+def _add_link_load(samples: Samples, load: LinkLoad, names: dict[int, str]) -> None:
+    peer = load.to_node if load.direction == "out" else load.from_node
+    labels = (names.get(peer, str(peer)), load.owner)
+    samples.add("covey_link_throughput_bytes_per_second", load.bytes_per_second, *labels, load.direction)
+    if load.bytes_per_second > BUSY_LINK_BYTES_PER_SECOND:
+        # Events and calls can have the same topic, and a series must be unique.
+        for topic in sorted({each.topic for each in load.topics}):
+            share = sum(each.share for each in load.topics if each.topic == topic)
+            samples.add("covey_link_topic_ratio", share, *labels, load.direction, topic)
+    if load.direction == "out":
+        samples.add("covey_link_round_trip_seconds", load.rtt_seconds, *labels)
+        samples.add("covey_link_loss_ratio", load.loss, *labels)
+        samples.add("covey_link_queue_seconds", load.queue_seconds, *labels)
+        samples.add("covey_link_queue_bytes", load.queue_bytes, *labels)
 
 
 class _Scrape:
@@ -147,6 +168,9 @@ class _Scrape:
             samples.add_count("covey_request_seconds", row["count"], row["topic"])
         for kind, count in (await broker.status()).losses.items():
             samples.add("covey_bus_lost", count, kind)
+        names = self._status.node_names()
+        for load in await fetch_own_loads(self._session) or ():
+            _add_link_load(samples, load, names)
 
     async def _collect_network(self, samples: Samples) -> None:
         for row in await self._dcm.network_traffic():

@@ -29,7 +29,7 @@ _UPKEEP = {
 
 # These methods only read. They are routine in a trace that a component has begun.
 _CHECKS = {
-    "bus": ("latencies", "traffic"),
+    "bus": ("echo", "latencies", "links", "traffic"),
     "controller": ("discover", "next_page", "ping", "read", "revision"),
     "dcm": (
         *("cluster_status", "contributions", "controller_is_current", "doctor_report", "features", "health", "local"),
@@ -39,7 +39,7 @@ _CHECKS = {
     ),
     "failover": ("findings", "ls"),
     "liveness": ("paths", "seen", "status", "traffic"),
-    "registry": ("get", "ls", "status", "traffic"),
+    "registry": ("get", "links", "ls", "status", "traffic"),
     "resources": (
         *("class", "controllers", "declared", "declared_local", "findings", "health_alerts_local", "rollout_status"),
         *("undecided_local", "rollout_findings"),

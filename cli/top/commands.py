@@ -27,11 +27,13 @@ from .tables import render_sample
 @long_polls_option
 @routine_option
 def command(every: float, count: int | None, recording: str | None, long_polls: bool, routine: bool) -> int:
-    """Monitor cluster state and this node's requests and resource changes.
+    """Monitor cluster state and this node's requests, links and resource changes.
 
     Shows the request rate and latency of each RPC method since the previous sample. On a terminal, covey's routine
     requests and those of `top` itself are hidden unless they fail. Press `p` to pause, `/` to filter and `q` or Ctrl-C
     to quit.
+
+    The links to other nodes are shown as in `covey bus status`, with the events and calls that fill them.
 
     The interactive screen requires the library textual. Without it, or with --count,
     samples are printed as text, or as NDJSON in a pipe.

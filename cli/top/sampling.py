@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from ...errors import CoveyError
+from ..bus.links import fetch_named_loads
 from ..core.output import fields_of, timestamp
 from ..core.polling import polling
 from ..core.session import Session
@@ -68,6 +69,7 @@ class LiveSampler:
             "nodes": [{name: node[name] for name in NODE_FIELDS if name in node} for node in nodes],
             "services": request_rates(histograms, self._histograms, now - self._sampled_at) if self._sampled_at else [],
             "resources": await self._resources(),
+            "link_loads": await fetch_named_loads(self._session, None, status.node_names()),
         }
         self._histograms, self._sampled_at = histograms, now
         if not self._counts_own_listing:

@@ -14,6 +14,7 @@ from textual.events import Resize
 from textual.widgets import DataTable, Footer, Input, Static
 
 from ...errors import CoveyError
+from ..bus.links import LOAD_COLUMNS, load_rows
 from ..core.output import STYLES, format_cell, one_line, truncate
 from .sampling import Sample, SampleSource
 from .tables import REQUEST_COLUMNS, request_rows, routine_notes
@@ -29,13 +30,14 @@ PADDING = 2
 
 
 class Top(App[None]):
-    """Shows tables of nodes, requests and resources, highlighting changes."""
+    """Shows tables of nodes, requests, links and resources, highlighting changes."""
 
     CSS = f"""
     #head {{ height: 1; }}
     #above {{ height: 40%; }}
     #nodes {{ width: {NODES_WIDTH}; }}
     #services {{ width: 1fr; }}
+    #links {{ height: auto; max-height: 20%; }}
     #resources {{ height: 1fr; }}
     #above.narrow {{ layout: vertical; height: 65%; }}
     .narrow #nodes {{ width: 1fr; max-height: 6; }}
@@ -66,6 +68,7 @@ class Top(App[None]):
         with Horizontal(id="above"):
             yield DataTable(id="nodes", cursor_type="none")
             yield DataTable(id="services", cursor_type="none")
+        yield DataTable(id="links", cursor_type="none")
         yield DataTable(id="resources", cursor_type="none")
         yield Input(placeholder="Type a filter and press Enter", id="only")
         yield Footer()
@@ -73,6 +76,7 @@ class Top(App[None]):
     def on_mount(self) -> None:
         """Set up the tables and start sampling."""
         self._table("nodes").add_columns("node", "name", "state")
+        self._table("links").add_columns(*LOAD_COLUMNS)
         self._table("resources").add_columns("class", "key", "attributes")
         self._table("resources").focus()
         self.run_worker(self._sample_forever())
@@ -151,6 +155,9 @@ class Top(App[None]):
         self._fill("nodes", rows, filter_text="")
         routine = sample.get("routine", []) if self._filter_text else []
         self._fill_services(request_rows(sample["services"] + routine))
+        links = load_rows(sample.get("link_loads") or ())
+        self._table("links").display = bool(links)
+        self._fill("links", links, self._filter_text)
         self._fill(
             "resources", [(row["class"], _key(row), _attributes(row)) for row in sample["resources"]], self._filter_text
         )

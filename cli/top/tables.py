@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from ..bus.links import load_table
 from ..core.output import Block, Fields, Table, one_line
 from .sampling import Sample
+
+MAX_LINKS = 8
+"""Links in a printed sample. The faulty and the busiest ones come first."""
 
 
 def render_sample(sample: Sample) -> list[Block]:
@@ -31,9 +35,19 @@ def render_sample(sample: Sample) -> list[Block]:
         Table(REQUEST_COLUMNS, request_rows(sample["services"]), "no requests"),
         *routine_notes(sample),
         "",
+        *_render_links(sample),
         Table(("class", "key", "changed"), changes, "no resource changed", cut=True),
         "",
     ]
+
+
+def _render_links(sample: Sample) -> list[Block]:
+    loads = sample.get("link_loads", [])  # A recording has none.
+    if loads is None:
+        return [load_table(None), ""]
+    if len(loads) > MAX_LINKS:
+        return [load_table(loads[:MAX_LINKS]), f"{len(loads) - MAX_LINKS} more links (see `covey bus status`)", ""]
+    return [load_table(loads), ""] if loads else []
 
 
 REQUEST_COLUMNS = ("method", "req/s", "p50 ms", "p99 ms", "errors", "unanswered")

@@ -7,6 +7,7 @@ from typing import Annotated, Literal, Protocol
 import msgspec
 from msgspec import UNSET
 
+from ...bus.counters import LinkLoad
 from ...bus.rpc.interface import Interface
 from ...bus.rpc.results import Maybe, Result, one_of
 from .registry import RegistrySummary
@@ -117,6 +118,14 @@ class MtuMismatch(Result, frozen=True):
     path_mtu: int = msgspec.field(name="carries")
 
 
+class BlackHole(Result, frozen=True):
+    """A path to a node's address that silently drops full-size packets. Those of `path_mtu` bytes pass."""
+
+    node: int
+    address: str
+    path_mtu: int
+
+
 class Health(Result, frozen=True):
     """A node's health report. The caller fills in `skew`, the seconds by which the node's clock is ahead.
 
@@ -126,7 +135,7 @@ class Health(Result, frozen=True):
     and `listens` are the endpoints in its definition and in use. `number` is 0 for a node in no cluster.
     `free` and `used` are bytes on the file system of the state directory. `linked` has the nodes that failed every
     probe, but responded over the link that the bus ordinarily uses. `crash_loops` describes each process that
-    keeps crashing.
+    keeps crashing. `faulty_links` has the outgoing links that are congested or lossy.
     """
 
     number: int
@@ -158,6 +167,8 @@ class Health(Result, frozen=True):
     used: int | None = None
     linked: tuple[int, ...] = ()
     crash_loops: tuple[str, ...] = ()
+    black_holes: tuple[BlackHole, ...] = ()
+    faulty_links: tuple[LinkLoad, ...] = ()
 
 
 class DoctorReport(Result, frozen=True):

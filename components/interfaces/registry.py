@@ -6,7 +6,7 @@ import msgspec
 from msgspec import UNSET
 
 from ...bus import models
-from ...bus.counters import TrafficCounters
+from ...bus.counters import LinkLoad, TrafficCounters
 from ...bus.rpc.interface import Interface
 from ...bus.rpc.results import Maybe, Number, Result, one_of
 from .hold import Hold
@@ -398,6 +398,7 @@ class RegistryMethods(Protocol):
 
     # Status and administration
     async def status(self) -> RegistryStatus: ...
+    async def links(self, *, peer: int = ...) -> list[LinkLoad]: ...
     async def traffic(self) -> list[TrafficCounters]: ...
     async def backup(self, *, consistency: Consistency = ...) -> BackupTransfer: ...
     async def backup_part(self, *, token: str, part: int) -> bytes: ...

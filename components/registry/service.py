@@ -16,7 +16,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ...bus import models
-from ...bus.counters import TrafficCounters
+from ...bus.counters import LinkLoad, TrafficCounters
 from ...bus.messages import Role
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.deadlines import clamp_wait
@@ -151,6 +151,11 @@ class RegistryService:
     def system(self, request: Request, *, kind: str, since_index: int = 0) -> Awaitable[RetainedEntries]:
         """List the retained system entries of one kind, in index order."""
         return self._engine.execute(messages.ListSystem(kind, since_index), request)
+
+    @verb()
+    def links(self, *, peer: int = 0) -> list[LinkLoad]:
+        """Return the load of this node's direct links to other registry servers. See also `bus.links`."""
+        return self._engine.link_loads(peer)
 
     @verb()
     def traffic(self) -> list[TrafficCounters]:

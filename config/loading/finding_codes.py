@@ -186,6 +186,12 @@ FINDINGS: dict[str, str] = {
     "be closer.",
     "doctor.path_mtu": "The path MTU between two nodes is below their interface MTU, so large messages may stall. "
     "Raise the MTU along the path, or lower it on the interfaces.",
+    "doctor.mtu_black_hole": "A path drops large packets without telling the sender, so connections open and then "
+    "stall. The usual cause is a tunnel that drops ICMP. Clamp the TCP MSS there, or lower the nodes' MTU.",
+    "doctor.congestion": "Messages wait half a second or more for a link, because more is sent than the line or the "
+    "receiver can take. If that lasts, events are dropped. `covey bus status` shows the topics that fill the link.",
+    "doctor.packet_loss": "A link has lost at least 0.5% of its packets in the last minute, and at least ten. TCP "
+    "repeats them, but becomes slow. The line is faulty or full.",
     "doctor.protocol": "Two nodes use incompatible protocol versions. Install the same covey version on both.",
     "doctor.version": "Two nodes run different covey versions. This is intended only during a rolling upgrade.",
     "doctor.drift": "A node differs from the others, from its own file or from the cluster's settings, or that could "

@@ -30,9 +30,9 @@ def probed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The endpoints that any node has probed."""
     targets, probe = [], preflight_probes.probe_endpoint
 
-    def record(bus: Any, node: int, target: str, request: Any) -> Any:
+    def record(node: int, target: str, request: Any) -> Any:
         targets.append(target)
-        return probe(bus, node, target, request)
+        return probe(node, target, request)
 
     monkeypatch.setattr(preflight_probes, "probe_endpoint", record)
     return targets

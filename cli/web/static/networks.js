@@ -1,26 +1,55 @@
-// The networks: which paths between nodes work, and what each service sends.
+// The networks: which paths between nodes work, how full the links are, and what each service sends.
 
 import { h, svg } from "./dom.js";
-import { bytes, count, ms, plural } from "./format.js";
+import { bytes, count, ms, number, plural, quantity } from "./format.js";
 import { app, nodeName, query, use } from "./state.js";
 import { badge, choice, empty, filters, heading, loaded, muted, nodeOptions, panel, sample, scrolling, sparkline, table, tone } from "./widgets.js";
 
 const MOST_LABELLED = 12;
 const MOST_FAULTS = 20;
+const MOST_LINKS = 12;
+const MOST_TOPICS = 3;
 
 export function networks({ node }) {
   const paths = query("liveness/paths");
   const traffic = query("network/traffic", { node }, 2);
+  const broker = query("bus/status", { node }, 2);
   const picker = filters(choice("node", node ?? String(app.via?.number), "Node", nodeOptions()));
   return [
     heading("Networks"),
+    panel("Link load", loaded(broker, (found) => linkTable(found.link_loads)), picker),
     panel("Paths", loaded(paths, matrices), muted("from row to column, round trip in ms")),
-    panel("Traffic by service", loaded(traffic, () => trafficTable(traffic)), picker),
+    panel("Traffic by service", loaded(traffic, () => trafficTable(traffic)), muted(nodeName(Number(node ?? app.via?.number)))),
     panel("Defined networks", loaded(query("network/ls", {}, 30), (found) => table([
       ["Network", (one) => one.name, "strong"],
       ["Subnets", (one) => one.subnets.join(", "), "mono wrap"],
       ["Priorities", (one) => Object.entries(one.priorities).map((pair) => pair.join("=")).join(", ") || null, "wrap"],
     ], found))),
+  ];
+}
+
+function linkState(link) {
+  if (link.congested) return "congested";
+  if (link.lossy) return "lossy";
+  return link.congested == null ? "unknown" : "ok";
+}
+
+/** The faulty and the busiest links come first. */
+function linkTable(links) {
+  if (!links) return empty("Unknown: this node does not report the load of its links");
+  const time = (seconds) => (seconds == null ? "unknown" : ms(seconds * 1000));
+  const share = (one) => `${one.topic}${one.events ? " events" : ""} ${Math.round(one.share * 100)}%`;
+  return [
+    table([
+      ["Link", (link) => [`${link.from_node_name} → ${link.to_node_name} `, muted(link.owner)], "strong"],
+      ["State", (link) => badge(linkState(link))],
+      ["Round trip", (link) => time(link.rtt_seconds), "number"],
+      ["Loss", (link) => (link.loss == null ? "unknown" : `${number(link.loss * 100)}%`), "number"],
+      ["Throughput", (link) => quantity(link.bytes_per_second * 8, { unit: "bit/s" }), "number"],
+      ["Queue", (link) => time(link.queue_seconds), "number"],
+      ["Filled by", (link) => link.topics.slice(0, MOST_TOPICS).map(share).join(", ") || null, "wrap"],
+    ], links.slice(0, MOST_LINKS), "No links to other nodes"),
+    links.length > MOST_LINKS && empty(`${count(links.length - MOST_LINKS)} more: run `, h("code", "covey bus status")),
   ];
 }
 
@@ -30,7 +59,7 @@ function matrices(paths) {
   const faults = paths.filter((path) => path.state === "down" || path.state === "one-way");
   const figures = [...Map.groupBy(paths, (path) => path.network)].map(([network, found]) => {
     const working = found.filter((path) => path.state === "ok").length;
-    const caption = h("figcaption", h("code", network), " ", muted(app.stale ? "stale" : `${count(working)} of ${plural(found.length, "probed path")} ok`));
+    const caption = h("figcaption", h("code", network), " ", muted(app.stale ? "stale" : `${count(working)} of ${plural(found.length, "probed path")} reachable`));
     return h("figure", caption, (nodes.length > MOST_LABELLED ? heatMap : matrix)(nodes, found));
   });
   return [

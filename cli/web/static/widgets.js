@@ -8,7 +8,7 @@ const TONES = {
   good: ["online", "running", "ok", "join", "done", "complete"],
   warn: ["pending online", "pending offline", "starting", "stopping", "waiting", "paused", "warning", "one-way",
     "learner", "shadowed", "gone", "orphaned", "unreadable", "not evaluable", "applying", "unsupported", "differs", "different",
-    "missing", "pending"],
+    "missing", "pending", "congested", "lossy"],
   bad: ["offline", "failed", "failing", "damaged", "incompatible", "blocked", "stopped", "error", "critical", "down",
     "halted", "stuck", "lost", "invalid"],
 };

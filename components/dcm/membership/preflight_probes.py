@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Coroutine, Iterable
 from typing import Any
 
 import msgspec
@@ -17,7 +17,7 @@ from .... import __version__
 from ....bus.messages import PROTOCOL
 from ....bus.rpc.client import Client
 from ....errors import ConnectionLost, CoveyError, Overloaded, Timeout, Unreachable
-from ...interfaces.dcm import DcmMethods, call_dcm
+from ...interfaces.dcm import call_dcm
 from ...interfaces.health import NodeReport, ProbeResult
 from ..definitions import NodeDefinition, PendingDefine
 from ..endpoints import join_endpoints
@@ -55,13 +55,12 @@ def clock_skew(clock: float, sent_at: float, received_at: float) -> float:
     return clock - sent_at if clock < sent_at else clock - received_at
 
 
-async def probe_endpoint(
-    bus: Client, node: int, target: str, request: Callable[[DcmMethods], Awaitable[object]]
-) -> ProbeResult:
+async def probe_endpoint(node: int, target: str, request: Awaitable[object]) -> ProbeResult:
+    """Return whether a request to `target` gets a response."""
     # The public key after "#" is needed to connect, but is left out of the report, which must be small.
     endpoint = target.partition("#")[0]
     try:
-        await request(call_dcm(bus, node=target, timeout=PROBE_TIMEOUT_SECONDS))
+        await request
     except NO_RESPONSE_ERRORS as error:
         return ProbeResult(node, endpoint, _KEY_SUFFIX.sub("", error.message)[:MAX_PROBLEM_LENGTH])
     except CoveyError:
@@ -86,7 +85,8 @@ def probe_new_node(bus: Client, address: str, prepared: Prepared) -> list[Corout
 
 async def _probe_join_port(bus: Client, target: str) -> ProbeResult:
     # A join port has no ping. Every release refuses this request at once, without asking the registry.
-    return await probe_endpoint(bus, 0, target, lambda dcm: dcm.whereabouts(cluster_id=""))
+    dcm = call_dcm(bus, node=target, timeout=PROBE_TIMEOUT_SECONDS)
+    return await probe_endpoint(0, target, dcm.whereabouts(cluster_id=""))
 
 
 async def _already_reached(endpoint: str) -> ProbeResult:

@@ -20,9 +20,10 @@ from ...dcm.membership.preflight import (
     compare_versions,
 )
 from ...dcm.settings import FREE_SPACE_LIMITS_BYTES
-from ...interfaces.health import ClusterStatus, Finding, Health, Severity
+from ...interfaces.health import ClusterStatus, Finding, Health, ProbeResult, Severity
 from ...interfaces.networks import Distance
 from ...interfaces.registry import find_slow_disks
+from .link_checks import check_links, explains_failure
 
 DISK_USE_LIMITS = (0.9, 0.8)
 """The used fractions for an error and a warning. Free bytes alone would report a small disk that is nearly empty."""
@@ -72,6 +73,8 @@ def _check_responses(survey: Survey) -> Iterator[Finding]:
             f"check its daemon, the network and `covey node show {name}`; after a reinstall or disk replacement, "
             "run `covey node verdict` on that host"
         )
+        if any(hole.node == number for health in survey.health for hole in health.black_holes):
+            hint = "repair the MTU black hole on the path to it first"
         message = f"{name} does not respond: {reason}"
         yield Finding("doctor.silent", "error", number, message, hint)
 
@@ -248,14 +251,24 @@ def _recovery_hint(survey: Survey) -> str:
     return "no replica is intact: recover from a backup with `covey registry restore`"
 
 
+def _unexplained_probes(survey: Survey, health: Health) -> Iterator[ProbeResult]:
+    """Yield a node's probes, except those whose failure has a known cause."""
+    for probe in health.report.probes:
+        if probe.node in survey.silent or probe.node in survey.elsewhere:
+            continue
+        if probe.problem and explains_failure(survey.health, health, probe):
+            continue
+        yield probe
+
+
+def _check_links(survey: Survey) -> Iterator[Finding]:
+    return check_links(survey.health, survey.name_of)
+
+
 def _check_reachability(survey: Survey) -> Iterator[Finding]:
-    """Report failed probes, except those of nodes that are silent or in another cluster, which explains them."""
+    """Report failed probes."""
     for health in survey.health:
-        probes = [
-            probe
-            for probe in health.report.probes
-            if probe.node not in survey.silent and probe.node not in survey.elsewhere
-        ]
+        probes = _unexplained_probes(survey, health)
         # Every report reached the surveying node over one of its own links.
         linked = [each.number for each in survey.health] if health.number == survey.own_number else health.linked
         yield from check_probes(health.number, health.name, probes, survey.name_of, linked)
@@ -265,9 +278,9 @@ def _check_networks(survey: Survey) -> Iterator[Finding]:
     """Report a node that reaches no peer on one network, although it reaches peers on another."""
     for health in survey.health:
         results: dict[str, list[bool]] = {}
-        for probe in health.report.probes:
+        for probe in _unexplained_probes(survey, health):
             network = survey.networks.get(host_of(probe.endpoint))
-            if network is not None and probe.node not in survey.silent and probe.node not in survey.elsewhere:
+            if network is not None:
                 results.setdefault(network, []).append(not probe.problem)
         for network, reached in sorted(results.items()):
             if not any(reached) and any(any(others) for others in results.values()):
@@ -417,6 +430,7 @@ DOCTOR_CHECKS = (
     _check_node_states,
     _check_disk_latency,
     _check_reachability,
+    _check_links,
     _check_networks,
     _check_interface_mtus,
     _check_path_mtus,

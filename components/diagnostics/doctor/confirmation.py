@@ -40,4 +40,7 @@ def _merge(first: Health, second: Health | None) -> Health:
     repeated = {probe.endpoint: probe for probe in second.report.probes} if second else {}
     probes = [repeated.get(probe.endpoint) if probe.problem else probe for probe in first.report.probes]
     report = replace(first.report, probes=tuple(probe for probe in probes if probe is not None))
-    return replace(first, report=report, linked=(*first.linked, *(second.linked if second else ())))
+    if second is None:
+        return replace(first, report=report)
+    black_holes = second.black_holes or first.black_holes
+    return replace(first, report=report, linked=(*first.linked, *second.linked), black_holes=black_holes)

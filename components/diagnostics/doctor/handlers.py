@@ -30,7 +30,9 @@ from ...interfaces.health import ClusterStatus, DoctorReport, Finding, Health, N
 from ...interfaces.networks import Distance
 from ...interfaces.resources import call_resources
 from ...sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
+from ..link_loads import fetch_own_loads
 from . import checks, probes, systemd_unit, udp_paths
+from .black_holes import find_black_holes
 from .confirmation import confirm_failures
 
 FUNCTION_PREFIX = "doctor."
@@ -224,22 +226,27 @@ class DoctorHandlers:
         """Return this node's health, including its connectivity to the next nodes by number."""
         local_node, machine = self._local_node, self._daemon.machine
         replica = local_node.replica
+        mtus = await asyncio.to_thread(probes.interface_mtus, local_node.host.addresses())
+        largest_mtu = max(mtus.values(), default=0)
         path_probes = []
+        routes = {}
         if replica is not None:
+            routes = compute_paths(local_node.networks, replica.node.number)
             others = [node for number, node in sorted(local_node.nodes.items()) if number != replica.node.number]
             # Each node probes its successors in a ring, so every node is probed at a bounded cost.
             higher = [node for node in others if node.number > replica.node.number]
             neighbours = [*higher, *(node for node in others if node not in higher)][:PROBED_NEIGHBOURS]
             path_probes = [
-                preflight_probes.probe_endpoint(local_node.bus, node.number, target, lambda dcm: dcm.local())
+                probes.probe_path(local_node.bus, node.number, target, largest_mtu)
                 for node in neighbours
                 for target in peer_endpoints(node)
             ]
         report = await preflight_probes.node_report(path_probes)
-        mtus = await asyncio.to_thread(probes.interface_mtus, local_node.host.addresses())
-        linked, mtu_mismatches = await asyncio.gather(
+        linked, mtu_mismatches, black_holes, loads = await asyncio.gather(
             probes.find_linked_nodes(local_node.bus, report),
             asyncio.to_thread(probes.find_mtu_mismatches, self._reached_paths(report), mtus),
+            find_black_holes(report, routes, largest_mtu),
+            fetch_own_loads(local_node.bus),
         )
         free, used = await asyncio.to_thread(probes.disk_space, local_node.layout.state_dir)
         verdict = machine.verdict
@@ -263,6 +270,8 @@ class DoctorHandlers:
             mtus=mtus,
             mtu_mismatches=mtu_mismatches,
             linked=linked,
+            black_holes=black_holes,
+            faulty_links=tuple(load for load in loads or () if load.congested or load.lossy),
             free=free,
             used=used,
             open_files=probes.open_files_limit(),

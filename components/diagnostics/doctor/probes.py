@@ -17,17 +17,29 @@ import msgspec
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.interface import ping
+from ....bus.server.interface import call_broker
 from ....config.host import interfaces
 from ....errors import CoveyError, LocalDamaged
+from ...dcm.membership import preflight_probes
 from ...dcm.network.path_mtu import measure_path_mtu
 from ...dcm.settings import PROBE_TIMEOUT_SECONDS
 from ...dcm.storage.layout import Layout
 from ...dcm.storage.store import Store, read_document
-from ...interfaces.health import Finding, MtuMismatch, NodeReport
+from ...interfaces.health import Finding, MtuMismatch, NodeReport, ProbeResult
 from .checks import check_disk_space, check_file_limit
 
 MAX_PACKET_BYTES = 65535
 """Maximum IP packet size; the loopback interface reports one byte more."""
+
+MAX_PROBE_BYTES = 9000
+"""The most data in a probe: enough to fill a jumbo frame."""
+
+
+async def probe_path(bus: Client, node: int, target: str, mtu: int) -> ProbeResult:
+    """Probe an endpoint with data that fills a packet in each direction, because a path may drop only those."""
+    data = os.urandom(min(mtu, MAX_PROBE_BYTES))  # Random data does not compress.
+    broker = call_broker(bus, node=target, timeout=PROBE_TIMEOUT_SECONDS)
+    return await preflight_probes.probe_endpoint(node, target, broker.echo(data=data))
 
 
 async def find_linked_nodes(bus: Client, report: NodeReport) -> tuple[int, ...]:

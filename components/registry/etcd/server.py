@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ....bus.counters import TrafficCounters
+from ....bus.counters import LinkLoad, TrafficCounters
 from ....bus.machine import Message, Publish, Send
 from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import Local
@@ -393,6 +393,10 @@ class EtcdEngine:
 
     def handle_message(self, message: Message, rpc: Request) -> None:
         """Ignore a Raft message, which a former server of the embedded engine may send."""
+
+    def link_loads(self, peer: int) -> list[LinkLoad]:
+        """Return nothing: there are no direct links."""
+        return []
 
     def traffic(self) -> list[TrafficCounters]:
         """Return nothing: there are no direct links."""

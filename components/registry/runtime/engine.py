@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from ....bus.counters import TrafficCounters
+from ....bus.counters import LinkLoad, TrafficCounters
 from ....bus.machine import Message
 from ....bus.rpc.component_context import Local
 from ....bus.rpc.service import Request
@@ -79,6 +79,9 @@ class Engine(Protocol):
 
     async def accept_rollback(self, hold: Hold | None = None) -> RollbackResult:
         """Continue from external data that was restored to an older state. Raises Refused if it was not."""
+
+    def link_loads(self, peer: int) -> list[LinkLoad]:
+        """Return the load of the engine's own links with a node, or with each one if `peer` is 0."""
 
     def traffic(self) -> list[TrafficCounters]:
         """Return the engine's own traffic between nodes, by network."""

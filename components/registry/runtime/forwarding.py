@@ -18,7 +18,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ....bus import models
-from ....bus.counters import TrafficCounters
+from ....bus.counters import LinkLoad, TrafficCounters
 from ....bus.machine import Address, Effect, Message, Notify, Publish, Received, Send
 from ....bus.messages import MAX_CONCURRENT_REQUESTS, PEER_TOPIC
 from ....bus.rpc.client import Client
@@ -146,6 +146,10 @@ class RequestRouter:
             name = self.names[self.discovery.node]
             raise Refused(f"node {name} is not a registry server", f"run this on one of: {self._format_servers()}")
         return await self.local_engine.accept_rollback(hold)
+
+    def link_loads(self, peer: int) -> list[LinkLoad]:
+        """Return the load of the local server's direct links."""
+        return self.local_engine.link_loads(peer) if self.local_engine else []
 
     def traffic(self) -> list[TrafficCounters]:
         """Return direct-link traffic by network."""

@@ -24,7 +24,7 @@ from typing import Any, Literal
 import msgspec
 
 from ....bus import codec
-from ....bus.counters import TrafficCounters
+from ....bus.counters import LinkLoad, TrafficCounters
 from ....bus.machine import Message, Send
 from ....bus.messages import CUT_TOPIC, REFUSED_TOPIC, TAP_TOPIC, Header, Kind, NodeInfo, Peer, Role
 from ....bus.peers.direct_links import DirectLinks
@@ -188,6 +188,10 @@ class PeerTransport:
     def refusal_counts(self) -> dict[str, int]:
         """Return the counts of rejected connections and malformed messages, by reason."""
         return dict(sorted(self._direct.refused.items())) if self._direct else {}
+
+    def link_loads(self, peer: int) -> list[LinkLoad]:
+        """Return the load of the direct links."""
+        return self._direct.loads(peer) if self._direct else []
 
     def traffic(self) -> list[TrafficCounters]:
         """Return direct-link traffic by network."""

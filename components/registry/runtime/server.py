@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from ....bus.counters import TrafficCounters
+from ....bus.counters import LinkLoad, TrafficCounters
 from ....bus.machine import Address, Effect, Message, Notify, Persist, Persisted, Publish, Received, Send
 from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import Local
@@ -207,6 +207,10 @@ class EmbeddedEngine:
         report: RegistryStatus = await self.execute(request, rpc)
         links, refusals = self._transport.link_status(), self._transport.refusal_counts()
         return msgspec.structs.replace(report, engine=self.name, direct=links, direct_refused=refusals)
+
+    def link_loads(self, peer: int) -> list[LinkLoad]:
+        """Return the load of the direct links."""
+        return self._transport.link_loads(peer)
 
     def traffic(self) -> list[TrafficCounters]:
         """Return direct-link traffic by network."""

@@ -41,3 +41,11 @@ def broker_status(number: int = 1, **fields: Any) -> dict[str, Any]:
 def tap_state(number: int = 1, records: Iterable[Record] = (), **fields: Any) -> TapState:
     peers = {other: name for other, name in NAMES.items() if other != number}
     return msgspec.structs.replace(TapState(node_info(number), peers, [], list(records)), **fields)
+
+
+def congested_link(from_node: int, to_node: int) -> dict[str, Any]:
+    """Return a row of `bus.links` for a link that is full and loses packets."""
+    ends = {"owner": "bus", "direction": "out", "from_node": from_node, "to_node": to_node}
+    line = {"bytes_per_second": 1_000_000, "rtt_seconds": 0.08, "loss": 0.01, "lossy": True}
+    queue = {"queue_bytes": 1_500_000, "queue_seconds": 1.5, "congested": True}
+    return ends | line | queue | {"topics": [{"topic": "camera.frame", "events": True, "share": 0.97}]}

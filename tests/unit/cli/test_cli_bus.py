@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import msgspec
 import pytest
-from covey.bus.counters import LinkStatus, SessionStatus
-from covey.errors import NoService
-from support.bus.samples import NAMES, broker_status, node_row, party
+from covey.bus.counters import LinkLoad, LinkStatus, SessionStatus
+from covey.errors import NoService, NoVerb
+from support.bus.samples import NAMES, broker_status, congested_link, node_row, party
 from support.nodes.output_schema import check
 
 
@@ -43,7 +44,7 @@ def test_status_shows_clients_links_and_counters(covey: Any, cluster: Any) -> No
         counters={"requests": 12, "events_dropped": 9},
         losses={"events_dropped": 9},
     )
-    assert data_of(covey, "bus", "status") == status
+    assert data_of(covey, "bus", "status") == status | {"link_loads": None}
     lines = [" ".join(line.split()) for line in covey("bus", "status").stdout.splitlines()]
     for expected in (
         "pending requests 0",
@@ -53,11 +54,27 @@ def test_status_shows_clients_links_and_counters(covey: Any, cluster: Any) -> No
         "n3 a:1 yes 1 0 0 0 0 0 0 500.00 -",
         "n2 no 0 0 0 0 0 0 0 0.00 -",
         "requests 12",
+        "the load of the links is unknown",
         "events_dropped 9",
     ):
         assert lines.count(expected) == 1
     peers = [line.split()[0] for line in lines if " a:1 " in line]
     assert peers == ["n3", "n2/bulk", "db", "#9", "127.1.0.8:7400"]
+
+
+@pytest.mark.parametrize(
+    ("from_sender", "expected"),
+    [
+        ([congested_link(2, 1)], "n3 > n1 bus congested 80.0 1.0% 8 Mbit/s 1500 camera.frame events 97%"),
+        (NoVerb("an older release"), "n3 > n1 bus unknown unknown unknown 4 kbit/s unknown -"),
+    ],
+)
+def test_status_asks_the_sender_of_an_incoming_link(covey: Any, cluster: Any, from_sender: Any, expected: str) -> None:
+    incoming = msgspec.to_builtins([LinkLoad("bus", "in", 2, 1, 500)])
+    cluster.responses["bus", "links"] = lambda peer: from_sender if peer else incoming
+    [load] = data_of(covey, "bus", "status")["link_loads"]
+    assert load["direction"] == "in"
+    assert expected in " ".join(covey("bus", "status").stdout.split())
 
 
 def test_status_can_query_another_node(covey: Any, cluster: Any) -> None:

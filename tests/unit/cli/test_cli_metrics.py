@@ -19,7 +19,7 @@ from covey.cli.metrics.series import CLUSTER_METRICS, NODE_METRICS
 from covey.cli.metrics.server import MAX_CONCURRENT_SCRAPES, MetricsServer
 from covey.controllers.schema.classes import Attribute, ClassDescription, to_wire
 from covey.errors import NoService, Timeout
-from support.bus.samples import broker_status
+from support.bus.samples import broker_status, congested_link
 from support.metrics import assert_promtool_accepts, http_status, parse_samples
 from support.status import (
     cluster_status,
@@ -65,6 +65,7 @@ def node(bus: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, covey: Any) 
     bus.responses |= {
         ("dcm", "cluster_status"): STATUS,
         ("dcm", "node_assess"): [{"number": 3, "name": "n3", "state": "down", "reason": ""}],
+        ("bus", "links"): [congested_link(1, 2)],
         ("bus", "status"): broker_status(losses={"no_target": 3}),
         ("bus", "latencies"): {"app.get": {"errors": 1, "unanswered": 2, "steps": [(40, 5)]}},
         ("dcm", "network_traffic"): [row],

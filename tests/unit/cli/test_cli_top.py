@@ -16,7 +16,7 @@ from covey.bus import codec
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
 from covey.errors import NoDaemon
-from support.bus.samples import NAMES, node_row, tap_state
+from support.bus.samples import NAMES, congested_link, node_row, tap_state
 from support.waiting import block_until, wait_until
 
 STATUS = {
@@ -67,6 +67,12 @@ def test_each_sample_has_rates_and_changed_attributes(busy_node: Any, covey: Any
     assert [service["topic"] for service in second["services"]] == ["app.get"] and second["services"][0]["rate"] > 0
     assert [sample["resources"][0]["changed"] for sample in (first, second)] == [[], ["Load"]]
     assert {call[2]["cls"] for call in busy_node.calls if call[1] == "ls"} == {"Host"}, "only local classes are read"
+
+
+def test_a_sample_names_the_events_that_fill_a_link(busy_node: Any, covey: Any) -> None:
+    busy_node.responses["bus", "links"] = [congested_link(1, 2)]
+    [load] = json.loads(covey("top", "--every", "10ms", "--count", "1").stdout)["link_loads"]
+    assert (load["from_node_name"], load["topics"][0]["topic"]) == ("n1", "camera.frame")
 
 
 @pytest.mark.parametrize("shown", ["down", None, "unknown"])

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.bus.counters import LinkLoad
 from covey.components.dcm.definitions import ClusterDefinition, NodeTable, Replica, ServerList
 from covey.components.dcm.membership.preflight import PreflightFacts, raise_on_errors, run_preflight
 from covey.components.dcm.membership.preflight_probes import clock_skew, without_offline_nodes
@@ -17,10 +18,11 @@ from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
 from covey.components.diagnostics.doctor.checks import Survey, check_disk_space, run_doctor
 from covey.components.diagnostics.doctor.probes import check_stopped_node, disk_space
-from covey.components.interfaces.health import ClusterStatus, Health, MtuMismatch, NodeReport, ProbeResult
+from covey.components.interfaces.health import BlackHole, ClusterStatus, Health, MtuMismatch, NodeReport, ProbeResult
 from covey.components.interfaces.networks import Distance
 from covey.config.loading.finding_codes import FINDINGS
 from covey.errors import Preflight
+from support.bus.samples import congested_link
 from support.dcm.define_world import node
 from support.status import cluster_status, registry_summary, server_status
 
@@ -158,6 +160,18 @@ def test_a_path_mtu_below_both_interface_mtus_is_reported() -> None:
     (message,) = diagnose(1450, 9000)
     assert "subnetwork 10.1.0.0/16 is 9000, but the path MTU is 1450: 10.1.0.1 to 10.1.0.2" in message
     assert diagnose(1500, 1500) == [], "the peer's interface is the cause, and has its own finding"
+
+
+def test_a_bad_line_is_reported_instead_of_the_probes_that_it_fails() -> None:
+    prober = health(2, report=NodeReport("1.0", 2, 0, (ProbeResult(1, "10.1.0.1:7400", "timeout"),)))
+    links = (msgspec.convert(congested_link(1, 2), LinkLoad),)
+    assert doctor_codes(health(1), prober) == [("unreachable", "error", 2)]
+    found = doctor_codes(health(1, faulty_links=links), prober)
+    assert found == [("congestion", "warning", None), ("packet_loss", "warning", None)]
+    found = doctor_codes(health(1, faulty_links=links, black_holes=(BlackHole(2, "10.2.0.2", 1280),)), prober)
+    assert found == [("mtu_black_hole", "error", None)]
+    found = doctor_codes(health(1, black_holes=(BlackHole(3, "10.2.0.3", 1280),)), prober)
+    assert ("unreachable", "error", 2) in found, "that black hole is on another path"
 
 
 def test_more_hops_than_configured_are_reported() -> None:
