@@ -64,6 +64,7 @@ from ..transport.ipc import IpcConnection
 from ..transport.trust import RateLimit
 from .batching import Outbox
 from .execution import executions, remaining_seconds
+from .inbox import Inbox
 from .pending_calls import PendingCalls
 from .registrar import Registrar
 from .request_dispatch import RequestDispatcher
@@ -157,6 +158,8 @@ class Client:
     async def open(self) -> None:
         """Connect and wait for the broker's welcome; raises NoDaemon, NameTaken, Denied."""
         self._loop = asyncio.get_running_loop()
+        self._inbox = Inbox(self._consume)
+        self._receive = self._inbox.put if self._is_component else self._consume
         self._outbox = Outbox(self._open_transport(), self._sequences)
         self._calls = PendingCalls(lambda count: self._subscriptions.count_losses(undecodable=count))
         self._dispatcher = RequestDispatcher(self._outbox, self._is_component)
@@ -210,6 +213,7 @@ class Client:
             return
         self._closed = self._registrar.is_closed = True
         self._registrar.connection_ended()
+        self._inbox.discard()
         await self._dispatcher.close()
         self._calls.close()
         self._subscriptions.close()
@@ -538,19 +542,22 @@ class Client:
     # --- receiving ------------------------------------------------------------------------------------------
 
     def _on_message(self, header_frame: bytes, body: bytes | memoryview) -> None:
-        """Handle one message from the broker, and send a flow-control acknowledgement when one is due."""
         try:
             header = codec.decode_header(header_frame)
         except Malformed as error:
             log.warning("dropped a message: %s", error)
             return
+        self._receive(header, body, len(header_frame) + len(body))
+
+    def _consume(self, header: Header, body: Any, size: int) -> None:
+        """Handle one message from the broker, and send a flow-control acknowledgement when one is due."""
         try:
             self._handle(header, body)
         except (CoveyError, msgspec.MsgspecError) as error:
             log.warning("dropped a message about '%.40s': %s", header.topic, error)
         finally:  # Even an invalid message has left the broker's window.
             self._read_messages += 1
-            self._read_bytes += len(header_frame) + len(body)
+            self._read_bytes += size
             if (
                 self._read_messages - self._acked_messages >= ACK_AFTER_MESSAGES
                 or self._read_bytes - self._acked_bytes >= ACK_AFTER_BYTES
@@ -681,6 +688,7 @@ class Client:
             self._send_hello()
 
     def _on_disconnect(self) -> None:
+        self._inbox.finish()
         self._disconnected = True
         self._registrar.connection_ended()
         self._outbox.discard()

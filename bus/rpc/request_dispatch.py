@@ -39,7 +39,7 @@ from ...errors import (
 )
 from .. import codec
 from ..messages import Header, Kind, Role
-from ..transport.priorities import is_for_user
+from ..transport.priorities import is_for_user, serves_cluster
 from .batching import Outbox
 from .deadlines import Deadlines
 from .execution import Execution, executions
@@ -134,7 +134,8 @@ class RequestDispatcher:
             self.reject(header, error)
             return
         make_request = request_factory(header) if verb.signature.takes_request else None
-        limit = int(service.max_concurrent * _CONCURRENCY_SHARES[role_of(header)])
+        role = Role.COMPONENT if serves_cluster(header.role, header) else role_of(header)
+        limit = int(service.max_concurrent * _CONCURRENCY_SHARES[role])
         if is_for_user(header.topic):
             limit = limit // 2  # The rest is for locks and components.
         try:

@@ -60,6 +60,7 @@ class Fanout:
         self.confirmed: dict[tuple[int, str], float] = {}  # When each remote subscription was confirmed.
         # For formerly confirmed ones, the time from which events may be missing.
         self._gap_starts: dict[tuple[int, str], float] = {}
+        self._unconfirmed_seconds: dict[tuple[int, str], int] = {}
         self._subscribers: dict[tuple[int, str], dict[Endpoint, None]] = {}
         self._wildcard_counts: dict[int, int] = {}  # By node. Without any, no pattern is looked up.
         self._cache: dict[tuple[int, str], tuple[Endpoint, ...]] = {}
@@ -118,9 +119,15 @@ class Fanout:
         self.tallies_due.pop(endpoint, None)
         return [spec for spec in specs if self.unsubscribe(endpoint, spec)]
 
-    def unconfirmed(self) -> list[tuple[int, str]]:
-        """Return the unconfirmed remote subscriptions as (node, topic)."""
-        return sorted(key for key in self._subscribers if key[0] and key not in self.confirmed)
+    def subscriptions_to_repeat(self) -> list[tuple[int, str]]:
+        """Return the unconfirmed remote subscriptions that are due for another attempt. Call this once a second.
+
+        The intervals double. On a full line the confirmation waits behind events, and each attempt would have the
+        retained events sent once more.
+        """
+        unconfirmed = [key for key in self.remote_subscriptions() if key not in self.confirmed]
+        self._unconfirmed_seconds = {key: self._unconfirmed_seconds.get(key, 0) + 1 for key in unconfirmed}
+        return [key for key, seconds in self._unconfirmed_seconds.items() if seconds.bit_count() == 1]
 
     def remote_subscriptions(self) -> list[tuple[int, str]]:
         """Return the remote subscriptions as (node, topic)."""
@@ -135,6 +142,7 @@ class Fanout:
         """
         for key in subscriptions:
             self.tallies.suspend(key)
+            self._unconfirmed_seconds.pop(key, None)
             confirmed_at = self.confirmed.pop(key, None)
             if confirmed_at is not None:
                 started_at = max(last_event_at - PEER_TIMEOUT_SECONDS, confirmed_at - CONFIRMATION_TRANSIT_SECONDS)
@@ -224,10 +232,20 @@ class Fanout:
         """Record a dropped event. `earlier_losses` is the number of earlier losses that were already counted."""
         endpoint.dropped += header.count
         self.counters["events_dropped"] += header.count
+        self._record_missed(endpoint, node, header, earlier_losses + header.lost + header.count)
+
+    def record_unsent(self, endpoint: Endpoint, node: int, header: Header) -> None:
+        """Record an event that was routed, but that its link has refused."""
+        if header.welcome:
+            # It stands for one event, which is tried again. Whatever was dropped before it has been counted already.
+            self._record_missed(endpoint, node, header, header.lost + 1)
+        else:
+            self.counters["events_delivered"] -= header.count
+            self.record_drop(endpoint, node, header)
+
+    def _record_missed(self, endpoint: Endpoint, node: int, header: Header, count: int) -> None:
         key = (node, header.source, header.topic)
-        endpoint.missed[key] = min(
-            endpoint.missed.pop(key, 0) + earlier_losses + header.lost + header.count, codec.MAX_COUNTER
-        )
+        endpoint.missed[key] = min(endpoint.missed.pop(key, 0) + count, codec.MAX_COUNTER)
         if len(endpoint.missed) > MAX_MISSED:
             del endpoint.missed[next(iter(endpoint.missed))]
         if TALLY in endpoint.accepts:

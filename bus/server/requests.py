@@ -60,8 +60,9 @@ from ..peers.endpoints import (
     node_of,
 )
 from ..transport.compression import compress
-from ..transport.priorities import mixed_topic
+from ..transport.priorities import SMALL_BYTES, mixed_topic
 from ..transport.traffic import BULK, service_of
+from .client_queues import admit_request, admit_response
 from .grants import Grants
 from .jobs import Job, JobKey, clamp_timeout, expiry_of, split_into_jobs, with_remaining_timeout
 from .latencies import Latencies
@@ -70,9 +71,6 @@ from .pools import Pools
 
 MAX_IN_FLIGHT = 10_000
 """Maximum requests in flight per client or peer. Lower roles get a share of it."""
-
-MAX_QUEUE_FOR_READ_ONLY = 1_500
-"""Queue length of a service at which requests from the read-only role are rejected."""
 
 EXPIRY_GRACE_SECONDS = 1
 """How long a request stays pending after its caller's timeout."""
@@ -94,7 +92,7 @@ UNFINISHED_CODES = frozenset({NoService.code, Overloaded.code, ServiceDied.code}
 
 # Looking up an enum member costs as much as a function call.
 REQUEST, REPLY, ERROR, *_ = Kind
-LOOK, COMPONENT = Role.LOOK, Role.COMPONENT
+COMPONENT = Role.COMPONENT
 
 
 class Exchange:
@@ -364,10 +362,7 @@ class Exchange:
                     header.which,
                 )
             )
-            if window is not None and (
-                (role == LOOK and window.messages >= MAX_QUEUE_FOR_READ_ONLY)
-                or not window.try_add(REQUEST, len(frame) + len(body))
-            ):
+            if window is not None and not admit_request(window, role, header, len(frame) + len(body)):
                 raise Overloaded(f"'{self.labels.address(destination)}' is overloaded", "try again later")
         except CoveyError as error:
             return self._reject(origin, source, header, error)
@@ -582,6 +577,9 @@ class Exchange:
         window, compressed = origin.window, header.compressed
         if window is None and not compressed:
             body, compressed = compress(body)
+        timeout = 0.0
+        if window is None and header.count == 1 and len(body) > SMALL_BYTES:
+            timeout = pending.expires_at - self.clock()  # A full link drops the response after this.
         response = Header(
             header.kind,
             header.ids,
@@ -592,7 +590,7 @@ class Exchange:
             header.cluster,
             header.role,
             header.uid,
-            0.0,
+            timeout,
             0,
             compressed,
             False,
@@ -607,7 +605,7 @@ class Exchange:
             frame = codec.encode_header(response)
         except TooLarge as error:
             return self.make_error(origin, header.ids, pending.source, topic, (), error)
-        if window is not None and not window.try_add(kind, len(frame) + len(body)):
+        if window is not None and not admit_response(window, origin, topic, len(frame) + len(body)):
             return self.replace_dropped_reply(origin, response)
         return [Output(origin.connection, kind, frame, body, topic)]
 

@@ -262,7 +262,7 @@ class Router:
         """Run once a second: expire requests, retry subscriptions and deliveries, and publish loss counters."""
         self._swept_at.append(time.monotonic())
         outputs = self.exchange.sweep(now)
-        for node, topic in self.fanout.unconfirmed():
+        for node, topic in self.fanout.subscriptions_to_repeat():
             if self._link_for(node, topic) in self._open_links:
                 outputs += self._renew_subscription(node, topic)
         for peer in self.inbound_peers.values():
@@ -417,9 +417,7 @@ class Router:
         endpoint: Endpoint | None = endpoints.get(output.connection.port, {}).get(output.connection.key)
         if output.kind is Kind.EVENT and endpoint:
             number = int(header.source.rpartition("@")[2])
-            # It was counted as delivered when it was routed.
-            self.counters["events_delivered"] -= header.count
-            self.fanout.record_drop(endpoint, 0 if number == self.node.number else number, header)
+            self.fanout.record_unsent(endpoint, 0 if number == self.node.number else number, header)
         elif output.kind is CONTROL and header.topic == TALLY and endpoint:
             endpoint.unreported |= endpoint.subscriptions  # The next sweep tries again.
         elif output.kind is Kind.REPLY and endpoint:

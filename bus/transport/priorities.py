@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import enum
 
+from ..messages import Header, Role
+
 SMALL_BYTES = 4096
 """A message of at most this size is small: it takes a few packets, and delays no other noticeably."""
 
 USER_LABEL = ".user"
 """Ends the topic of a request that a registry forwards for a user. A service ignores what follows a method's name."""
 
-_URGENT_PREFIXES = ("registry.lease_renew", "registry.message", "liveness.")
+LEASE_RENEWAL_TOPIC = "registry.lease_renew"
+
+_URGENT_PREFIXES = (LEASE_RENEWAL_TOPIC, "registry.message", "liveness.")
 _LOG_TOPICS = ("registry.message.append", "registry.message.part")
 
 
@@ -37,3 +41,11 @@ def mixed_topic(topic: str) -> str:
 def is_urgent(topic: str) -> bool:
     """Whether the requests and responses on a topic keep a membership, a leadership or a lease alive."""
     return topic.startswith(_URGENT_PREFIXES) and topic not in _LOG_TOPICS
+
+
+def serves_cluster(role: int, request: Header) -> bool:
+    """Whether a request from a sender with this role must get through to a service that users have flooded."""
+    if role == Role.COMPONENT:
+        return not is_for_user(request.topic)
+    # Only calls qualify, because nothing limits how many one-way requests a client has in flight.
+    return request.topic == LEASE_RENEWAL_TOPIC and bool(request.ids)

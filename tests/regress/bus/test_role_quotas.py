@@ -10,7 +10,7 @@ from covey.bus import codec
 from covey.bus.messages import MAX_CONCURRENT_REQUESTS, Header, Hello, Kind, Role
 from covey.bus.rpc.request_dispatch import RequestDispatcher
 from covey.bus.rpc.service import Service, verb
-from covey.bus.server.requests import MAX_QUEUE_FOR_READ_ONLY
+from covey.bus.server.client_queues import MAX_QUEUE_FOR_READ_ONLY
 from covey.bus.server.router import Router
 
 

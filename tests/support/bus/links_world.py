@@ -57,6 +57,7 @@ class World:
         self.now = 1000.0
         self.loss = loss
         self.rate = float("inf")  # Bytes per second in each direction.
+        self.delay = 0.0  # Seconds from the end of the line's queue to the receiver.
         self.steps = 0
         self.stopped = {"A": False, "B": False}  # Whether a direction is stalled.
         self.refusing = False
@@ -329,7 +330,7 @@ class World:
             + sum(map(len, frames)) / self.rate
         )
         connection.free_at[direction] = at
-        self.after(at - self.now, lambda: self._arrive(connection, direction, frames))
+        self.after(at + self.delay - self.now, lambda: self._arrive(connection, direction, frames))
 
     def _arrive(self, connection: Connection, direction: str, frames: list[Any]) -> None:
         if self.stopped[direction]:

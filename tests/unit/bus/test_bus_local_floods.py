@@ -1,0 +1,67 @@
+"""A component that users have flooded still gets the cluster's own messages, and runs its timers."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from covey.bus.messages import CLIENT_TOPIC, Header, Kind, Role
+from covey.bus.peers.endpoints import Connection, LocalClient
+from covey.bus.rpc import inbox
+from covey.bus.server.client_queues import admit_request, admit_response
+from covey.bus.transport.flow_control import WINDOW_BYTES
+from msgspec.structs import replace
+from support.waiting import wait_until
+
+READ = Header(Kind.REQUEST, (1,), topic="registry.get", role=Role.ADMIN)
+RENEWAL = replace(READ, topic="registry.lease_renew")
+DEPARTURE = Header(Kind.EVENT, topic=CLIENT_TOPIC)
+
+
+@pytest.fixture
+def handled(monkeypatch):
+    """The handled messages. Each takes a millisecond on the inbox's clock."""
+    headers = []
+    monkeypatch.setattr(inbox, "monotonic", lambda: len(headers) / 1000)
+    return headers
+
+
+def receive(handled, headers):
+    box = inbox.Inbox(lambda header, body, size: handled.append(header))
+    for header in headers:
+        box.put(header, b"", 0)
+    return box
+
+
+async def test_a_short_burst_keeps_its_order(handled):
+    headers = [*[READ] * 50, DEPARTURE, RENEWAL, READ]
+    receive(handled, headers)
+    await wait_until(lambda: len(handled) == len(headers))
+    assert handled == headers
+
+
+async def test_a_flood_yields_to_the_loop_and_is_overtaken_by_a_renewal_but_not_by_a_departure(handled):
+    receive(handled, [*[READ] * 1000, DEPARTURE, RENEWAL])
+    await asyncio.sleep(0)
+    assert len(handled) < 20
+    await wait_until(lambda: len(handled) == 1002)
+    assert handled.index(RENEWAL) < 120
+    assert handled[-1] == DEPARTURE
+
+
+async def test_waiting_messages_are_handled_when_their_connection_ends(handled):
+    receive(handled, [READ] * 1000).finish()
+    assert len(handled) == 1000
+
+
+def test_only_the_clusters_own_messages_enter_a_full_window():
+    registry = LocalClient(Connection("local", 1), "registry", Role.COMPONENT, 0, 0, 1)
+    window = registry.window
+    window.add(WINDOW_BYTES)
+    assert admit_request(window, Role.COMPONENT, READ, 100)
+    assert admit_request(window, Role.LOOK, RENEWAL, 100)
+    assert admit_response(window, registry, "registry.get", 100)
+    assert not admit_request(window, Role.ADMIN, READ, 100)
+    assert not admit_request(window, Role.ADMIN, replace(RENEWAL, ids=()), 100)
+    assert not admit_request(window, Role.COMPONENT, replace(READ, topic="registry.get.user"), 100)
+    assert not admit_response(window, registry, "registry.get.user", 100)
