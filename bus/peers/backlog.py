@@ -112,9 +112,15 @@ class Backlog:
             sizes[message.header.topic] += message.remaining
         return sizes
 
-    def has_room_for_event(self, now: float, publisher: str, line_rate: float) -> bool:
+    def is_modest(self, message: Waiting) -> bool:
+        """Whether a new message is a small call or a quiet publisher's event, and so not what fills the line."""
+        if message.flow is EVENTS:
+            return self._publisher_bytes[message.header.source] < QUIET_PUBLISHER_BYTES
+        return message.is_small_call
+
+    def has_room_for_event(self, now: float, event: Waiting, line_rate: float) -> bool:
         """Whether an event is worth queueing on a line that carries `line_rate` bytes a second."""
-        if self._publisher_bytes[publisher] < QUIET_PUBLISHER_BYTES:
+        if self.is_modest(event):
             return True
         if now - self._busy_since < MAX_EVENT_DELAY_SECONDS:
             return True  # This may be a burst.

@@ -437,18 +437,20 @@ class Session:
         return total <= self.pacer.limit(now)
 
     def _has_room_for(self, now: float, kind: Kind, message: Waiting) -> bool:
-        """Users can fill the window, so errors, control messages and components' calls may exceed it."""
+        """One program can fill the window, so the messages that matter more or cost little may exceed it."""
         if self._window.has_capacity(kind, message.size):
             if kind is Kind.EVENT:
-                return self.backlog.has_room_for_event(now, message.header.source, self.pacer.rate(now))
+                return self.backlog.has_room_for_event(now, message, self.pacer.rate(now))
             return True
         if self._window.messages >= 2 * WINDOW_MESSAGES:
             return False
         if kind in (Kind.ERROR, Kind.CONTROL):
             return True
-        if message.flow.priority > Priority.COMPONENT:
-            return False
-        return self._window.has_reserve(message.size)
+        if message.flow.priority <= Priority.COMPONENT:
+            return self._window.has_reserve(message.size)
+        if self.is_paced and self.backlog.is_modest(message):
+            return self._window.has_modest_share(kind, message.size)
+        return False
 
     def _record_accepted(self, now: float, size: int) -> None:
         if self.is_slow:

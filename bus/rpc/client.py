@@ -549,10 +549,13 @@ class Client:
             return
         self._receive(header, body, len(header_frame) + len(body))
 
-    def _consume(self, header: Header, body: Any, size: int) -> None:
+    def _consume(self, header: Header, body: Any, size: int, is_late: bool = False) -> None:
         """Handle one message from the broker, and send a flow-control acknowledgement when one is due."""
         try:
-            self._handle(header, body)
+            if is_late:
+                self._dispatcher.reject(header, Overloaded(f"'{header.destination}' is overloaded", "try again later"))
+            else:
+                self._handle(header, body)
         except (CoveyError, msgspec.MsgspecError) as error:
             log.warning("dropped a message about '%.40s': %s", header.topic, error)
         finally:  # Even an invalid message has left the broker's window.

@@ -27,18 +27,22 @@ SLICE_SECONDS = 0.005
 OVERTAKE_SECONDS = 0.1
 """Seconds for which the queue must have existed before the cluster's own messages go first."""
 
+MAX_WAIT_SECONDS = 5.0
+"""Seconds in the queue after which a user's request is late. Rejecting it lets the queue end soon after the flood."""
+
 
 class _Received(NamedTuple):
     number: int  # In the order of arrival.
     header: Header
     body: Any
     size: int
+    at: float
 
 
 class Inbox:
-    """Calls `handle(header, body, size)` for each message."""
+    """Calls `handle(header, body, size, is_late)` for each message. A late request must be rejected."""
 
-    def __init__(self, handle: Callable[[Header, Any, int], None]) -> None:
+    def __init__(self, handle: Callable[[Header, Any, int, bool], None]) -> None:
         self._handle = handle
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count()
@@ -52,17 +56,17 @@ class Inbox:
         """Handle a message, now or in a later iteration of the loop."""
         if self._next_turn is None:
             if header.kind is not Kind.REQUEST or serves_cluster(header.role, header):
-                self._handle(header, body, size)
+                self._handle(header, body, size, False)
                 return
             started_at = monotonic()
             if self._spent_seconds < SLICE_SECONDS:
-                self._handle(header, body, size)
+                self._handle(header, body, size, False)
                 self._spent_seconds += monotonic() - started_at
                 return
             self._queued_since = started_at
             self._next_turn = self._loop.call_soon(self._take_turn)
         queue = self._preferred if _is_preferred(header) else self._others
-        queue.append(_Received(next(self._numbers), header, body, size))
+        queue.append(_Received(next(self._numbers), header, body, size, monotonic()))
 
     def finish(self) -> None:
         """Handle all waiting messages now, because their connection has ended."""
@@ -80,7 +84,9 @@ class Inbox:
         try:
             while queue := self._next_queue():
                 message = queue.popleft()
-                self._handle(message.header, message.body, message.size)
+                is_users_request = queue is self._others and message.header.kind is Kind.REQUEST
+                is_late = is_users_request and monotonic() - message.at > MAX_WAIT_SECONDS
+                self._handle(message.header, message.body, message.size, is_late)
                 if monotonic() > deadline:
                     break
         finally:

@@ -627,6 +627,8 @@ class Exchange:
         """Return the error that replaces a response when the caller's window is full."""
         self.counters["replies_refused"] += response.count
         error = Overloaded("response dropped: this client's receive queue is full", "read faster, or request less data")
+        if origin.window is None:
+            error = Overloaded(f"response dropped: the link from {self.own_label} is full", "request less data")
         return self.make_error(origin, response.ids, response.destination, response.topic, response.causes, error)
 
     def fail(self, requests: Iterable[tuple[str, int]], make_error: Callable[[Pending], CoveyError]) -> list[Output]:

@@ -19,11 +19,14 @@ ACK_AFTER_MESSAGES = 500
 ACK_AFTER_BYTES = 256 * 1024
 """Bytes after which a client acknowledges."""
 
+MODEST_SHARE = 1.25
+"""The multiple of the window's bytes up to which a link accepts messages of senders that have not filled it."""
+
 RESERVE_SHARE = 1.5
 """The multiple of the window up to which the cluster's own messages are accepted, after users have filled it."""
 
 MAX_RESERVED_MESSAGE_BYTES = 128 * 1024
-"""A larger message cannot use the reserve: components also carry users' data."""
+"""A larger message cannot exceed the window, not even a component's: components also carry users' data."""
 
 _SHARES = {Kind.EVENT: 0.5, Kind.REQUEST: 0.75, Kind.REPLY: 1.0, Kind.ERROR: 1.0, Kind.CONTROL: 1.0}
 _MAX_MESSAGES = {kind: int(WINDOW_MESSAGES * share) for kind, share in _SHARES.items()}
@@ -59,6 +62,12 @@ class Window:
         if messages < ACK_AFTER_MESSAGES and unacked_bytes < ACK_AFTER_BYTES:
             return True
         return messages < _MAX_MESSAGES[kind] and unacked_bytes + size <= _MAX_BYTES[kind]
+
+    def has_modest_share(self, kind: Kind, size: int) -> bool:
+        """Whether a message may be sent although others' large ones have used up the window's bytes."""
+        if size > MAX_RESERVED_MESSAGE_BYTES:
+            return False
+        return self.messages < _MAX_MESSAGES[kind] and self.bytes < MODEST_SHARE * WINDOW_BYTES
 
     def has_reserve(self, size: int) -> bool:
         """Whether one of the cluster's own messages may be sent although there is no capacity."""

@@ -165,6 +165,18 @@ def test_a_renewal_is_accepted_after_users_have_filled_the_window():
     assert [message.header for message in line.arrivals] == [RENEWAL]
 
 
+def test_large_replies_that_fill_the_window_leave_room_for_small_ones_and_for_quiet_publishers():
+    line = Line()
+    for size in (1_000_000, 5000):
+        line.refused.clear()
+        while not line.refused:
+            line.send(TAPPED, size)
+    line.send(QUIET_EVENT)
+    for _ in range(3):
+        line.send(REPLY, 3000)
+    assert list(line.refused) == [TAPPED]
+
+
 def test_calls_that_fill_the_line_leave_a_share_to_streams():
     line = Line()
     line.send(REPLY, 5 * RATE)

@@ -380,3 +380,21 @@ def test_a_slow_subscriber_learns_of_evicted_events_of_other_sources(
         router.remove_client(number, "goodbye")
     headers = [header_of(output) for output in read_all(router, "x")]
     assert (len(headers), sum(header.lost for header in headers)) == (10, 15)
+
+
+def test_an_unconfirmed_subscription_is_repeated_at_doubling_intervals(router: Router) -> None:
+    subscribe(router, "x", "app.*", 2)
+    router.link_up(2)
+    repeated_at = [second for second in range(1, 20) if router.sweep(float(second))]
+    assert repeated_at == [1, 2, 4, 8, 16]
+
+
+def test_a_catch_up_that_a_full_link_refuses_counts_no_further_loss(router: Router) -> None:
+    router.add_inbound_peer("peer", NodeInfo(2, "n2"))
+    router.from_inbound_peer("peer", *subscribe_message("app.*", 0), 0.0)
+    (output,) = publish(router, "app.x", count=3, body=b"\x93\x01\x02\x03")
+    for _ in range(3):
+        router.handle_undeliverable(output, errors.Overloaded("full"))
+        (output,) = router.sweep(1.0)
+        assert (header_of(output).welcome, header_of(output).lost) == (True, 2)
+    assert (router.counters["events_dropped"], router.counters["events_delivered"]) == (3, 0)

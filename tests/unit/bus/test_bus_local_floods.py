@@ -27,7 +27,7 @@ def handled(monkeypatch):
 
 
 def receive(handled, headers):
-    box = inbox.Inbox(lambda header, body, size: handled.append(header))
+    box = inbox.Inbox(lambda header, body, size, is_late: handled.append("late" if is_late else header))
     for header in headers:
         box.put(header, b"", 0)
     return box
@@ -52,6 +52,12 @@ async def test_a_flood_yields_to_the_loop_and_is_overtaken_by_a_renewal_but_not_
 async def test_waiting_messages_are_handled_when_their_connection_ends(handled):
     receive(handled, [READ] * 1000).finish()
     assert len(handled) == 1000
+
+
+async def test_only_users_requests_become_late(handled):
+    receive(handled, [*[READ] * 6000, DEPARTURE]).finish()
+    assert handled[:5000] == [READ] * 5000
+    assert handled[-2:] == ["late", DEPARTURE]
 
 
 def test_only_the_clusters_own_messages_enter_a_full_window():
