@@ -27,7 +27,7 @@ from ...errors import (
     StaleEpoch,
     UsageError,
 )
-from ..interfaces.registry import Phase, TransferResult
+from ..interfaces.registry import Phase, TransferResult, WatchResult
 from . import messages
 from .keys import check_prefixes
 from .messages import SERVICE, AppendSystem, Leading
@@ -54,6 +54,7 @@ from .requests.pending_writes import (
     client_result,
 )
 from .requests.read_index import PendingRead, ReadIndex
+from .requests.read_queue import ReadQueue
 from .requests.watchers import PendingWatch, Watchers
 from .requests.write_queue import RESERVE_FACTOR, QueuedWrite, WriteQueue, goes_ahead
 from .settings import LEASE_FORMAT, Settings
@@ -81,6 +82,7 @@ class RegistryMachine:
         self._pending = PendingWrites()
         self._write_queue = WriteQueue(self.raft, self._pending)
         self._read_index = ReadIndex()
+        self._reads = ReadQueue(settings.slice_bytes)
         self._lease_timers = LeaseTimers()
         self._transfer_requests = PendingTransfers()
         self._snapshots = SnapshotJobs(self.raft, recovered)
@@ -171,9 +173,7 @@ class RegistryMachine:
             self._retry_proposal()
         # Many inputs can arrive in one event loop iteration, so none of them triggers a slice.
         if event is None and self._next_slice_at is not None and now >= self._next_slice_at:
-            self._next_slice_at, self._has_backlog = None, False
-            self._snapshots.run_slice()
-            raft.work_on_snapshots(now)
+            self._run_slice(leadership)
         self._process_raft_changes(leadership)
         if raft.state is State.WRITABLE_LEADER and (expired := self._lease_timers.pop_expired(now, self.store.leases)):
             self._propose(entries.LeaseRevocation("", expired), [])
@@ -181,10 +181,24 @@ class RegistryMachine:
             self._propose_queued_writes()
         for watch in self._watchers.pop_expired(now):
             self._respond_to_watch(watch, self.store.revision + 1)
-        if self._next_slice_at is None and (self._has_backlog or self._snapshots.queue or raft.has_snapshot_work):
+        if self._next_slice_at is None and self._has_sliced_work:
             self._next_slice_at = now + self.settings.slice_pause_seconds
         effects, raft.effects = raft.effects, []
         return effects
+
+    def _run_slice(self, previous_leadership: Leadership | None) -> None:
+        self._next_slice_at = None
+        self._has_backlog = False
+        if self.raft.leadership is previous_leadership:  # Otherwise the waiting reads are about to fail.
+            self._reads.run_slice(self._now)
+        self._snapshots.run_slice()
+        self.raft.work_on_snapshots(self._now)
+
+    @property
+    def _has_sliced_work(self) -> bool:
+        if self._has_backlog or self._reads.needs_slice:
+            return True
+        return bool(self._snapshots.queue) or self.raft.has_snapshot_work
 
     def _format_trace(self) -> str:
         return "\n  ".join(f"{now:.6f} {state.value}: {kind.__name__}" for now, state, kind in self._trace)
@@ -278,6 +292,7 @@ class RegistryMachine:
         for waiter in self._read_index.clear():
             if waiter.request_number is not None:
                 self._reply(waiter, self._not_primary_error())
+        self._reads.fail_all(self._not_primary_error())
         for watch in self._watchers.clear():
             self.raft.effects.append(Reply(watch.request_number, self._not_primary_error(), watch.cause))
 
@@ -525,10 +540,18 @@ class RegistryMachine:
     def _execute_query(self, request: Any, waiter: Waiter) -> None:
         if isinstance(request, messages.Backup):
             self._snapshots.start_backup(self.store, lambda record: self._reply(waiter, record))
-        elif isinstance(request, messages.LeaseQuery):
+        elif isinstance(request, messages.RenewLease):
             self._reply(waiter, leases.execute_query(self._now, request, self.store.leases, self._lease_timers))
         else:
-            self._reply(waiter, queries.execute(self.store, request, self.epoch, self.settings.max_list_bytes))
+            read = partial(self._read, request)
+            self._reads.submit(self._now, queries.prefix_of(request), read, partial(self._reply, waiter))
+
+    def _read(self, request: Any) -> Any:
+        if not isinstance(request, messages.LeaseQuery):
+            return queries.execute(self.store, request, self.epoch, self.settings.max_list_bytes, self._reads.count_row)
+        if isinstance(request, messages.ListLeases):
+            self._reads.count_row(len(self.store.leases) * ROW_COST_BYTES)
+        return leases.execute_query(self._now, request, self.store.leases, self._lease_timers)
 
     def _handle_status(self, request: messages.Status, waiter: Waiter) -> None:
         self.raft.update_write_latency(self._now)
@@ -546,9 +569,9 @@ class RegistryMachine:
         wait = clamp_wait(request.wait, self.settings.max_watch_seconds) if request.from_revision else 0.0
         assert waiter.request_number is not None
         watch = PendingWatch(waiter.request_number, prefixes, start, self._now + wait, waiter.cause)
-        batch = self.store.changes(prefixes, start, self.settings.watch_batch_bytes)
+        batch = self.store.changes(prefixes, start, 1)  # The first change is enough to tell that there is one.
         if batch.events or batch.end < self.store.revision or wait == 0:
-            self._reply(waiter, queries.watch_result(batch, start))
+            self._respond_to_watch(watch, start)
         elif self._watchers.is_full:
             raise Overloaded(f"{len(self._watchers.waiting)} watches are already pending", "try again in a moment")
         else:
@@ -565,8 +588,14 @@ class RegistryMachine:
                 self._respond_to_watch(watch, max(first_revision, watch.start))
 
     def _respond_to_watch(self, watch: PendingWatch, start: int) -> None:
-        batch = self.store.changes(watch.prefixes, start, self.settings.watch_batch_bytes)
-        self.raft.effects.append(Reply(watch.request_number, queries.watch_result(batch, watch.start), watch.cause))
+        def read() -> WatchResult:
+            batch = self.store.changes(watch.prefixes, start, self.settings.watch_batch_bytes)
+            return queries.watch_result(batch, watch.start, self._reads.count_row)
+
+        def respond(result: Any) -> None:
+            self.raft.effects.append(Reply(watch.request_number, result, watch.cause))
+
+        self._reads.submit(self._now, watch.prefixes, read, respond)
 
     # --- leases ---
 

@@ -13,7 +13,7 @@ from ....errors import DiskFull, LeaseNotFound, ReadOnly, StaleEpoch, UsageError
 from ...interfaces.registry import AppendResult, WriteResult
 from .. import messages
 from ..messages import RegistryRequest
-from ..requests import leases, queries, validation
+from ..requests import leases, validation
 from ..state.entries import Transaction
 from . import large_writes, layout
 from .connection import EtcdLeaseNotFound
@@ -23,7 +23,7 @@ from .layout import EntryHeader, PrimaryRecord
 from .leases import Leases
 from .servers import Servers
 from .session import Session
-from .slices import take_snapshot
+from .slices import SlicedReads, take_snapshot
 from .watches import Watches
 
 CLEANUP_INTERVAL_SECONDS = 5.0
@@ -41,6 +41,7 @@ class Primary:
         self.leases = Leases(self.fence)
         self.watches = Watches(self.fence)
         self._session, self._etcd, self._mirror = session, session.etcd, session.mirror
+        self._reads = SlicedReads(session.mirror.settings)
         self._gate = large_writes.ReservedKeyGate()
         self._slot_locks: weakref.WeakValueDictionary[tuple[str, str], asyncio.Lock] = weakref.WeakValueDictionary()
 
@@ -65,7 +66,7 @@ class Primary:
                 return await self.servers.change(request)
             case messages.StoreQuery():
                 await self.fence.confirm_epoch()
-                return queries.execute(self._mirror, request, self.fence.epoch, self._mirror.settings.max_list_bytes)
+                return await self._reads.query(self._mirror, request, self.fence.epoch)
             case messages.Backup():
                 await self.fence.confirm_epoch()
                 return await take_snapshot(self._mirror)

@@ -25,7 +25,6 @@ from ...interfaces.registry import EtcdStatus, Phase, RegistryStatus, RollbackRe
 from .. import messages
 from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
 from ..raft.states import STALE_HINT
-from ..requests import queries
 from ..requests.announcer import Announcer
 from ..settings import NEWEST_FORMAT, Settings
 from . import layout, progress, seeding, status
@@ -35,7 +34,7 @@ from .mirror import Mirror
 from .options import Options
 from .primary import GROUP_NOT_FORMED, Primary
 from .session import RestartSession, Session, load_mirror
-from .slices import take_snapshot
+from .slices import SlicedReads, take_snapshot
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +74,7 @@ class EtcdEngine:
             on_leading,
         )
         self._settings = settings or Settings()
+        self._reads = SlicedReads(self._settings)
         self._loop = asyncio.get_running_loop()
         self._etcd = Connection(options, layout.root_of(options.prefix, cluster_id))
         self._seen_progress = self._saved_progress = progress.read(directory)
@@ -337,7 +337,7 @@ class EtcdEngine:
         assert self._mirror is not None
         if isinstance(request, messages.StaleBackup):
             return await take_snapshot(self._mirror)
-        return queries.execute(self._mirror, request, self._mirror.epoch, self._settings.max_list_bytes)
+        return await self._reads.query(self._mirror, request, self._mirror.epoch)
 
     async def _transfer_leadership(self, primary: Primary, target: int) -> TransferResult:
         if target != self._node:

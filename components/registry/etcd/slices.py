@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from functools import partial
 from mmap import mmap
-from typing import TypeVar
+from typing import Any, TypeVar
 
+from ....bus.rpc.driver import settle
+from ...interfaces.registry import Prefix
+from ..messages import StoreQuery
+from ..requests import queries
+from ..requests.read_queue import ReadQueue
 from ..settings import Settings
 from ..state import records, snapshot_codec
 from ..state.jobs import Job, Steps
@@ -42,3 +49,35 @@ async def fill_mirror(etcd: Connection, mirror: Mirror, revision: int) -> None:
 async def take_snapshot(mirror: Mirror) -> mmap:
     """Encode the mirror's current state."""
     return await _run_in_slices(snapshot_codec.encode(mirror.view(), records.INITIAL_DIGEST), mirror.settings)
+
+
+class SlicedReads:
+    """Drives a `ReadQueue` on the event loop."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._queue = ReadQueue(settings.slice_bytes)
+        self._is_slice_scheduled = False
+
+    async def query(self, mirror: Mirror, request: StoreQuery[Any], epoch: int) -> Any:
+        """Execute a read request in its turn."""
+        read = partial(queries.execute, mirror, request, epoch, self._settings.max_list_bytes)
+        return await self.run(queries.prefix_of(request), read)
+
+    async def run(self, prefix: Prefix, read: Callable[[queries.CountRow], T]) -> T:
+        """Call `read` in its turn, and return its result."""
+        loop = asyncio.get_running_loop()
+        result: asyncio.Future[T] = loop.create_future()
+        self._queue.submit(loop.time(), prefix, partial(read, self._queue.count_row), partial(settle, result))
+        self._schedule_slice()
+        return await result
+
+    def _schedule_slice(self) -> None:
+        if self._queue.needs_slice and not self._is_slice_scheduled:
+            self._is_slice_scheduled = True
+            asyncio.get_running_loop().call_later(self._settings.slice_pause_seconds, self._run_slice)
+
+    def _run_slice(self) -> None:
+        self._is_slice_scheduled = False
+        self._queue.run_slice(asyncio.get_running_loop().time())
+        self._schedule_slice()

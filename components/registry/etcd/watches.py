@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+from functools import partial
 
 from ....bus.rpc.deadlines import clamp_wait
 from ....bus.rpc.retry_delay import RetryDelay
@@ -18,6 +19,7 @@ from ..state.store import WatchBatch
 from ..state.watch_history import EVENT_OVERHEAD_BYTES, Event
 from .connection import RETRY_DELAY_SECONDS, RevisionCompacted
 from .fence import Fence
+from .slices import SlicedReads
 
 RETENTION_CACHE_SECONDS = 0.1
 """Seconds for which a revision that etcd retains is assumed to stay."""
@@ -30,6 +32,7 @@ class Watches:
         self._fence, self._mirror, self._settings = fence, fence.mirror, fence.mirror.settings
         self._loop = asyncio.get_running_loop()
         self._watchers = Watchers(self._settings.max_watches)
+        self._reads = SlicedReads(self._settings)
         self._numbers = itertools.count(1)
         self._futures: dict[int, asyncio.Future[WatchBatch]] = {}
         self._last_retained = (0, float("-inf"))  # A revision, and when etcd was last seen to retain it.
@@ -42,14 +45,15 @@ class Watches:
         if start < 0:
             raise UsageError(f"invalid revision {start}", "use 0 to watch from the current revision")
         if start < mirror.history_start:
-            return queries.watch_result(await self._read_etcd_history(prefixes, start), start)
+            batch = await self._read_etcd_history(prefixes, start)
+            return await self._reads.run(prefixes, partial(queries.watch_result, batch, start))
         batch = mirror.changes(prefixes, start, self._settings.watch_batch_bytes)
         wait = clamp_wait(request.wait, self._settings.max_watch_seconds) if request.from_revision else 0.0
         if batch.events and batch.events[0][0] < mirror.revision and not await self._retains(batch.events[0][0]):
             batch = await self._read_etcd_history(prefixes, start)
         elif not batch.events and wait:
             batch = await self._wait(PendingWatch(next(self._numbers), prefixes, start, self._loop.time() + wait, ""))
-        return queries.watch_result(batch, start)
+        return await self._reads.run(prefixes, partial(queries.watch_result, batch, start))
 
     async def _wait(self, watch: PendingWatch) -> WatchBatch:
         if self._watchers.is_full:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import chain
 from typing import Any
 
@@ -11,6 +12,7 @@ from ....errors import KeyNotFound, TooLarge, UsageError
 from ...interfaces.registry import (
     GetResult,
     ListResult,
+    Prefix,
     RegistryEntry,
     RetainedEntries,
     RetainedEntry,
@@ -22,22 +24,34 @@ from ..messages import Get, List, ListSystem, StoreQuery
 from ..state.store import Store, WatchBatch
 from ..state.watch_history import EVENT_OVERHEAD_BYTES
 
+CountRow = Callable[[int], None]
+"""Is told the size of each row that a read handles."""
+
+
+def prefix_of(request: object) -> Prefix:
+    """Return the keys that a request reads, or "" if it reads something else."""
+    if isinstance(request, Get):
+        return request.key
+    if isinstance(request, List):
+        return request.prefix
+    return ""
+
 
 def execute(
-    store: Store, request: StoreQuery[Any], epoch: int, max_bytes: int
+    store: Store, request: StoreQuery[Any], epoch: int, max_bytes: int, count_row: CountRow
 ) -> GetResult | ListResult | RetainedEntries:
     """Execute a read request. Raises BadKey, KeyNotFound or TooLarge."""
     match request:
         case Get():
-            return _get(store, request)
+            return _get(store, request, count_row)
         case List():
-            return _list(store, request, max_bytes)
+            return _list(store, request, max_bytes, count_row)
         case ListSystem():
-            return _list_system(store, request, epoch, max_bytes)
+            return _list_system(store, request, epoch, max_bytes, count_row)
     raise UsageError(f"unsupported registry request {type(request).__name__}")
 
 
-def _get(store: Store, request: Get) -> GetResult:
+def _get(store: Store, request: Get, count_row: CountRow) -> GetResult:
     """Return one key with its value. Raises BadKey or KeyNotFound."""
     item = store.get(check_key(request.key))
     if item is None:
@@ -46,13 +60,14 @@ def _get(store: Store, request: Get) -> GetResult:
             key=request.key,
             revision=store.revision,
         )
+    count_row(len(item.value))
     lease = store.leases.attached.get(request.key) or UNSET
     return GetResult(
         request.key, unpack_value(item.value), store.revision, item.mod_revision, request.consistency, lease
     )
 
 
-def _list(store: Store, request: List, max_bytes: int) -> ListResult:
+def _list(store: Store, request: List, max_bytes: int, count_row: CountRow) -> ListResult:
     """List the keys under the prefixes, with `more` set if the list is partial. Raises BadKey or TooLarge."""
     items: list[RegistryEntry] = []
     size, more = 0, False
@@ -70,12 +85,15 @@ def _list(store: Store, request: List, max_bytes: int) -> ListResult:
                 f"the keys under {', '.join(prefixes)} exceed {max_bytes} bytes",
                 "paginate with limit= and after=",
             )
+        count_row(len(item.value))
         items.append(RegistryEntry(key, unpack_value(item.value), item.mod_revision, store.leases.attached.get(key)))
     return ListResult(items, store.revision, request.consistency, more)
 
 
-def watch_result(batch: WatchBatch, start: int) -> WatchResult:
+def watch_result(batch: WatchBatch, start: int, count_row: CountRow) -> WatchResult:
     """Return a watch response from revision `start`. Revisions before the batch had no matching events."""
+    for _, event in batch.events:
+        count_row(len(event.value or b""))
     events = [
         WatchEvent("delete", event.key, None, revision, event.lease or UNSET)
         if event.value is None
@@ -85,11 +103,12 @@ def watch_result(batch: WatchBatch, start: int) -> WatchResult:
     return WatchResult(start, max(batch.end, start - 1), events)
 
 
-def _list_system(store: Store, request: ListSystem, epoch: int, max_bytes: int) -> RetainedEntries:
+def _list_system(store: Store, request: ListSystem, epoch: int, max_bytes: int, count_row: CountRow) -> RetainedEntries:
     """Return about `max_bytes` of system entries. If `more` is set, resume from the last index."""
     entries: list[RetainedEntry] = []
     rows = store.system_entries(request.kind, request.since_index)
     for slot, entry in rows:
+        count_row(len(entry.body))
         entries.append(RetainedEntry(entry.index, entry.epoch, slot, entry.body))
         max_bytes -= len(entry.body) + len(slot) + 50
         if max_bytes <= 0:

@@ -347,7 +347,7 @@ def test_system_entries_are_accepted_before_writes_open_and_fenced_by_the_epoch(
         "more": False,
     }
     assert driver.execute(ListSystem("v", since_index=4))["entries"] == retained["entries"][1:]
-    part = queries._list_system(driver.machine.store, ListSystem("v"), 2, max_bytes=1)
+    part = queries._list_system(driver.machine.store, ListSystem("v"), 2, max_bytes=1, count_row=lambda size: None)
     assert to_plain(part) == {"entries": retained["entries"][:1], "epoch": 2, "more": True}
     assert driver.execute(Status())["revision"] == 1, "system entries create no revisions"
     restarted = make_driver(driver.disk)

@@ -350,6 +350,24 @@ def test_a_read_waits_for_the_backlog_but_a_renewal_does_not(make_driver: Any) -
     assert driver.replies[read]["value"] == 99
 
 
+@pytest.mark.parametrize(
+    "read", [messages.List("/app/"), messages.List("/app/", "stale"), Get("/app/0"), messages.Watch("/app/", 1, 0.0)]
+)
+def test_a_flood_of_reads_is_served_in_slices_and_delays_no_renewal_or_lock(make_driver: Any, read: Any) -> None:
+    driver = make_driver(settings=SLICED).open_writes()
+    lease = driver.execute(messages.GrantLease("grant", 5.0, CALLER))["lease"]
+    driver.execute(Transact("put", (), (Operation("put", "/app/0", 1),)))
+    flood = [driver.submit(read) for _ in range(20)]
+    locks = driver.submit(messages.List("/locks/"))
+    renewal = driver.submit(messages.RenewLease(lease, CALLER))
+    assert driver.replies[renewal]["ttl"] == 5.0
+    assert sum(request in driver.replies for request in flood) == 1
+    _work_off(driver)
+    order = list(driver.replies)
+    assert order.index(locks) < order.index(flood[2])
+    assert all(driver.replies[request] == driver.replies[flood[0]] for request in flood)
+
+
 def test_a_full_disk_does_not_fail_writes_that_are_committed_but_not_yet_applied(make_driver: Any) -> None:
     driver = make_driver(settings=SLICED).open_writes()
     requests = _submit_burst(driver)
