@@ -155,7 +155,6 @@ upgrade-test: $(INSTALLED) $(RELEASES:%=$(VENV)/release-%/.installed)
 
 # textual needs a newer rich than covey does, so the `top` extra is installed and tested last.
 # Two etcd tests use gRPC from two event loops, for which old grpcio logs a harmless error that fails a test.
-# Old Hypothesis warns about its own random generator, because the tests freeze the garbage collector.
 minimum-test:
 	$(PYTHON) -m venv --clear $(MINIMUM)
 	$(PYTHON) tests/support/minimum_versions.py >$(MINIMUM)/required.txt
@@ -166,7 +165,6 @@ minimum-test:
 		-c $(MINIMUM)/extras.txt --editable '.[etcd,metrics,web]'
 	$(MINIMUM)/bin/pytest -q -n $(WORKERS) --ignore-glob='tests/unit/cli/test_cli_top*.py' \
 		--ignore=tests/unit/controllers/test_kit_types.py \
-		-W 'ignore:It looks like `register_random`' \
 		-k 'not a_changed_password_file and not a_rollback_of_an_etcd_with_passwords' \
 		tests/unit/bus tests/unit/cli tests/unit/config tests/unit/controllers tests/unit/plugins tests/wire \
 		tests/integration/test_bus_real.py tests/integration/test_bus_security.py tests/integration/test_registry_etcd.py \

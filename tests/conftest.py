@@ -57,6 +57,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--suite", choices=list(SUITE_MARKERS), help="run only this suite; each test is in exactly one")
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    # Hypothesis cannot see who holds its own random generator once `gc.freeze` has hidden that holder.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random`")
+
+
 @functools.cache
 def default_suite(path: Path) -> str:
     return "system" if any(map(path.is_relative_to, SYSTEM_DIRECTORIES)) else "fast"

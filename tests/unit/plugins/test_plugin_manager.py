@@ -263,14 +263,23 @@ def test_unresolvable_entry_point_fails_its_plugin(install: Install) -> None:
     install(
         "covey-lost",
         {"lost.py": "class Found: pass"},
-        {"covey.controllers": {"one": "lost:Fuond", "two": "nothing.there:X", "three": "3 x", "f/our": "lost:Found"}},
+        {"covey.controllers": {"one": "lost:Fuond", "two": "nothing.there:X", "f/our": "lost:Found"}},
     )
     manager = PluginManager()
-    assert set(manager.load("covey.controllers", only=["one", "two", "three"])) == set()
+    assert set(manager.load("covey.controllers", only=["one", "two"])) == set()
     assert of(manager, "one").reason == "import: there is no name in lost: 'Fuond'; did you mean 'Found'?"
     assert of(manager, "two").reason == "import: No module named 'nothing'"
-    assert of(manager, "three").reason == "metadata: '3 x' is not of the form package.module:name"
     assert of(manager, "f/our").reason.startswith("name: 'f/our' is not a plugin name")
+
+
+def test_a_malformed_entry_point_is_reported(install: Install) -> None:
+    install("covey-odd", {}, {"covey.controllers": {"odd": "3 x"}})
+    manager = PluginManager()
+    if sys.version_info >= (3, 15):  # It refuses to read any entry point of such a package.
+        assert "entry_points.txt of covey-odd cannot be read" in of(manager, "covey-odd").reason
+    else:
+        assert not manager.load("covey.controllers", only=["odd"])
+        assert of(manager, "odd").reason == "metadata: '3 x' is not of the form package.module:name"
 
 
 def test_unreadable_metadata_affects_only_its_package(install: Install) -> None:
