@@ -23,9 +23,21 @@ Health checks have as many slots of their own, so that slow scrapes do not take 
 
 _HEALTH_ROUTE = re.compile(r"/failover/([^/]+)/(primary|replica)(\?.*)?")
 
+_HEALTH_WORD = re.compile(
+    r"[^a-z](primary|master|leader|replicas?|secondary|slave|standby|read[-_]?(only|write)|a?sync(hronous)?|quorum"
+    r"|health[yz]?|health[-_]?check|livez?|liveness|readyz?|readiness)$"
+)
+"""The last words of the health checks of other programs, such as Patroni."""
+
+
+def _looks_like_health_check(target: str) -> bool:
+    """Return whether a load balancer may have sent a request. It would take the metrics for a healthy node."""
+    path = unquote(target.partition("?")[0]).lower().rstrip("/")
+    return path.startswith("/failover") or _HEALTH_WORD.search(path) is not None
+
 
 class MetricsServer(ThreadingHTTPServer):
-    """Serves `check_role` under /failover, and `render` at any other path. Raises OSError if it cannot listen."""
+    """Serves `check_role` under /failover, and `render` at most other paths. Raises OSError if it cannot listen."""
 
     def __init__(self, host: str, port: int, render: Callable[[], str], check_role: Callable[[str, str], bool]) -> None:
         self.render, self.check_role = render, check_role
@@ -46,10 +58,18 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         if route := _HEALTH_ROUTE.fullmatch(self.path):
             self._send_health(unquote(route[1]), route[2])
-        elif self.path.startswith("/failover"):  # A load balancer would take the metrics for a healthy node.
+        elif _looks_like_health_check(self.path):
             self.send_error(HTTPStatus.NOT_FOUND, explain="use /failover/NAME/primary or /failover/NAME/replica")
-        else:
+        elif self.command == "GET":
             self._send_metrics()
+        else:  # HAProxy's default check is `OPTIONS /`, which must not succeed on every node.
+            self.send_error(HTTPStatus.NOT_IMPLEMENTED, explain="only the health routes support this method")
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    def do_OPTIONS(self) -> None:
+        self.do_GET()
 
     def _send_health(self, service: str, role: str) -> None:
         status = HTTPStatus.SERVICE_UNAVAILABLE

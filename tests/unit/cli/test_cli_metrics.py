@@ -11,6 +11,8 @@ import sys
 import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -205,6 +207,32 @@ def test_metrics_are_served_until_interrupted(tmp_path: Path) -> None:
         assert http_status(address.replace("/metrics", "/failover/db/primary")) == 503
         os.kill(process.pid, signal.SIGINT)
         assert process.wait(20) == 130
+
+
+@pytest.mark.parametrize(
+    ("paths", "statuses"),
+    [
+        ("/failover/db/primary /failover/db/primary?x=1", [200, 200, 200]),
+        ("/failover/db/replica", [503, 503, 503]),
+        ("/primary /db/primary /Master/ /replica?lag=1MB /standby-leader /read-only /health /healthz", [404, 404, 404]),
+        ("/ /metrics /primary/metrics /metrics?role=primary /postmaster", [200, 501, 501]),
+    ],
+)
+def test_only_a_health_route_passes_a_health_check(paths: str, statuses: list[int]) -> None:
+    def request(method: str, path: str) -> int:
+        with closing(HTTPConnection("127.0.0.1", server.server_port)) as connection:
+            connection.request(method, path)
+            with connection.getresponse() as response:
+                return response.status
+
+    server = MetricsServer("127.0.0.1", 0, lambda: "covey_up 0\n", lambda _, role: role == "primary")
+    with server, ThreadPoolExecutor(1) as pool:
+        pool.submit(server.serve_forever, 0.01)
+        try:
+            for path in paths.split():
+                assert [request(method, path) for method in ("GET", "HEAD", "OPTIONS")] == statuses, path
+        finally:
+            server.shutdown()
 
 
 def test_scrapes_beyond_the_limit_are_refused_until_one_ends() -> None:
