@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from ...api.base import Failed
+from .selinux import set_default_label
 
 MAX_FOUND_BYTES = 8 * 1024 * 1024
 """A larger file is not read. It cannot be saved, so it is neither replaced nor removed."""
@@ -33,7 +34,7 @@ Signature = tuple[int, ...]
 class Snapshot(msgspec.Struct, frozen=True):
     """What is, or should be, at a path. `data` is a file's content or a link's target, or None if it was not read.
 
-    For a new entry, an id of -1 and `xattrs` of None mean what the directory passes on.
+    For a new entry, an id of -1 and `xattrs` of None mean what the directory passes on, and the default label.
     """
 
     kind: str
@@ -123,11 +124,16 @@ class Location:
         with os.fdopen(descriptor, "wb") as file:
             file.write(new.data or b"")
             file.flush()
-            if new.xattrs is not None:
+            if new.xattrs is None:
+                self._set_default_label(descriptor)
+            else:
                 _write_xattrs(descriptor, new.xattrs)
             os.fchown(descriptor, new.uid, new.gid)
             os.fchmod(descriptor, new.mode)
             os.fsync(descriptor)
+
+    def _set_default_label(self, handle: int) -> None:
+        set_default_label(_path_of(handle), _path_of(self._directory).readlink() / self._name)
 
     def _set_permissions(self, name: str, new: Snapshot) -> None:
         with _opened(name, self._directory) as handle:
@@ -136,6 +142,8 @@ class Location:
                 raise Failed(f"{self._path} was replaced by another program during the change")
             if new.kind != "directory" and status.st_nlink > 1:
                 raise Failed(f"{self._path} has other hard links, whose permissions would change too")
+            if name == self._temporary:
+                self._set_default_label(handle)
             if new.kind == "link":
                 os.chown(_path_of(handle), new.uid, new.gid)
                 return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import hashlib
 import os
@@ -15,7 +16,7 @@ import covey
 import pytest
 from covey.components.resources.change_roles import require_role
 from covey.components.resources.messages import ChangeRequest
-from covey.controllers.builtin.file import File, changes, location, store, templates
+from covey.controllers.builtin.file import File, changes, location, selinux, store, templates
 from covey.controllers.runtime.options import create_controller
 from covey.controllers.schema.description import load_description
 from covey.testing import FakeNode
@@ -158,6 +159,34 @@ def test_a_replacement_keeps_what_was_not_declared(host: Host) -> None:
         assert reader.read() == "old"
     assert (host.path.stat().st_uid, host.path.stat().st_gid, mode_of(host.path)) == (1234, 5678, 0o644)
     assert {name: os.getxattr(host.path, name) for name in xattrs} == xattrs
+
+
+@as_root
+@pytest.mark.parametrize(
+    ("values", "label"),
+    [({"Content": "a"}, "file_t"), ({"Type": "directory"}, "dir_t"), ({"Type": "link", "Target": "x"}, "link_t")],
+)
+def test_a_new_entry_gets_the_selinux_label_of_its_final_name(
+    host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, values: dict[str, str], label: str
+) -> None:
+    """The real library reads the test's policy. A kernel without SELinux stores a label like any other attribute."""
+    if Path("/sys/fs/selinux/enforce").exists():
+        pytest.skip("the host has a policy of its own")
+    try:
+        os.setxattr(tmp_path, "security.selinux", b"u:r:other_t")
+        ctypes.CDLL("libselinux.so.1").selinux_set_policy_root(bytes(tmp_path))
+    except OSError:
+        pytest.skip("needs libselinux, and a file system that stores labels")
+    rules = tmp_path / "contexts/files/file_contexts"
+    rules.parent.mkdir(parents=True)
+    rules.write_text(f"{host.path} -- u:r:file_t\n{host.path} -d u:r:dir_t\n{host.path} -l u:r:link_t\n")
+    monkeypatch.setattr(selinux, "_ENFORCE_FILE", rules)
+
+    host.apply(**values)
+    assert os.getxattr(host.path, "security.selinux", follow_symlinks=False) == f"u:r:{label}\0".encode()
+    without_rule = host.path.with_name("other")
+    host.apply(without_rule, **values)
+    assert "security.selinux" not in os.listxattr(without_rule, follow_symlinks=False)
 
 
 @as_root
