@@ -20,7 +20,7 @@ def check_unit(unit: str) -> Path:
         raise Refused("systemd is not available", "this command restarts a node that runs as a systemd unit")
     if properties["LoadState"] != "loaded":
         raise Refused(f"{unit} is {properties['LoadState']}", "name the node's unit: `covey node restart UNIT`")
-    if properties["ActiveState"] != "active":
+    if properties["ActiveState"] not in ("active", "refreshing"):
         raise Refused(f"{unit} is {properties['ActiveState']}", f"see `systemctl status {unit}`")
     if properties["NeedDaemonReload"] == "yes":
         raise Refused(f"{unit} has changed on disk", "run `systemctl daemon-reload`")

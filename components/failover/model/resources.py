@@ -17,7 +17,7 @@ FLAGS = ("Running", "Active", "Started", "Online", "Up")
 STATES = ("State", "ActiveState", "Status")
 """String attributes that tell whether a resource runs."""
 
-RUNNING = ("running", "promoted", "active", "reloading", "started", "online", "up")
+RUNNING = ("running", "promoted", "active", "reloading", "refreshing", "started", "online", "up")
 STOPPED = ("stopped", "inactive", "offline", "down")
 
 OCF_ABSENT = (2, 5, 6)

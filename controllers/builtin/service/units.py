@@ -88,11 +88,16 @@ class Unit:
         """Whether systemd has had to restart the unit repeatedly."""
         return (self._number("NRestarts") or 0) >= LOOP_RESTARTS
 
+    @property
+    def is_active(self) -> bool:
+        """Whether the unit is up, which it also is while it reloads or while systemd refreshes its mounts."""
+        return self["ActiveState"] in ("active", "reloading", "refreshing")
+
     def is_running(self, now: float) -> bool:
         """Whether the unit is active, and not just between two crashes. `now` is the monotonic time."""
         active_seconds = now - (self._number("ActiveEnterTimestampMonotonic") or 0) / 1e6
         is_in_loop = self.keeps_restarting and active_seconds < LOOP_SECONDS
-        return self["ActiveState"] in ("active", "reloading") and not is_in_loop
+        return self.is_active and not is_in_loop
 
     @property
     def starts_at_boot(self) -> bool:
@@ -130,7 +135,7 @@ class Unit:
 
     def attributes(self, boot_time: float) -> dict[str, Any]:
         """Return the dynamic attributes that follow from the properties. `boot_time` is the Unix time at boot."""
-        active_since = self._number("ActiveEnterTimestampMonotonic") if self["ActiveState"] == "active" else None
+        active_since = self._number("ActiveEnterTimestampMonotonic") if self.is_active else None
         return {
             **{name: self[name] or None for name in ("LoadState", "ActiveState", "SubState")},
             "Enabled": self["UnitFileState"] or None,
@@ -184,7 +189,7 @@ def find_starters(units: Mapping[str, Unit], members: list[Unit]) -> list[str]:
 
 def _can_fire(trigger: Unit, targets: set[str]) -> bool:
     """Whether a socket or timer is active, or is started by another unit than its targets, for example at boot."""
-    return trigger["ActiveState"] == "active" or not targets.issuperset(trigger.unit_names(*DEPENDENTS))
+    return trigger.is_active or not targets.issuperset(trigger.unit_names(*DEPENDENTS))
 
 
 def _parse_timeout(text: str) -> float:

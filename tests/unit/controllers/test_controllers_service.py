@@ -12,7 +12,7 @@ from covey.controllers.api.base import Controller, Failed, Resource
 from covey.controllers.builtin import service as module
 from covey.controllers.builtin.service import Service, cgroups, shutdown_order
 from covey.controllers.builtin.service.systemctl import Systemctl
-from covey.controllers.builtin.service.units import parse_units
+from covey.controllers.builtin.service.units import Unit, parse_units
 from covey.controllers.commands import subprocesses
 from covey.controllers.runtime.binding import bind
 from covey.controllers.runtime.options import create_controller
@@ -135,6 +135,11 @@ class FakeSystemctl:
     def _block(self, name: str) -> str:
         active, file = self.states.get(name, ("inactive", ""))
         return f"Id={name}\nLoadState={'loaded' if file else 'not-found'}\nActiveState={active}\nUnitFileState={file}\n"
+
+
+@pytest.mark.parametrize(("state", "is_running"), [("reloading", True), ("refreshing", True), ("maintenance", False)])
+def test_a_unit_runs_while_it_reloads_or_refreshes(state: str, is_running: bool) -> None:
+    assert Unit({"ActiveState": [state]}).is_running(0.0) == is_running
 
 
 def listed_units(controller: Controller) -> set[str]:

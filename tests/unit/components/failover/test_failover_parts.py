@@ -135,6 +135,7 @@ def test_an_agent_in_another_state_than_the_expression_asks_for_is_not_stopped(m
         ("Service", {"ActiveState": "failed", "LoadState": "loaded"}, "stopped", "stopped"),
         ("Service", {"ActiveState": "inactive", "LoadState": "loaded", "Populated": True}, "failed", "stopped"),
         ("Service", {"ActiveState": "inactive", "LoadState": "not-found"}, "missing", "stopped"),
+        ("Service", {"ActiveState": "refreshing", "LoadState": "loaded"}, "running", "running"),
         ("Service", {"ActiveState": "activating", "LoadState": "loaded"}, "failed", "failed"),
         ("Other", {"State": None}, "failed", "failed"),
         ("Other", {"Colour": "red"}, "unknown", "unknown"),
