@@ -249,7 +249,12 @@ class ClusterFileHandlers:
         for owner in owners:
             if set(present).isdisjoint(owner.sections):
                 continue
-            file = msgspec.structs.replace(file, classes=combined.classes, removed_classes=combined.removed_classes)
+            file = msgspec.structs.replace(
+                file,
+                classes=combined.classes,
+                removed_classes=combined.removed_classes,
+                has_untried_controllers=combined.has_untried_controllers,
+            )
             try:
                 combined.merge(await owner.plan(file))
             except NoService:

@@ -114,6 +114,7 @@ class ControllerOwner(SectionOwner):
             return [Problem((SECTION,), "cluster.refused", error.message, error.hint, at_key=True)]
         if file.role < Role.ADMIN:
             plan.warnings.append("the controller settings were not tried on the nodes, which needs the role admin")
+            plan.has_untried_controllers = True
             return []
         entries = {change.name: change.after or {} for change in changes}
         problems = []

@@ -75,6 +75,8 @@ class ClusterFile(msgspec.Struct, frozen=True):
     """The version of the settings before this apply."""
     rollback_to: int | None = None
     """The version that a rollback applies."""
+    has_untried_controllers: bool = False
+    """Whether `classes` is unknown, because the caller may not try the file's controller settings, nor apply them."""
 
 
 def hidden_sections(offered_by: Mapping[str, str]) -> dict[str, str]:
@@ -115,6 +117,7 @@ class Plan(msgspec.Struct):
     """The references of the staged contents that must be stored before the transaction."""
     privileged: list[str] = []
     """The changed sections of the merged plans that require more than the role of an operator."""
+    has_untried_controllers: bool = False
 
     def describe(
         self, section: str, before: Mapping[str, Any], after: Mapping[str, Any], listed: Collection[str] | None
@@ -171,6 +174,7 @@ class Plan(msgspec.Struct):
         self.contents += other.contents
         self.classes |= other.classes
         self.removed_classes += other.removed_classes
+        self.has_untried_controllers |= other.has_untried_controllers
 
     def transaction(self) -> dict[str, Any]:
         """Return the arguments of `registry.txn`."""

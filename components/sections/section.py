@@ -43,6 +43,14 @@ def unverified(path: Sequence[str | int], subject: str, hint: str = "") -> Probl
     return _problem(path, "cluster.unverified", message, hint, "warning")
 
 
+def excuse_missing(file: ClusterFile, problem: Problem) -> Problem:
+    """Turn the error about a missing class or resource into a warning, if untried controller settings may add it."""
+    if not file.has_untried_controllers:
+        return problem
+    message = f"{problem.message}; only an admin's plan shows whether the new controller settings add it"
+    return problem._replace(severity="warning", message=message)
+
+
 class SectionDraft:
     """The pending change of a section, which `Section.check` validates and may extend.
 
@@ -74,6 +82,10 @@ class SectionDraft:
     def warn(self, message: str) -> None:
         """Add a warning to the command's output."""
         self._plan.warnings.append(message)
+
+    def missing(self, path: Sequence[str | int], message: str, hint: str = "") -> None:
+        """Like `error`, for a missing class or resource. It only warns if untried controller settings may add that."""
+        self._problems.append(excuse_missing(self._file, _problem((self._section, *path), "refused", message, hint)))
 
     def unverified(self, path: Sequence[str | int], subject: str, hint: str = "") -> None:
         """In `Section.check_file`, warn that only a cluster can tell whether `subject` exists."""

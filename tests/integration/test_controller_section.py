@@ -326,6 +326,31 @@ def test_an_operator_can_neither_apply_the_section_nor_run_its_programs_with_a_p
     assert plans[0].role == Role.ADMIN and not (root / "ran").exists()
 
 
+@pytest.mark.parametrize(
+    "use",
+    [
+        "resources: {a: {class: Lamp, values: {Name: a}, on_change: [{class: Lamp, key: a, action: Start}]}}",
+        "failover: {a: {resources: [{class: Lamp, key: a}]}}",
+        "conditions: {a: {class: Lamp, event: Watts > 1}}",
+    ],
+)
+def test_an_operators_plan_warns_about_a_class_that_the_file_may_add(
+    cluster: Start, monkeypatch: pytest.MonkeyPatch, use: str
+) -> None:
+    node = cluster(controllers=ENABLED)[1]
+    plan_file = ClusterFileHandlers._plan_file
+
+    async def as_operator(self: Any, file: ClusterFile, *arguments: Any) -> Any:
+        return await plan_file(self, msgspec.structs.replace(file, role=Role.OPERATOR), *arguments)
+
+    monkeypatch.setattr(ClusterFileHandlers, "_plan_file", as_operator)
+    plan = apply(node, f"covey: 1\n{use}\ncontrollers:\n{INLINE}", plan=True)
+    assert {change["name"] for change in plan["changes"]} == {"exec", "a"}
+    assert "has a class 'Lamp'; only an admin's plan" in plan["warnings"][0]
+    with pytest.raises(InvalidFile, match="has a class 'Lamp'"):
+        apply(node, f"covey: 1\n{use}\n", plan=True)
+
+
 def test_the_section_is_refused_while_a_node_lacks_the_feature(
     cluster: Start, root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,7 +15,7 @@ from ....controllers.schema.selection import field_types
 from ....errors import Refused
 from ...interfaces.cluster_file import Change
 from ...sections.plan import ClusterFile, Plan, changes_in
-from ...sections.section import Section, SectionOwner
+from ...sections.section import Section, SectionOwner, excuse_missing
 from ..definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
 from .response_checks import destination_warnings, exposure_warnings, find_unusable_files, needs_admin, require_support
 
@@ -90,6 +90,7 @@ class ConditionSections(SectionOwner):
             **{name: [field_types(from_wire(planned.description))] for name, planned in file.classes.items()},
         }
         problems = await asyncio.to_thread(lambda: list(condition_problems(checked, classes, responses)))
+        problems = [excuse_missing(file, each) if each.code == "unknown_class" else each for each in problems]
         users: dict[str, list[str]] = {}
         for name, condition in after["conditions"].items():
             for response in condition.get("responses", ()):

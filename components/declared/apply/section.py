@@ -27,7 +27,7 @@ from ...resources.change_roles import requires_admin
 from ...resources.messages import SERVICE
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan
-from ...sections.section import Section, SectionOwner, unverified
+from ...sections.section import Section, SectionOwner, excuse_missing, unverified
 from ..model.declaration import (
     CHECKS_FEATURE,
     FEATURE,
@@ -213,6 +213,7 @@ class DeclarationSection(SectionOwner):
                 else each
                 for each in found
             ]
+        found = [excuse_missing(file, each) if each.message.startswith(NO_CLASS) else each for each in found]
         for cls in classes.keys() - file.classes.keys():  # A running controller lacks the settings of this file.
             # A validator runs as the daemon's user, so it gets only what the caller could also define.
             may_define = file.role >= Role.ADMIN or not any(requires_admin(each) for each, _ in classes[cls])

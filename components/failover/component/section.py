@@ -154,7 +154,7 @@ class FailoverSection(covey.Section):
         self, draft: covey.SectionDraft, path: Path, ref: ResourceRef, classes: Sequence[str], *, managed: bool
     ) -> None:
         if ref.cls not in classes:
-            draft.error((*path, "class"), f"no node has a class '{ref.cls}'", _suggestion(ref.cls, classes))
+            draft.missing((*path, "class"), f"no node has a class '{ref.cls}'", _suggestion(ref.cls, classes))
             return
         planned = draft.classes.get(ref.cls)
         described = planned.description if planned else msgspec.to_builtins(await self._resources.class_(cls=ref.cls))
@@ -168,7 +168,7 @@ class FailoverSection(covey.Section):
         try:
             await self._resources.deadline(cls=ref.cls, key=ref.key, action=action)
         except covey.ResourceNotFound as error:
-            draft.error((*path, "key"), error.message, error.hint)
+            draft.missing((*path, "key"), error.message, error.hint)
         except covey.Ambiguous:
             pass  # several nodes have it
 
