@@ -1,6 +1,7 @@
 """List the public interface of the installed covey. Run it with the interpreter of a release to record that release:
 
-    .venv/release-60d644b/bin/python tests/upgrade/interface.py >tests/upgrade/fixtures/60d644b/interface.yaml
+    PYTHONPATH=tests .venv/release-COMMIT/bin/python tests/upgrade/interface.py \\
+        >tests/upgrade/fixtures/COMMIT/interface.yaml
 
 Each subject, such as a command or a function, has a set of features. A later version can add features, but must keep
 the recorded ones. Requirements, which start with `!`, work the other way: they can be dropped, but not added.

@@ -131,7 +131,7 @@ def apply(node: Node, content: Any, *options: str) -> None:
 
 
 def leave_unfinished_work(node: Node) -> None:
-    """Leave saved copies of all three kinds, a pending removal, a halted rollout, an owed action and a silence."""
+    """Leave saved copies of all three kinds, a pending removal, a parked rollout, an owed action and a silence."""
     directory, content = node.file.parent, yaml.safe_load(CLUSTER_FILE)
     apply(node, content, "--wait")
     (directory / "host/motd").write_text("edited\n")
@@ -147,6 +147,8 @@ def leave_unfinished_work(node: Node) -> None:
     apply(node, content)
     node.wait("the halt", lambda status: status["state"] == "halted", ask=("resources", "rollout_status"))
     block_until(lambda: (directory / "notes/shopping").read_text() == "milk\n", "the previous value")
+    other = {"class": "Note", "values": {"Name": "other", "Text": "unrelated"}}
+    apply(node, {"covey": 1, "resources": {"other": other}}, "--wait")  # This parks what has failed.
     run(node, "resource", "set", "Note", "news", "Text=rumour")
     block_until(lambda: b"Publish" in next(node.state.rglob("declared.journal")).read_bytes(), "the owed action")
     block_until(lambda: (directory / "notes/news").read_text() == "headline\n", "the correction")

@@ -1,6 +1,6 @@
 """Write the files that the files test_released_*.py open. Run it with the interpreter of a release:
 
-    PYTHONPATH=tests .venv/release-60786a9/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/60786a9
+    PYTHONPATH=tests .venv/release-27fcddd/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/27fcddd
 
 It needs etcd, PostgreSQL, and pytest in that environment. The nodes have generated identities and no controllers for
 hardware, so that no host data is stored. Their keys, passwords and secrets are throwaway values that protect nothing.

@@ -11,7 +11,7 @@ from covey.testing import Cluster, Node
 from support.failover.flags import kill_guard
 from support.nodes.backup_package import put_backup
 from support.waiting import block_until
-from upgrade.releases import FIXTURES, V0_2, V0_4, since
+from upgrade.releases import FIXTURES, V0_2, V0_4, V0_5, since
 from upgrade.test_released_declarations import read_json
 from upgrade.test_released_files import check_cluster_file, check_output, unpack
 
@@ -47,7 +47,6 @@ def test_a_node_finishes_what_was_pending_and_keeps_the_rollout_halted(release: 
     node.start()
     node.wait_online()
     wait_for_text(directory / "published", "headline\n")
-    block_until(lambda: not (directory / "notes/old").exists(), "the pending removal")
     wait_for_text(directory / "host/upstreams.conf", "n1:8080 throwaway\n")
 
     check_output(node, release / "rollout.json", "cluster", "rollout", "status")
@@ -55,6 +54,13 @@ def test_a_node_finishes_what_was_pending_and_keeps_the_rollout_halted(release: 
     check_cluster_file(node, release)
     assert (directory / "notes/shopping").read_text() == "milk\n"
     assert (directory / "pages").read_text().count("sent fired") == pages.count("sent fired") == 1
+
+    if release.parent.name in since(V0_5):  # The removal had a part in the failed turn, and is parked with it.
+        assert (directory / "notes/old").exists()
+        corrected = (release / "cluster.yaml").read_text().replace("beer", "more milk")
+        node.call("dcm", "cluster_apply", text=corrected, prune=True, timeout=60)
+        node.wait("the rollout", lambda status: status["state"] == "complete", ask=("resources", "rollout_status"))
+    block_until(lambda: not (directory / "notes/old").exists(), "the pending removal")
 
 
 @pytest.mark.cluster

@@ -28,7 +28,7 @@ from upgrade.mixed_cluster import (
     run_released,
     upgrade,
 )
-from upgrade.releases import V0_4, since
+from upgrade.releases import V0_4, V0_5, since
 
 pytestmark = [pytest.mark.cluster, needs_postgresql, pytest.mark.parametrize("release", since(V0_4))]
 
@@ -128,6 +128,15 @@ class Files:
         self._halted = node.wait("the halt", lambda status: status["state"] == "halted", ask=ROLLOUT)
         self._wait_for_contents("old\n")
 
+    def park(self, node: Node) -> None:
+        """Roll out another file, which leaves the failed change aside."""
+        path = self._directory / "other"
+        other = {"class": "File", "nodes": [node.name], "values": {"Path": str(path), "Content": "other\n"}}
+        apply(node, {"resources": {"other": other}}, "--wait")
+        assert path.read_text() == "other\n"
+        self._halted = node.wait("the halt", lambda status: status["state"] == "halted", ask=ROLLOUT)
+        assert self._halted["unfinished"] == ["site"]
+
     def _wait_for_contents(self, site: str) -> None:
         def contents() -> dict[str, dict[str, str]]:
             return {
@@ -201,6 +210,8 @@ def test_files_a_rollout_a_silence_a_fence_device_and_a_database_survive(release
         apply(first, {"fencing": {"bmc": devices.entry("bmc", list(NAMES))}})
         alerts.fire(first)
         files.declare_and_halt(first)
+        if release in since(V0_5):
+            files.park(first)
 
         def check_upgraded(node: Node) -> None:
             replicated.cluster.wait_voting(1, 2, 3)

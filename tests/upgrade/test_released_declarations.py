@@ -25,7 +25,7 @@ from covey.controllers.api.base import Node as ControllerNode
 from covey.controllers.builtin.file.changes import Changer
 from covey.controllers.builtin.file.store import Store
 from covey.controllers.schema.description import load_description
-from upgrade.releases import FIXTURES, V0_4, since
+from upgrade.releases import FIXTURES, V0_4, V0_5, since
 from upgrade.test_released_files import contains
 
 pytestmark = pytest.mark.parametrize("release", [FIXTURES / name / "declared" for name in since(V0_4)], ids=since(V0_4))
@@ -79,6 +79,11 @@ def test_the_changes_of_a_rollout_keep_their_meaning(release: Path) -> None:
     assert is_whole(changes, json.loads(zlib.decompress(base64.b64decode(value))))
 
 
+def test_a_change_is_parked_only_if_the_release_has_parked_it(release: Path) -> None:
+    changes = decode_changes(read_json(release / "registry.json")["/declared-rollout/changes"])
+    assert bool(changes["shopping"].parked) == (release.parent.name in since(V0_5))
+
+
 def test_a_silence_lasts_until_its_end(release: Path) -> None:
     """No silence lasts longer than 30 days, so a daemon would soon find the recorded one expired."""
     (value,) = [value for key, value in read_json(release / "registry.json").items() if key.startswith(SILENCES_PREFIX)]
@@ -89,8 +94,8 @@ def test_a_silence_lasts_until_its_end(release: Path) -> None:
 def test_the_journal_of_a_change_in_progress_is_read_whole(release: Path) -> None:
     journal = Journal(release)
     journal.load()
-    (record,) = journal.records["Note"].values()
-    assert (record.name, record.phase, record.found) == ("shopping", "open", {"Text": "milk"})
+    (record,) = [each for each in journal.records["Note"].values() if each.name == "shopping"]
+    assert (record.phase, record.found) == ("open", {"Text": "milk"})
     assert is_whole(journal.records, msgspec.msgpack.decode((release / "declared.journal").read_bytes())["records"])
 
 
@@ -124,11 +129,11 @@ def test_a_change_whose_validation_was_interrupted_is_undone(release: Path, stat
 def test_a_change_that_was_given_up_stays_so(release: Path, tmp_path: Path) -> None:
     stored = msgspec.msgpack.decode((release / "declared.journal").read_bytes())
     for record in stored["records"]["Note"].values():
-        record["phase"] = "held"
+        record["phase"] = "held" if stored["format"] == 1 else "given_up"
     (tmp_path / "declared.journal").write_bytes(msgspec.msgpack.encode(stored))
     journal = Journal(tmp_path)
     journal.load()
-    assert [record.phase for record in journal.records["Note"].values()] == ["given_up"]
+    assert {record.phase for record in journal.records["Note"].values()} == {"given_up"}
 
 
 def test_the_original_of_a_file_is_given_back(state: Path) -> None:
