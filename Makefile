@@ -18,7 +18,7 @@ NEWEST := $(VENV)/newest
 ANSIBLE := $(VENV)/ansible
 STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py
 
-.PHONY: pythons-test newest-python-test scale-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: pythons-test newest-python-test scale-test network-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -47,6 +47,7 @@ help:
 	@echo "make nginx-test    only its part that keeps an nginx site, and rolls out bad ones under load (minutes)"
 	@echo "make bench-test    run each benchmark briefly, and check its counts (minutes)"
 	@echo "make scale-test    start labs of 64 and 128 nodes, overload one, and kill 16 nodes of each (an idle host with 8 GB; minutes)"
+	@echo "make network-test  flood a cluster that has a server behind a slow line (root; DURATION=, CASES=, WORKERS=, RELEASE=; 25 minutes)"
 	@echo "make upgrade-test  upgrade clusters under load from the releases $(RELEASES), and run their manuals (needs the git history)"
 	@echo "make minimum-test  run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
 	@echo "make pythons-test  run the demo and the tests in a fresh clone, as an ordinary user, on Python $(PYTHONS) (PYTHONS=; resumes)"
@@ -131,6 +132,12 @@ bench-test: $(INSTALLED) | $(COMPILED)
 scale-test: $(INSTALLED) | $(COMPILED)
 	$(BIN)/python bench/scale.py --nodes 64 --quiet 30 --overload 20
 	$(BIN)/python bench/scale.py --nodes 128 --quiet 60
+
+# Each worker runs a cluster of its own, which needs a core. DURATION is the seconds of heavy traffic in each case.
+# CASES selects cases as pytest's -k does, as in CASES="heavy and far-lossy". With RELEASE, the nodes run that commit.
+network-test: $(INSTALLED) $(patsubst %,$(VENV)/release-%/.installed,27fcddd $(RELEASE)) | $(COMPILED)
+	COVEY_NETWORK_SECONDS=$(if $(filter command line,$(origin DURATION)),$(DURATION)) COVEY_NETWORK_RELEASE=$(RELEASE) \
+		$(BIN)/pytest -v --tb=short -n $(WORKERS:auto=2) $(sort $(wildcard tests/netns/slow_line_*.py)) -k "$(CASES)"
 
 explore: $(INSTALLED)
 	PYTHONPATH=tests $(BIN)/python -m explore.run $(if $(filter command line,$(origin SEED)),--seed $(SEED)) $(if $(filter command line,$(origin DURATION)),--duration $(DURATION)) $(OPTIONS)

@@ -58,5 +58,6 @@ def relay_packets(devices: list[int]) -> None:
 
 if __name__ == "__main__":
     with suppress(PermissionError):
-        os.nice(-20)  # A real line does not get slower when the hosts are busy.
+        # A real line does not get slower when the hosts are busy.
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
     relay_packets([create_device(name) for name in sys.argv[1:]])

@@ -9,6 +9,7 @@ rate, `delay.py` holds the packets back, and nftables drops some. Needs root, ip
 
 from __future__ import annotations
 
+import ctypes
 import json
 import shutil
 import subprocess
@@ -17,11 +18,12 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from support.nodes.netns_cluster import FIRST_SUBNET, NetCluster, can_build_network, ip
 
 ROUTER = 0
+NEAR = 1
 FAR = 3
 FAR_SUBNET = "10.78.3"
 DIRECTIONS = ("to_far", "to_near")
@@ -58,8 +60,10 @@ def can_build_line() -> bool:
 class SlowLineCluster(NetCluster):
     """`connect` builds only the network, and `up` also forms the cluster. The line is `FAST` until `set_line`."""
 
-    def __init__(self, isolation: str = "process", environment: Mapping[str, str] | None = None) -> None:
-        super().__init__(3, 3, environment, isolation=isolation)
+    def __init__(
+        self, isolation: str = "process", environment: Mapping[str, str] | None = None, hardware: bool = False
+    ) -> None:
+        super().__init__(3, 3, environment, isolation=isolation, hardware=hardware)
         self.line = FAST
         self._programs: list[subprocess.Popen[Any]] = []
 
@@ -128,8 +132,21 @@ class SlowLineCluster(NetCluster):
     def start_program(self, number: int, *words: str, **options: Any) -> subprocess.Popen[Any]:
         """Start a program in a node's namespace, with the options of `Popen`. `close` kills it."""
         command = ["ip", "netns", "exec", self.namespaces[number], "setpriv", "--pdeathsig=KILL", *words]
-        self._programs.append(subprocess.Popen(command, **options))
+        self._programs.append(subprocess.Popen(command, start_new_session=True, **options))
         return self._programs[-1]
+
+    @contextmanager
+    def inside(self, number: int) -> Iterator[None]:
+        """Let the sockets that this thread creates in the block belong to a node's namespace."""
+        with (
+            Path("/proc/thread-self/ns/net").open("rb") as own,
+            Path("/run/netns", self.namespaces[number]).open("rb") as other,
+        ):
+            _join_namespace(other)
+            try:
+                yield
+            finally:
+                _join_namespace(own)
 
     def close(self) -> None:
         for program in self._programs:
@@ -154,6 +171,11 @@ def slow_line_cluster(
         except Exception:
             cluster.show()
             raise
+
+
+def _join_namespace(file: IO[bytes]) -> None:
+    if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), 0):
+        raise OSError(ctypes.get_errno(), f"cannot join {file.name}")
 
 
 def _subnet_of(number: int) -> str:

@@ -83,6 +83,7 @@ class NetCluster(Cluster):
         networks: int = 1,
         node_type: type[NetNode] = NetNode,
         isolation: str = "inline",
+        hardware: bool = False,
     ) -> None:
         self.servers = servers
         self.networks = range(1, networks + 1)
@@ -91,7 +92,8 @@ class NetCluster(Cluster):
         self.namespaces = {number: f"{self.folder.name}r{number}" for number in range(nodes + 1)}
         self._repairs: list[list[str]] = []
         for number in range(1, nodes + 1):
-            node = node_type(number, self.folder, self.choose_adapters(number), PORT, isolation, environment or {})
+            adapters = self.choose_adapters(number)
+            node = node_type(number, self.folder, adapters, PORT, isolation, environment or {}, hardware=hardware)
             node.namespace = self.namespaces[number]
             self._nodes.append(node)
 

@@ -1,0 +1,346 @@
+"""Each kind of traffic that a user can cause, with messages up to the documented limits.
+
+A *load* is a method of `Traffic` that sends one kind from a source node to a sink node until it is cancelled. It offers
+a fixed number of bytes per second, whether or not they arrive. Bodies are made once, which keeps the loads cheap.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+import re
+import time
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from tempfile import TemporaryDirectory, TemporaryFile
+from typing import Any
+
+import covey
+from covey.testing import Node, fork_server_for
+
+from support.waiting import wait_until
+
+from .transfers import random_text
+
+KIB = 2**10
+MIB = 2**20
+
+# These leave room for the encoding and the keys.
+MAX_BODY_BYTES = 16 * MIB - KIB
+MAX_VALUE_BYTES = MIB - KIB
+MAX_BROADCAST_BYTES = 63 * KIB
+
+LISTED_VALUES = 80
+"""This many values of 100 kB nearly fill one `ls` response."""
+
+CALL_TIMEOUT_SECONDS = 60.0
+MAX_OPERATIONS_PER_SECOND = 200
+MAX_CATCH_UP_SECONDS = 0.5
+"""A load makes up for this much delay, so that it keeps its rate on a busy host."""
+
+OK = "ok"
+
+
+class Traffic:
+    def __init__(self, source: Node, sink: Node, bytes_per_second: float) -> None:
+        self.source = source
+        self.sink = sink
+        self.bytes_per_second = bytes_per_second
+        self.outcomes: dict[str, Counter[str]] = defaultdict(Counter)
+        """For each operation, how often it ended with `OK` and with each error code."""
+        self.error_messages: dict[tuple[str, str], str] = {}
+        """The last message of each operation and error code."""
+        self._noise = random.randbytes(MAX_BODY_BYTES)
+        self._value = random_text(MAX_VALUE_BYTES)
+        self._published = Counter[str]()
+        self._last_received = Counter[str]()
+        self._received = 0
+
+    def __str__(self) -> str:
+        lines = [f"{self.source.name} to {self.sink.name}: {self._describe_events()}"]
+        lines += [f"  {name}: {dict(counts)}" for name, counts in self.outcomes.items()]
+        lines += [f"  {name}: {code}: {message}" for (name, code), message in self.error_messages.items()]
+        return "\n".join(lines)
+
+    @asynccontextmanager
+    async def connected(self) -> AsyncIterator[None]:
+        """Run the publisher, the subscriber and the services, which outlast the loads."""
+        async with AsyncExitStack() as stack:
+            enter = stack.enter_async_context
+            self._publisher = await enter(self.source.connect())
+            subscriber = await enter(self.sink.connect())
+            self._subscription = await enter(subscriber.subscribe("load.*", node=self.source.name))
+            giver = await enter(self.source.connect())
+            await enter(giver.serve("source", {"give": lambda size: self._noise[:size]}))
+            taker = await enter(self.sink.connect())
+            await enter(taker.serve("sink", {"take": lambda data: len(data) * self._noise.startswith(data)}))
+            self._reader = asyncio.create_task(self._read_events())
+            stack.callback(self._reader.cancel)
+            yield
+
+    # Events
+
+    async def small_events(self) -> None:
+        await self._publish("load.small", size=200, batch=100)
+
+    async def large_events(self) -> None:
+        await self._publish("load.large", size=50_000, batch=3)
+
+    async def huge_events(self) -> None:
+        await self._publish("load.huge", size=MAX_BODY_BYTES, batch=1)
+
+    async def _publish(self, topic: str, size: int, batch: int) -> None:
+        data = self._noise[:size]
+
+        async def publish_batch() -> None:
+            for _ in range(batch):
+                await self._publisher.publish(topic, [self._published[topic] + 1, data])
+                self._published[topic] += 1
+
+        await self._repeat(topic, publish_batch, size * batch)
+
+    async def _read_events(self) -> None:
+        async for event in self._subscription:
+            number, data = event.body
+            previous = self._last_received[event.topic]
+            assert number == previous + event.missed + 1, (
+                f"{event.topic} {number} follows {previous}, and reports {event.missed} missed"
+            )
+            assert self._noise.startswith(data), f"{event.topic} {number} is corrupt"
+            self._last_received[event.topic] = number
+            self._received += 1
+
+    async def check_events(self) -> None:
+        """Assert that the last event of each topic arrives, and that exactly the lost ones are counted."""
+        published = Counter({topic: count for topic, count in self._published.items() if topic.startswith("load.")})
+        await wait_until(lambda: self._reader.done() or self._last_received == published, "each topic's last event")
+        if self._reader.done():
+            self._reader.result()
+        assert self._received + self._subscription.missed == published.total(), self._describe_events()
+        assert self._subscription.missed_is_exact
+
+    def _describe_events(self) -> str:
+        return f"published {dict(self._published)}, received {self._received}, missed {self._subscription.missed}"
+
+    # Calls
+
+    async def send_request(self, bus: covey.Connection, size: int) -> None:
+        data = self._noise[:size]
+        assert await bus.call("sink", "take", data=data, node=self.sink.name, timeout=CALL_TIMEOUT_SECONDS) == size
+
+    async def fetch_reply(self, bus: covey.Connection, size: int) -> None:
+        data = await bus.call("source", "give", size=size, node=self.source.name, timeout=CALL_TIMEOUT_SECONDS)
+        assert len(data) == size
+        assert self._noise.startswith(data)
+
+    async def requests(self) -> None:
+        await run_until_first_ends(
+            self._repeat_on(self.source, "request", partial(self.send_request, size=20_000), 20_000, 200),
+            self._repeat_on(self.source, "huge request", partial(self.send_request, size=MAX_BODY_BYTES), 16 * MIB, 2),
+        )
+
+    async def replies(self) -> None:
+        await run_until_first_ends(
+            self._repeat_on(self.sink, "reply", partial(self.fetch_reply, size=20_000), 20_000, 200),
+            self._repeat_on(self.sink, "huge reply", partial(self.fetch_reply, size=MAX_BODY_BYTES), 16 * MIB, 2),
+        )
+
+    async def small_operations(self) -> None:
+        """Make a call, a write and a change of a lock on the sink about once a second, with the default timeouts."""
+
+        async def call(bus: covey.Connection) -> None:
+            await bus.call("source", "give", size=10, node=self.source.name)
+
+        async def write(bus: covey.Connection) -> None:
+            await bus.registry.put("/app/small", 1)
+
+        async def lock(bus: covey.Connection) -> None:
+            async with bus.lock(f"brief-{self.sink.name}"):
+                pass
+
+        await run_until_first_ends(
+            self._repeat_on(self.sink, "small call", call, self.bytes_per_second),
+            self._repeat_on(self.sink, "small write", write, self.bytes_per_second),
+            self._repeat_on(self.sink, "brief lock", lock, self.bytes_per_second),
+        )
+
+    # The registry. Its data crosses the line to and from the primary, wherever that is.
+
+    async def values(self) -> None:
+        async def put(bus: covey.Connection) -> None:
+            await bus.registry.put(f"/app/written/{random.randrange(4)}", self._value)
+
+        await self._repeat_on(self.source, "put", put, MIB, 8)
+
+    async def transactions(self) -> None:
+        large = [{"op": "put", "key": f"/app/written/{number}", "value": self._value} for number in range(4)]
+        long = [{"op": "put", "key": f"/app/many/{number}", "value": self._value[:900]} for number in range(4096)]
+
+        async def transact(bus: covey.Connection) -> None:
+            await bus.registry.txn(then=random.choice([large, long]))
+
+        await self._repeat_on(self.source, "transaction", transact, 4 * MIB, 3)
+
+    async def listings(self) -> None:
+        async def list_values(bus: covey.Connection) -> None:
+            listed = await bus.call("registry", "ls", prefix="/app/values/", timeout=CALL_TIMEOUT_SECONDS)
+            assert len(listed["items"]) == LISTED_VALUES
+
+        await self._repeat_on(self.sink, "listing", list_values, 8 * MIB, 4)
+
+    async def watches(self) -> None:
+        """Ten watches multiply the writes, which alone would use a tenth of the rate."""
+        key = f"/app/watched/{self.source.name}"
+
+        async def watch(bus: covey.Connection) -> None:
+            async with bus.registry.watch(key) as changes:
+                await self._count_items("watch", changes)
+
+        async def put(bus: covey.Connection) -> None:
+            await bus.registry.put(key, self._value[:100_000])
+
+        await run_until_first_ends(
+            self._repeat_on(self.sink, "watch", watch, MIB, 10),
+            self._repeat_on(self.source, "watched put", put, 10 * 100_000),
+        )
+
+    async def backups(self) -> None:
+        await self._repeat("backup", partial(self._write_file, "registry", "backup"), 16 * MIB, 2)
+
+    # Groups and taps
+
+    async def broadcasts(self) -> None:
+        name = f"from-{self.source.name}"
+        body = self._value[:MAX_BROADCAST_BYTES]
+
+        async def listen(bus: covey.Connection) -> None:
+            async with bus.group(name) as group:
+                await self._count_items("listener", group)
+
+        async def speak(bus: covey.Connection) -> None:
+            async with bus.group(name) as group:
+                await run_until_first_ends(
+                    self._count_items("speaker", group),
+                    self._repeat("broadcast", partial(group.broadcast, body), 2 * len(body), 32),
+                    self._repeat("fast broadcast", partial(group.broadcast, body, fast=True), 2 * len(body), 32),
+                )
+
+        await run_until_first_ends(
+            self._repeat_on(self.sink, "listener", listen, MIB),
+            self._repeat_on(self.source, "speaker", speak, MIB),
+        )
+
+    async def taps(self) -> None:
+        """Only the tap takes these events across the line, because nobody subscribes to them."""
+        record = partial(self._write_file, "tap", "--node", "all", "--for", "30s", "--write")
+        await run_until_first_ends(self._publish("local.busy", size=50_000, batch=3), self._repeat("tap", record, MIB))
+
+    async def _write_file(self, *words: str) -> None:
+        """Run a command on the sink with a file's name as its last argument, and discard the file."""
+        with (
+            TemporaryDirectory(dir=self.sink.file.parent) as directory,
+            TemporaryFile() as output,
+        ):
+            command = ["covey", *words, f"{directory}/file.pcapng"]
+            process = fork_server_for(words).start(command, self.sink.environment, output, output)
+            try:
+                await wait_until(lambda: process.poll() is not None, timeout=math.inf)
+            finally:
+                process.kill()
+                process.wait()
+            if process.poll():
+                output.seek(0)
+                raise _parse_error(output.read().decode())
+
+    # Floods of the source's own broker, which ignore the rate
+
+    async def local_calls(self) -> None:
+        """Keep more requests for the registry outstanding than its queue in the broker holds."""
+
+        async def flood(method: str, **arguments: Any) -> None:
+            async with self.source.connect() as bus:
+                call = partial(bus.call, "registry", method, **arguments)
+                await run_until_first_ends(*(self._loop(f"local {method}", call, 1.0) for _ in range(4000)))
+
+        await run_until_first_ends(
+            flood("put", key="/app/flooded", value=1),
+            flood("put", key="/app/flooded", value=self._value[:10_000]),
+            flood("ls", prefix="/app/flooded"),
+        )
+
+    async def local_sends(self) -> None:
+        async def send_batch(bus: covey.Connection) -> None:
+            for _ in range(500):
+                await bus.send("registry", "put", key="/app/flooded", value=1)
+
+        await self._repeat_on(self.source, "local sends", send_batch, size=0)
+
+    async def local_events(self) -> None:
+        """Events on distinct topics cannot share a batch, so each costs the broker more than the publisher."""
+
+        async def publish_batch(bus: covey.Connection) -> None:
+            for number in range(500):
+                await bus.publish(f"flood.{number}", number)
+            await bus.publish("flood.large", self._value)
+
+        async with self.source.connect() as bus, bus.subscribe("flood.*"):
+            await self._repeat_on(self.source, "local events", publish_batch, size=0)
+
+    # Pacing and counting
+
+    async def _repeat_on(
+        self, node: Node, name: str, operation: Callable[[Any], Awaitable[object]], size: float, concurrency: int = 1
+    ) -> None:
+        """Like `_repeat`, as a program of its own on a node. The operation receives the connection."""
+        async with node.connect() as bus:
+            await self._repeat(name, partial(operation, bus), size, concurrency)
+
+    async def _repeat(
+        self, name: str, operation: Callable[[], Awaitable[object]], size: float, concurrency: int = 1
+    ) -> None:
+        """Repeat an operation that moves `size` bytes, at the offered rate and in bursts of `concurrency`."""
+        interval = concurrency * max(size / self.bytes_per_second, 1 / MAX_OPERATIONS_PER_SECOND)
+        await run_until_first_ends(*(self._loop(name, operation, interval) for _ in range(concurrency)))
+
+    async def _loop(self, name: str, operation: Callable[[], Awaitable[object]], interval: float) -> None:
+        outcomes = self.outcomes[name]
+        task = asyncio.current_task()
+        next_at = time.monotonic()
+        while not task.cancelling():  # An error of an operation's clean-up replaces the cancellation.
+            next_at = max(next_at, time.monotonic() - MAX_CATCH_UP_SECONDS) + interval
+            try:
+                await operation()
+                outcomes[OK] += 1
+            except covey.CoveyError as error:
+                outcomes[error.code] += 1
+                self.error_messages[name, error.code] = error.message
+            await asyncio.sleep(next_at - time.monotonic())
+
+    async def _count_items(self, name: str, items: AsyncIterable[object]) -> None:
+        async for _ in items:
+            self.outcomes[name][OK] += 1
+
+
+def _parse_error(output: str) -> covey.CoveyError:
+    """Return the error that a command has printed."""
+    match = re.search(r"error\[(.+?)\]: (.*)", output)
+    assert match, output
+    error = covey.CoveyError(match[2])
+    error.code = match[1]
+    return error
+
+
+async def run_until_first_ends(*jobs: Awaitable[object]) -> None:
+    """Run jobs until one returns or raises, and then cancel the others."""
+    tasks = [asyncio.ensure_future(job) for job in jobs]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    for task in done:
+        task.result()
