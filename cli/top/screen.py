@@ -40,6 +40,7 @@ class Top(App[None]):
     #links {{ height: auto; max-height: 20%; }}
     #resources {{ height: 1fr; }}
     #above.narrow {{ layout: vertical; height: 65%; }}
+    #above.narrow.with-links {{ height: 50%; }}
     .narrow #nodes {{ width: 1fr; max-height: 6; }}
     .narrow #services {{ height: 1fr; }}
     #only {{ display: none; }}
@@ -157,6 +158,7 @@ class Top(App[None]):
         self._fill_services(request_rows(sample["services"] + routine))
         links = load_rows(sample.get("link_loads") or ())
         self._table("links").display = bool(links)
+        self.query_one("#above").set_class(bool(links), "with-links")
         self._fill("links", links, self._filter_text)
         self._fill(
             "resources", [(row["class"], _key(row), _attributes(row)) for row in sample["resources"]], self._filter_text

@@ -274,7 +274,7 @@ def test_networks_page_shows_paths_and_traffic(page: Page, console: Console) -> 
     page.goto(f"{console.guest_url}#/networks")
     expect(panel(page, "Paths").locator("figure").first.locator("td.good")).to_have_count(6)
     expect(panel(page, "Traffic by service").get_by_role("row", name="liveness").first).to_contain_text("B/s")
-    expect(panel(page, "Link load").get_by_role("row", name="registry.message").first).to_contain_text("bit/s")
+    expect(panel(page, "Link load").get_by_role("row", name="n1 → n2 bus")).to_contain_text("bit/s")
 
 
 def open_tap(page: Page, console: Console, expression: str) -> Locator:

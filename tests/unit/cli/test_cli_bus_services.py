@@ -122,3 +122,20 @@ def test_subscribers_that_match_a_topic_but_would_miss_it_are_named(covey: Any, 
         subscriptions(topic) | ({"subscriptions": []} if topic else {})
     )
     assert run(covey, "bus", "subscriptions", "app.x")["warnings"] == ["there is a subscription to the similar 'app.*'"]
+
+
+@pytest.mark.parametrize(("events", "shown"), [(40, "42 (40 on links)"), (None, "2 (unknown on links)")])
+def test_a_backlog_includes_the_events_on_the_publishers_node(
+    covey: Any, bus: Any, readings: Scripts, events: int | None, shown: str
+) -> None:
+    readings[1] = []
+    client = {"client": "viewer", "services": [], "pid": 7, "builtin": False}
+    scope = {"pattern": "app.*", "nodes": [2], "all_nodes": False, "unreachable": []}
+    entry = client | scope | {"backlog": 2, "lost": 0, "lost_is_exact": True}
+    bus.responses["bus", "subscriptions"] = {"subscriptions": [entry], "is_published": False, "plain_subscribers": 0}
+    bus.responses["bus", "link_backlogs"] = [
+        {"node": 3, "pattern": "app.*", "events": 5},
+        {"node": 1, "pattern": "other.*", "events": 6},
+        {"node": 1, "pattern": "app.*", "events": events},
+    ]
+    assert shown in covey("bus", "subscriptions", "--node", "1", "-o", "table").stdout
