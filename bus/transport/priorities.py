@@ -14,7 +14,7 @@ USER_LABEL = ".user"
 
 LEASE_RENEWAL_TOPIC = "registry.lease_renew"
 
-_URGENT_PREFIXES = (LEASE_RENEWAL_TOPIC, "registry.message", "liveness.")
+_URGENT_PREFIXES = (LEASE_RENEWAL_TOPIC, "registry.message", "liveness.", "groups.message.beat")
 _LOG_TOPICS = ("registry.message.append", "registry.message.part")
 
 

@@ -2,8 +2,8 @@
 
 A majority on a fast network commits faster than a far node can receive. Only a *window* of bytes is therefore handed to
 the bus. A ping follows every `PING_BYTES`, and its response shows that everything before it has arrived. The remaining
-messages wait here, where heartbeats and `sys.*` groups go first, and a retry is dropped while its original is pending.
-The protocol tolerates both reordering and loss.
+messages wait here, where `sys.*` groups go first, and a retry is dropped while its original is pending.
+Heartbeats never wait. The protocol tolerates both reordering and loss.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import msgspec
 from ...bus.machine import Message, Send
 from ...bus.rpc.driver import Background
 from ...errors import CoveyError
-from .messages import Announce, CallVote, Fast, FastSend, Fetch, FetchResponse, Propose, RecoverFastResponse
+from .messages import Announce, CallVote, Fast, FastSend, Fetch, FetchResponse, Heartbeat, Propose, RecoverFastResponse
 from .settings import SYSTEM_PREFIX
 
 WINDOW_BYTES = 128 * 1024
@@ -88,6 +88,9 @@ class SendWindow:
 
     def put(self, effect: Send) -> None:
         """Send a message now or when the window has room, unless it repeats a pending one."""
+        if isinstance(effect.message, Heartbeat):
+            self._send(Send(effect.to, self._adjust_heartbeat(effect.message), effect.cause))
+            return
         key = _retry_key(effect.message)
         if key in self._pending_keys:
             return
@@ -98,6 +101,12 @@ class SendWindow:
         queue.append(_Pending(effect, size, key, self._now()))
         self._waiting_bytes += size
         self._send_waiting()
+
+    def _adjust_heartbeat(self, heartbeat: Heartbeat) -> Heartbeat:
+        """Hide the announcements that a heartbeat may overtake, or the receiver would fetch a second copy of them."""
+        if self._unconfirmed_bytes >= PING_BYTES:
+            return Heartbeat(heartbeat.term, number=0)
+        return heartbeat
 
     def _send_waiting(self) -> None:
         self._drop_excess(self._user_queue)

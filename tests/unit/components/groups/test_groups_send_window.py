@@ -47,8 +47,14 @@ def broadcasts(group: str, count: int) -> list[Message]:
 @pytest.mark.parametrize("ping_fails", [False, True])
 def test_system_messages_wait_behind_one_window_only(runner: asyncio.Runner, ping_fails: bool) -> None:
     users = broadcasts("app", 10)
-    system = [Heartbeat(1, 10), *broadcasts("sys.resources", 1)]
+    system = broadcasts("sys.resources", 1)
     assert runner.run(transmit(users + system, ping_fails=ping_fails)) == users[:2] + system + users[2:]
+
+
+def test_a_heartbeat_overtakes_announcements_without_revealing_them(runner: asyncio.Runner) -> None:
+    users = broadcasts("app", 10)
+    sent = runner.run(transmit([*users, Heartbeat(1, 10)], [Heartbeat(1, 10)]))
+    assert sent == [*users[:2], Heartbeat(1, 0), *users[2:], Heartbeat(1, 10)]
 
 
 def test_a_retry_is_dropped_only_while_its_original_is_pending(runner: asyncio.Runner) -> None:
