@@ -25,7 +25,7 @@ class Bus:
         self.called: list[int] = []
 
     async def call(self, service: str, verb: str, /, *, node: int, **given: Any) -> Any:
-        if verb != "get":
+        if verb != "get.user":
             raise Unreachable("who leads is not asked here")
         self.called.append(node)
         return {"value": 1}
