@@ -382,6 +382,10 @@ class RegistryMachine:
         """The index of the last applied entry."""
         return self.store.index
 
+    def estimate_snapshot_bytes(self) -> int:
+        """Return roughly how large a snapshot would be now."""
+        return max(quota.estimate_size(self.store), self._snapshots.schedule.snapshot_bytes)
+
     def take_snapshot(self) -> Job[mmap]:
         """Return a job that encodes the state as it is now."""
         return Job(self._snapshots.encode(self.store))
@@ -740,7 +744,7 @@ class RegistryMachine:
         messages.PeerDown: _on_peer_down,
         messages.NodePolled: lambda self, event: self._announcer.record_poll(event.node, self._now),
         messages.GenerationSeen: lambda self, event: self._feed_raft(self.raft.observe_generation, event.generation),
-        messages.SnapshotWritten: lambda self, event: self._snapshots.on_written(self._now, event.index),
+        messages.SnapshotWritten: lambda self, event: self._snapshots.on_written(event.index),
         messages.SnapshotFailed: lambda self, event: self._snapshots.schedule.on_write_failed(),
         messages.DiskSpaceExhausted: _on_disk_full,
         messages.ShuttingDown: _on_shutting_down,

@@ -77,10 +77,9 @@ class Settings(msgspec.Struct, frozen=True):
     min_window_bytes: int = 128 * KIB
     window_seconds: float = 0.25
     max_lag_seconds: float = 3.0  # A follower that lacks a committed entry of this age is far behind.
-    # The log is kept for a follower that catches up from a snapshot: up to twice the snapshot's size in any case, and
-    # beyond that up to this size and age.
+    # The log that is kept for a follower that catches up from a snapshot, or twice the snapshot's size if that is more.
     max_catch_up_bytes: int = 256 * MIB
-    max_catch_up_seconds: float = 60.0
+    min_skipped_bytes: int = 4 * MIB  # The least that a snapshot must save, to be sent instead of available entries.
     max_promotion_lag: int = 100  # A learner is promoted once it lacks at most this many entries.
     transfer_timeout_seconds: float = 2.0
 

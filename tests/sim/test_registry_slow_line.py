@@ -115,6 +115,19 @@ def test_a_snapshot_crosses_the_line_once_and_keeps_it_full(rate: int, is_paced:
     assert sites.failures_tolerated() == 1
 
 
+@pytest.mark.parametrize(("rate", "snapshots"), [(LOSSY_RATE, 1), (10 * CLEAN_RATE, 0)])
+def test_a_small_snapshot_replaces_a_long_log_only_on_a_slow_line(rate: int, snapshots: int) -> None:
+    sites = Sites(rate)
+    sites.cluster.crash(FAR)
+    for _ in range(80):
+        sites.fill(1)
+    sites.world.run(5.0)
+    sites.cluster.start(FAR)
+    sites.wait_caught_up(within=6.0)
+    sites.world.run(1.0)
+    assert sites.cluster.checker.counts["snapshots installed"] == snapshots
+
+
 @pytest.mark.parametrize("needs_snapshot", [False, True])
 def test_lost_messages_are_sent_again(needs_snapshot: bool) -> None:
     sites = Sites(CLEAN_RATE, loss=0.2)
@@ -172,8 +185,9 @@ def test_a_deposed_primary_redirects_the_waiting_writes() -> None:
     assert [write.result.details["in_doubt"] for write in writes] == [True, True, False, False]
 
 
+@pytest.mark.slow
 def test_a_follower_that_cannot_keep_up_delays_nobody_and_catches_up_afterwards() -> None:
-    sites = Sites(LOSSY_RATE, snapshot_interval_bytes=MIB, max_catch_up_seconds=5.0)
+    sites = Sites(LOSSY_RATE)
     for _ in range(200):
         assert sites.wait(sites.put("/app/a"), within=0.02).succeeded
         sites.world.run(0.1)

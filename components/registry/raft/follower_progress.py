@@ -80,6 +80,7 @@ class Progress(msgspec.Struct):
     damaged: bool = False
     rebuild_min_index: int = 0  # A snapshot that rebuilds the damaged replica must include this entry.
     snapshot: SnapshotTransfer | None = None
+    snapshot_cheaper_since: float = float("inf")  # Since when it has lacked far more log than a snapshot would take.
     is_catching_up: bool = False  # It is being sent a snapshot or the entries after it, so compaction waits for it.
     format: int = BASE_FORMAT  # The newest log format that it reads.
 

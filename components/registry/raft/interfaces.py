@@ -40,6 +40,9 @@ class StateMachine(Protocol):
     def applied_index(self) -> int:
         """The index of the last applied entry."""
 
+    def estimate_snapshot_bytes(self) -> int:
+        """Return roughly how large a snapshot would be now."""
+
     def take_snapshot(self) -> Job[mmap]:
         """Return a job that encodes the state as it is now."""
 

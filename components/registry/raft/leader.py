@@ -110,6 +110,7 @@ class Leadership:
         self.broadcast_heartbeat(now)
         for server, progress in self.followers.items():
             self._maybe_send_loss_check(server, progress)
+            self._maybe_skip_entries(now, server, progress)
         if is_idle:
             self._next_heartbeat_at = now + IDLE_HEARTBEAT_FACTOR * self._raft.settings.heartbeat_seconds
 
@@ -209,11 +210,8 @@ class Leadership:
             return True
         if reached >= log.commit_index:
             return False
-        return self._age_seconds(now, reached + 1) > self._raft.settings.max_lag_seconds
-
-    def _age_seconds(self, now: float, index: int) -> float:
-        """Return the log time that has passed since an entry was proposed."""
-        return (self.log_time(now) - self._raft.log.entry_at(index).time) / 1000
+        age_milliseconds = self.log_time(now) - log.entry_at(reached + 1).time
+        return age_milliseconds > 1000 * self._raft.settings.max_lag_seconds
 
     def healthy_servers(self, now: float) -> set[int]:
         """Return the servers that responded recently, are intact, are not far behind and have disk space."""
@@ -529,30 +527,45 @@ class Leadership:
         progress.is_catching_up = True
         self._encode_snapshot_slice(now, server, progress, progress.snapshot)
 
-    def limit_compaction(self, now: float, index: int, snapshot_bytes: int) -> int:
-        """Return how far up to `index` the log may be compacted, without a follower needing a second snapshot."""
+    def _maybe_skip_entries(self, now: float, server: int, progress: Progress) -> None:
+        """Send a snapshot to a follower that is working slowly through a much larger log.
+
+        A snapshot discards the follower's watch history, so one on a fast link first gets time to catch up without it.
+        """
+        if not self.responded_recently(now, server) or not self._is_snapshot_cheaper(progress):
+            progress.snapshot_cheaper_since = inf
+            return
+        progress.snapshot_cheaper_since = min(progress.snapshot_cheaper_since, now)
+        if now >= progress.snapshot_cheaper_since + self._raft.settings.max_lag_seconds:
+            self._maybe_send_snapshot(now, server, progress)
+
+    def _is_snapshot_cheaper(self, progress: Progress) -> bool:
+        """Whether a follower is receiving entries, and those not yet sent are far larger than a snapshot."""
+        raft = self._raft
+        if self._needs_snapshot(progress) or progress.disk_full_reason:
+            return False
+        if progress.sent_index >= raft.log.commit_index:
+            return False
+        assert raft.state_machine is not None
+        threshold = 2 * raft.state_machine.estimate_snapshot_bytes() + raft.settings.min_skipped_bytes
+        return raft.log.committed_bytes_after(progress.sent_index) > threshold
+
+    def limit_compaction(self, index: int, max_lag_bytes: int) -> int:
+        """Return how far up to `index` the log may be compacted, without a follower needing a second snapshot.
+
+        A follower that lags by more than `max_lag_bytes` is not waited for.
+        """
         log = self._raft.log
         limit = index
         for progress in self.followers.values():
             if not progress.is_catching_up:
                 continue
             reached = progress.snapshot.index if progress.snapshot else progress.match_index
-            if log.base.index <= reached < index and self._is_worth_keeping(now, reached, snapshot_bytes):
+            if log.base.index <= reached < index and log.committed_bytes_after(reached) <= max_lag_bytes:
                 limit = min(limit, reached)
             elif not progress.snapshot:
                 progress.is_catching_up = False
         return limit
-
-    def _is_worth_keeping(self, now: float, index: int, snapshot_bytes: int) -> bool:
-        """Whether to keep the entries after `index` for a follower, instead of sending it another snapshot."""
-        settings = self._raft.settings
-        lag_bytes = self._raft.log.committed_bytes_after(index)
-        if lag_bytes <= 2 * snapshot_bytes:
-            return True
-        if lag_bytes > settings.max_catch_up_bytes:
-            return False
-        # A follower that has lagged for long is on a slow line, where the smaller snapshot saves much time.
-        return self._age_seconds(now, index + 1) <= settings.max_catch_up_seconds
 
     def work_on_snapshots(self, now: float) -> None:
         """Encode a slice of each snapshot that a follower is waiting for."""

@@ -87,7 +87,7 @@ class SnapshotJobs:
         self._is_taking_backup = True
         self._start(deliver())
 
-    def on_written(self, now: float, index: int) -> None:
+    def on_written(self, index: int) -> None:
         """Record that a snapshot is durable, and compact the log."""
         raft = self._raft
         if (compactable_index := self.schedule.on_written(index)) is None:
@@ -95,7 +95,8 @@ class SnapshotJobs:
         # A full disk may lack entries that the snapshot covers. They stay in memory until they are written.
         compactable_index = min(compactable_index, raft.unsynced.durable_index)
         if raft.leadership:
-            compactable_index = raft.leadership.limit_compaction(now, compactable_index, self.schedule.snapshot_bytes)
+            max_lag_bytes = max(raft.settings.max_catch_up_bytes, 2 * self.schedule.snapshot_bytes)
+            compactable_index = raft.leadership.limit_compaction(compactable_index, max_lag_bytes)
         self._start(raft.log.compact_to(compactable_index))
 
     def on_installed(self, index: int, size: int, old_store: Store, old_log: Log) -> None:
