@@ -12,6 +12,7 @@ import msgspec
 from ...errors import Malformed
 from .. import codec
 from ..messages import Header, Kind, NodeInfo
+from ..transport.priorities import without_user_label
 
 Key = tuple[Kind, str, str, str, str]
 """What all items of a message have in common: kind, topic, source, destination, direction."""
@@ -109,7 +110,8 @@ class CapturedMessage:
         """The fields common to all items, or None for a mixed batch."""
         if self.is_mixed_batch:
             return None
-        return self.header.kind, self.header.topic, self.source, self.header.destination, self.direction
+        topic = without_user_label(self.header.topic)
+        return self.header.kind, topic, self.source, self.header.destination, self.direction
 
     @cached_property
     def records(self) -> list[Record]:
@@ -142,7 +144,7 @@ class CapturedMessage:
                     kind=kind.name.lower(),
                     source=self.source,
                     destination=header.destination,
-                    topic=topic,
+                    topic=without_user_label(topic),
                     id=request_id,
                     cause=trace_id,
                     size=size,

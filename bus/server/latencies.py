@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from ..transport.priorities import USER_LABEL, is_for_user
+from ..transport.priorities import without_user_label
 from .interface import LatencyHistogram, Side
 
 if TYPE_CHECKING:
@@ -83,8 +83,7 @@ class Latencies:
         return state
 
     def _add_topic(self, route: Route, topic: str) -> Histogram:
-        if is_for_user(topic):
-            topic = topic.removesuffix(USER_LABEL)  # A method has one histogram, whoever it was forwarded for.
+        topic = without_user_label(topic)
         if topic not in self._topics and len(self._topics) >= MAX_TOPICS:
             topic = OTHER
         self._topics.add(topic)

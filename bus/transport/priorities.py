@@ -32,6 +32,11 @@ def is_for_user(topic: str) -> bool:
     return topic.endswith(USER_LABEL) and topic.startswith("registry.")
 
 
+def without_user_label(topic: str) -> str:
+    """Return a topic as the tools show it: a method has one name, whoever it was forwarded for."""
+    return topic.removesuffix(USER_LABEL) if is_for_user(topic) else topic
+
+
 def mixed_topic(topic: str) -> str:
     """Return the topic of a mixed batch that has an item on `topic`. It has the same priority."""
     label = USER_LABEL if is_for_user(topic) else ""

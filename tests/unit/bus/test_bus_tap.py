@@ -54,6 +54,13 @@ async def test_only_matches_are_buffered_and_everything_is_counted() -> None:
     }
 
 
+async def test_a_request_that_is_forwarded_for_a_user_has_its_methods_topic() -> None:
+    taps = Taps()
+    number = taps.attach(TapOptions(filter='topic == "registry.get"'), 0.0)
+    offer(taps, "registry.get.user")
+    assert [record.topic for record in await taps.get(number).take(2, 0.0, 0.0)] == ["registry.get"]
+
+
 async def test_a_slow_reader_causes_drops_only_in_its_own_tap(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tap, "DEFAULT_BUFFER_RECORDS", 10)
     taps = Taps()
