@@ -1,12 +1,14 @@
 """Each kind of traffic that a user can cause, with messages up to the documented limits.
 
 A *load* is a method of `Traffic` that sends one kind from a source node to a sink node until it is cancelled. It offers
-a fixed number of bytes per second, whether or not they arrive. Bodies are made once, which keeps the loads cheap.
+a fixed number of bytes per second, whether or not they arrive. Bodies are slices of one random text or byte string,
+which is cheap. They start at different offsets, because a link would compress a batch of equal ones.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import random
 import re
@@ -53,8 +55,9 @@ class Traffic:
         """For each operation, how often it ended with `OK` and with each error code."""
         self.error_messages: dict[tuple[str, str], str] = {}
         """The last message of each operation and error code."""
-        self._noise = random.randbytes(MAX_BODY_BYTES)
-        self._value = random_text(MAX_VALUE_BYTES)
+        self._noise = random.randbytes(MAX_BODY_BYTES + MIB)
+        self._text = random_text(4 * MIB)
+        self._call_numbers = itertools.count()
         self._published = Counter[str]()
         self._last_received = Counter[str]()
         self._received = 0
@@ -74,12 +77,23 @@ class Traffic:
             subscriber = await enter(self.sink.connect())
             self._subscription = await enter(subscriber.subscribe("load.*", node=self.source.name))
             giver = await enter(self.source.connect())
-            await enter(giver.serve("source", {"give": lambda size: self._noise[:size]}))
+            await enter(giver.serve("source", {"give": self._make_body}))
             taker = await enter(self.sink.connect())
-            await enter(taker.serve("sink", {"take": lambda data: len(data) * self._noise.startswith(data)}))
+            await enter(taker.serve("sink", {"take": self._is_intact}))
             self._reader = asyncio.create_task(self._read_events())
             stack.callback(self._reader.cancel)
             yield
+
+    def _make_body(self, number: int, size: int) -> bytes:
+        offset = number * size % MIB
+        return self._noise[offset : offset + size]
+
+    def _is_intact(self, number: int, size: int, data: bytes) -> bool:
+        return data == self._make_body(number, size)
+
+    def _make_value(self, size: int) -> str:
+        offset = random.randrange(len(self._text) - size)
+        return self._text[offset : offset + size]
 
     # Events
 
@@ -93,23 +107,22 @@ class Traffic:
         await self._publish("load.huge", size=MAX_BODY_BYTES, batch=1)
 
     async def _publish(self, topic: str, size: int, batch: int) -> None:
-        data = self._noise[:size]
-
         async def publish_batch() -> None:
             for _ in range(batch):
-                await self._publisher.publish(topic, [self._published[topic] + 1, data])
-                self._published[topic] += 1
+                number = self._published[topic] + 1
+                await self._publisher.publish(topic, [number, size, self._make_body(number, size)])
+                self._published[topic] = number
 
         await self._repeat(topic, publish_batch, size * batch)
 
     async def _read_events(self) -> None:
         async for event in self._subscription:
-            number, data = event.body
+            number, size, data = event.body
             previous = self._last_received[event.topic]
             assert number == previous + event.missed + 1, (
                 f"{event.topic} {number} follows {previous}, and reports {event.missed} missed"
             )
-            assert self._noise.startswith(data), f"{event.topic} {number} is corrupt"
+            assert self._is_intact(number, size, data), f"{event.topic} {number} is corrupt"
             self._last_received[event.topic] = number
             self._received += 1
 
@@ -128,13 +141,15 @@ class Traffic:
     # Calls
 
     async def send_request(self, bus: covey.Connection, size: int) -> None:
-        data = self._noise[:size]
-        assert await bus.call("sink", "take", data=data, node=self.sink.name, timeout=CALL_TIMEOUT_SECONDS) == size
+        number = next(self._call_numbers)
+        arguments = {"number": number, "size": size, "data": self._make_body(number, size)}
+        assert await bus.call("sink", "take", arguments, node=self.sink.name, timeout=CALL_TIMEOUT_SECONDS)
 
     async def fetch_reply(self, bus: covey.Connection, size: int) -> None:
-        data = await bus.call("source", "give", size=size, node=self.source.name, timeout=CALL_TIMEOUT_SECONDS)
-        assert len(data) == size
-        assert self._noise.startswith(data)
+        number = next(self._call_numbers)
+        arguments = {"number": number, "size": size}
+        data = await bus.call("source", "give", arguments, node=self.source.name, timeout=CALL_TIMEOUT_SECONDS)
+        assert self._is_intact(number, size, data)
 
     async def requests(self) -> None:
         await run_until_first_ends(
@@ -152,7 +167,7 @@ class Traffic:
         """Make a call, a write and a change of a lock on the sink about once a second, with the default timeouts."""
 
         async def call(bus: covey.Connection) -> None:
-            await bus.call("source", "give", size=10, node=self.source.name)
+            await bus.call("source", "give", number=0, size=10, node=self.source.name)
 
         async def write(bus: covey.Connection) -> None:
             await bus.registry.put("/app/small", 1)
@@ -171,13 +186,16 @@ class Traffic:
 
     async def values(self) -> None:
         async def put(bus: covey.Connection) -> None:
-            await bus.registry.put(f"/app/written/{random.randrange(4)}", self._value)
+            await bus.registry.put(f"/app/written/{random.randrange(4)}", self._make_value(MAX_VALUE_BYTES))
 
         await self._repeat_on(self.source, "put", put, MIB, 8)
 
     async def transactions(self) -> None:
-        large = [{"op": "put", "key": f"/app/written/{number}", "value": self._value} for number in range(4)]
-        long = [{"op": "put", "key": f"/app/many/{number}", "value": self._value[:900]} for number in range(4096)]
+        def make_puts(prefix: str, count: int, size: int) -> list[dict[str, str]]:
+            return [{"op": "put", "key": f"{prefix}{index}", "value": self._make_value(size)} for index in range(count)]
+
+        large = make_puts("/app/written/", 4, MAX_VALUE_BYTES)
+        long = make_puts("/app/many/", 4096, 900)
 
         async def transact(bus: covey.Connection) -> None:
             await bus.registry.txn(then=random.choice([large, long]))
@@ -200,7 +218,7 @@ class Traffic:
                 await self._count_items("watch", changes)
 
         async def put(bus: covey.Connection) -> None:
-            await bus.registry.put(key, self._value[:100_000])
+            await bus.registry.put(key, self._make_value(100_000))
 
         await run_until_first_ends(
             self._repeat_on(self.sink, "watch", watch, MIB, 10),
@@ -214,7 +232,10 @@ class Traffic:
 
     async def broadcasts(self) -> None:
         name = f"from-{self.source.name}"
-        body = self._value[:MAX_BROADCAST_BYTES]
+        size = 2 * MAX_BROADCAST_BYTES  # The two kinds of broadcast share the rate.
+
+        async def broadcast(group: covey.Group, fast: bool) -> None:
+            await group.broadcast(self._make_value(MAX_BROADCAST_BYTES), fast=fast)
 
         async def listen(bus: covey.Connection) -> None:
             async with bus.group(name) as group:
@@ -224,8 +245,8 @@ class Traffic:
             async with bus.group(name) as group:
                 await run_until_first_ends(
                     self._count_items("speaker", group),
-                    self._repeat("broadcast", partial(group.broadcast, body), 2 * len(body), 32),
-                    self._repeat("fast broadcast", partial(group.broadcast, body, fast=True), 2 * len(body), 32),
+                    self._repeat("broadcast", partial(broadcast, group, fast=False), size, 32),
+                    self._repeat("fast broadcast", partial(broadcast, group, fast=True), size, 32),
                 )
 
         await run_until_first_ends(
@@ -267,7 +288,7 @@ class Traffic:
 
         await run_until_first_ends(
             flood("put", key="/app/flooded", value=1),
-            flood("put", key="/app/flooded", value=self._value[:10_000]),
+            flood("put", key="/app/flooded", value=self._make_value(10_000)),
             flood("ls", prefix="/app/flooded"),
         )
 
@@ -284,7 +305,7 @@ class Traffic:
         async def publish_batch(bus: covey.Connection) -> None:
             for number in range(500):
                 await bus.publish(f"flood.{number}", number)
-            await bus.publish("flood.large", self._value)
+            await bus.publish("flood.large", self._make_value(MAX_VALUE_BYTES))
 
         async with self.source.connect() as bus, bus.subscribe("flood.*"):
             await self._repeat_on(self.source, "local events", publish_batch, size=0)
