@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from covey.testing import Node
+from support.network.slow_line import can_build_line
 
 Bench = Callable[..., dict[str, Any]]
 BENCH = Path(__file__).resolve().parents[2] / "bench"
@@ -201,3 +202,11 @@ def test_networks_benchmark_times_ordering_and_recomputation(run: Bench) -> None
     report = run("networks.py", "--addresses", "200", "--networks", "10")
     assert (report["addresses"], report["networks"]) == (200, 10)
     assert 0 < report["list_ms"]["median"] <= report["list_ms"]["p99"] and report["change_ms"] > 0
+
+
+@pytest.mark.skipif(not can_build_line(), reason="needs root, iproute2, nftables and tun devices")
+def test_slow_line_benchmark_counts_the_data_on_the_line(run: Bench) -> None:
+    parts = run("slow_line.py", "--lines", "lan", "--seconds", "2", "--json")["lines"]["lan"]
+    assert all(figures["line_bytes"] > 2_000_000 for (figures,) in parts["values"].values())
+    assert all(figures["line_bytes"] > 4_500_000 for (figures,) in parts["snapshot"].values())
+    assert all(parts["events"][system][0]["megabits"] > 0 for system in ("covey", "tcp"))
