@@ -317,7 +317,7 @@ class Outbox:
         self._send(batch)
 
     def _validate(self, destination: str, topic: str, cluster: str) -> None:
-        if self.connection.full:
+        if self.connection.full and not is_urgent(topic):
             raise Overloaded("the broker is not keeping up with this client", "send more slowly")
         names = destination, topic, cluster
         if names not in self._validated_names:

@@ -158,7 +158,7 @@ class Client:
     async def open(self) -> None:
         """Connect and wait for the broker's welcome; raises NoDaemon, NameTaken, Denied."""
         self._loop = asyncio.get_running_loop()
-        self._inbox = Inbox(self._consume)
+        self._inbox = Inbox(self._consume, lambda: self._outbox.connection.read_ahead())
         self._receive = self._inbox.put if self._is_component else self._consume
         self._outbox = Outbox(self._open_transport(), self._sequences)
         self._calls = PendingCalls(lambda count: self._subscriptions.count_losses(undecodable=count))

@@ -42,7 +42,9 @@ class _Received(NamedTuple):
 class Inbox:
     """Calls `handle(header, body, size, is_late)` for each message. A late request must be rejected."""
 
-    def __init__(self, handle: Callable[[Header, Any, int, bool], None]) -> None:
+    def __init__(self, handle: Callable[[Header, Any, int, bool], None], read_ahead: Callable[[], None]) -> None:
+        """`read_ahead` passes all messages that have arrived to `put`."""
+        self._read_ahead = read_ahead
         self._handle = handle
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count()
@@ -80,8 +82,9 @@ class Inbox:
         self._others.clear()
 
     def _take_turn(self, seconds: float = SLICE_SECONDS) -> None:
-        deadline = monotonic() + seconds
         try:
+            self._read_ahead()
+            deadline = monotonic() + seconds
             while queue := self._next_queue():
                 message = queue.popleft()
                 is_users_request = queue is self._others and message.header.kind is Kind.REQUEST

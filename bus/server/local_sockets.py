@@ -26,6 +26,7 @@ from ..transport.listener import Incoming, Listener
 from ..transport.sockets import new_context
 from .admission import BATCH_CONNECTIONS, Admission
 from .json_gateway import JsonClient, is_request
+from .large_messages import LargeMessages
 from .names import MAX_CLIENTS
 from .open_files import LOW_LIMIT, file_limit
 from .publisher import SUBSCRIPTION_OPTIONS, Publisher
@@ -82,13 +83,14 @@ class LocalSockets:
         self._connections: dict[int, tuple[Listener, Incoming]] = {}
         self._channels: dict[bytes, _Client] = {}
         self._feeds: dict[Incoming, _Client] = {}
+        self._large_messages = LargeMessages(self._on_bus_message, on_drained)
         self._context = new_context()
         # No ZAP handler: clients of release 0.1.0 do not wait for the handshake, and would never get past its delay.
         listener = partial(Listener, self._context, on_close=self._on_close, on_drained=on_drained)
         self._bus: Listener = listener(
             zmq.ROUTER,
             on_open=lambda *arguments: self._on_open(self._bus, MAX_UNREGISTERED, *arguments),
-            on_message=self._on_bus_message,
+            on_message=self._large_messages.put,
             max_frame=MAX_BODY_BYTES,
             rcvhwm=READ_AHEAD_MESSAGES,
         )
@@ -160,6 +162,7 @@ class LocalSockets:
             self._unregistered[listener].pop(connection, None)
             if component:
                 listener.trust(connection)
+                self._large_messages.components.add(connection)
 
     def end(self, number: int) -> None:
         """Disconnect a client."""
@@ -178,6 +181,7 @@ class LocalSockets:
     def close(self) -> None:
         """Close all sockets. May be called again."""
         self.inbox.close()
+        self._large_messages.discard()
         if self._admission:
             self._admission.close()
         for client in self._clients.values():
@@ -202,6 +206,7 @@ class LocalSockets:
 
     def _on_close(self, connection: Incoming) -> None:
         """Remove a closed connection. A client's request and feed connections end together."""
+        self._large_messages.finish(connection)
         for unregistered in self._unregistered.values():
             unregistered.pop(connection, None)
         if connection.reason in _MALFORMED_KINDS:

@@ -72,6 +72,11 @@ class Pipe:
         """Send a message."""
         self._listener.inbox.put(self._number, header, body)
 
+    def read_ahead(self) -> None:
+        """Deliver all messages that have arrived, instead of those of one time slice."""
+        while len(self._inbox) and not self._inbox.draining:
+            self._inbox.drain()
+
     async def close(self) -> None:
         """Stop receiving. Messages that were sent still arrive."""
         self._listener.leave(self._number)

@@ -104,6 +104,13 @@ class IpcConnection:
             if self._sent_bytes - self._synced_bytes >= SYNC_BYTES and self.channel:
                 self._request_confirmation(self._dealer)
 
+    def read_ahead(self) -> None:
+        """Deliver all messages that have arrived, instead of those of one time slice."""
+        if self._feed:
+            self._feed.drain(at_least=sys.maxsize)
+        if self._dealer:
+            self._dealer.socket.drain(at_least=sys.maxsize)
+
     def open_feed(self) -> None:
         """Receive event updates over a SUB socket. Until it has subscribed, the broker sends them over the DEALER."""
         if self._feed is None and self.channel:

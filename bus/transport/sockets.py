@@ -38,6 +38,11 @@ MAX_SOCKETS = 16_384
 TIME_SLICE_SECONDS = 0.002
 """Seconds after which a busy socket yields to the rest of the loop."""
 
+MIN_SLICE_MESSAGES = 64
+MAX_SLICE_SECONDS = 0.02
+"""A slice is extended up to this time until it has handled this many messages. Otherwise a socket would fall behind
+whenever the rest of the loop takes long."""
+
 LINGER_MS = 200
 """Milliseconds for which a closed socket still sends its queued messages."""
 
@@ -149,12 +154,12 @@ class LoopSocket:
         """Handle one run of messages, which is a single message unless the socket is busy."""
         self.draining = True
         try:
-            deadline = monotonic() + TIME_SLICE_SECONDS if self._is_busy else 0.0
+            started_at = monotonic() if self._is_busy else 0.0
             if not self._receive():
                 return
             if self._is_busy:
                 count = 1
-                while (count < at_least or monotonic() < deadline) and self.readable:
+                while (count < at_least or _is_within_slice(started_at, count)) and self.readable:
                     self._receive()
                     count += 1
                 self._is_busy = count > 1
@@ -183,6 +188,11 @@ class LoopSocket:
             except Exception as error:
                 self._loop.call_exception_handler({"message": "failed to handle a message", "exception": error})
         return True
+
+
+def _is_within_slice(started_at: float, messages: int) -> bool:
+    seconds = MAX_SLICE_SECONDS if messages < MIN_SLICE_MESSAGES else TIME_SLICE_SECONDS
+    return monotonic() - started_at < seconds
 
 
 def start_monitor(

@@ -21,6 +21,10 @@ from ..state.jobs import ROW_COST_BYTES
 MAX_WAIT_SECONDS = 5.0
 """Seconds after which a waiting read is rejected. Otherwise the queue would grow with reads that nobody waits for."""
 
+MAX_SKIPPED_SLICES = 8
+"""A read that exceeds its slice uses up the next ones. A renewal takes several iterations of the loop, and would
+otherwise wait for a large listing in each."""
+
 
 class _Read(NamedTuple):
     execute: Callable[[], Any]
@@ -33,7 +37,7 @@ class ReadQueue:
 
     def __init__(self, slice_bytes: int) -> None:
         self._slice_bytes = slice_bytes
-        self._cost = 0  # Since the last pause.
+        self._cost = 0  # What the current slice has been charged.
         self._areas: OrderedDict[str, deque[_Read]] = OrderedDict()  # In the order of their turns.
 
     @property
@@ -54,7 +58,8 @@ class ReadQueue:
 
     def run_slice(self, now: float) -> None:
         """Run waiting reads until they have cost one slice."""
-        self._cost = 0
+        excess = max(self._cost - self._slice_bytes, 0)
+        self._cost = min(excess, MAX_SKIPPED_SLICES * self._slice_bytes)
         while self._areas and not self.needs_slice:
             area, reads = self._areas.popitem(last=False)
             read = reads.popleft()

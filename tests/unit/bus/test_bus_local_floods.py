@@ -9,6 +9,7 @@ from covey.bus.messages import CLIENT_TOPIC, Header, Kind, Role
 from covey.bus.peers.endpoints import Connection, LocalClient
 from covey.bus.rpc import inbox
 from covey.bus.server.client_queues import admit_request, admit_response
+from covey.bus.server.large_messages import LARGE_BYTES, MAX_WAITING_BYTES, LargeMessages
 from covey.bus.transport.flow_control import WINDOW_BYTES
 from msgspec.structs import replace
 from support.waiting import wait_until
@@ -27,7 +28,7 @@ def handled(monkeypatch):
 
 
 def receive(handled, headers):
-    box = inbox.Inbox(lambda header, body, size, is_late: handled.append("late" if is_late else header))
+    box = inbox.Inbox(lambda header, body, size, is_late: handled.append("late" if is_late else header), lambda: None)
     for header in headers:
         box.put(header, b"", 0)
     return box
@@ -71,3 +72,28 @@ def test_only_the_clusters_own_messages_enter_a_full_window():
     assert not admit_request(window, Role.ADMIN, replace(RENEWAL, ids=()), 100)
     assert not admit_request(window, Role.COMPONENT, replace(READ, topic="registry.get.user"), 100)
     assert not admit_response(window, registry, "registry.get.user", 100)
+
+
+async def test_a_users_large_message_delays_only_its_own_connection():
+    routed = []
+    queue = LargeMessages(lambda connection, frames: routed.append(frames[0]), lambda: None)
+    queue.components.add("registry")
+    large = bytes(LARGE_BYTES)
+    queue.put("camera", ["first", large])
+    queue.put("camera", ["second", b""])
+    queue.put("shop", ["small", b""])
+    queue.put("registry", ["listing", large])
+    await asyncio.sleep(0)
+    assert routed == ["small", "listing", "first"]
+    queue.finish("camera")
+    assert routed[3:] == ["second"]
+
+
+async def test_waiting_large_messages_are_bounded():
+    routed = []
+    queue = LargeMessages(lambda connection, frames: routed.append(connection), lambda: None)
+    large = bytes(LARGE_BYTES)
+    for _ in range(2000):
+        queue.put("camera", [large])
+    assert 0 < (2000 - len(routed)) * LARGE_BYTES <= MAX_WAITING_BYTES
+    await wait_until(lambda: len(routed) == 2000)
