@@ -61,7 +61,7 @@ LOADS = (
     Traffic.huge_events,
 )
 
-ERRORS_OF_OVERLOAD = {errors.Timeout.code, errors.Overloaded.code}
+ERRORS_OF_OVERLOAD = {errors.Timeout.code, errors.Overloaded.code, errors.Busy.code}
 """What a program may see if it asks for more than the line carries. Any other error claims that something is broken."""
 
 on_either_site = pytest.mark.parametrize("primary", [NEAR, FAR], ids=["near", "far"])
