@@ -9,6 +9,7 @@ from .edits import Edits
 from .events import Events
 from .faults import Faults
 from .files import Files
+from .floods import Floods
 from .hazards import Hazards
 from .holds import Holds
 from .keys import Keys
@@ -38,6 +39,7 @@ AREAS = (
     Keys,
     Events,
     Calls,
+    Floods,
     Locks,
     Applications,
 )
