@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pwd
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
@@ -12,7 +13,8 @@ from covey.bus.messages import Hello, Role
 from covey.bus.server.router import Router
 from msgspec.structs import replace
 
-USER = "nobody"
+# The user who runs the tests also runs their nodes, and so is an administrator there.
+USER = next(name for name in ("nobody", "daemon") if pwd.getpwnam(name).pw_uid != os.getuid())
 UID = pwd.getpwnam(USER).pw_uid
 
 AS_USER, AS_OPERATOR = "as-user", "as-operator"
