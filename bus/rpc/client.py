@@ -158,9 +158,9 @@ class Client:
     async def open(self) -> None:
         """Connect and wait for the broker's welcome; raises NoDaemon, NameTaken, Denied."""
         self._loop = asyncio.get_running_loop()
-        self._inbox = Inbox(self._consume, lambda: self._outbox.connection.read_ahead())
-        self._receive = self._inbox.put if self._is_component else self._consume
         self._outbox = Outbox(self._open_transport(), self._sequences)
+        self._inbox = Inbox(self._consume, self._outbox.connection.read_ahead)
+        self._receive = self._inbox.put if self._is_component else self._consume
         self._calls = PendingCalls(lambda count: self._subscriptions.count_losses(undecodable=count))
         self._dispatcher = RequestDispatcher(self._outbox, self._is_component)
         self._registrar = Registrar(self._dispatcher, self._send_hello, lambda: not self._disconnected)

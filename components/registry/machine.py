@@ -82,7 +82,7 @@ class RegistryMachine:
         self._pending = PendingWrites()
         self._write_queue = WriteQueue(self.raft, self._pending)
         self._read_index = ReadIndex()
-        self._reads = ReadQueue(settings.slice_bytes)
+        self._reads = ReadQueue(settings.read_slice_bytes)
         self._lease_timers = LeaseTimers()
         self._transfer_requests = PendingTransfers()
         self._snapshots = SnapshotJobs(self.raft, recovered)

@@ -56,6 +56,7 @@ class Settings(msgspec.Struct, frozen=True):
 
     # Work that grows with the data, such as a snapshot, is done in slices. Each takes a few milliseconds.
     slice_bytes: int = 512 * KIB
+    read_slice_bytes: int = 512 * KIB  # For the results of reads and watches.
     slice_pause_seconds: float = 0.001  # Other threads and the rest of the event loop run in between.
 
     # Raft.

@@ -56,7 +56,7 @@ class SlicedReads:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._queue = ReadQueue(settings.slice_bytes)
+        self._queue = ReadQueue(settings.read_slice_bytes)
         self._is_slice_scheduled = False
 
     async def query(self, mirror: Mirror, request: StoreQuery[Any], epoch: int) -> Any:

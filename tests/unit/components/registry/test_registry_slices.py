@@ -354,7 +354,7 @@ def test_a_read_waits_for_the_backlog_but_a_renewal_does_not(make_driver: Any) -
     "read", [messages.List("/app/"), messages.List("/app/", "stale"), Get("/app/0"), messages.Watch("/app/", 1, 0.0)]
 )
 def test_a_flood_of_reads_is_served_in_slices_and_delays_no_renewal_or_lock(make_driver: Any, read: Any) -> None:
-    driver = make_driver(settings=SLICED).open_writes()
+    driver = make_driver(settings=replace(SLICED, read_slice_bytes=250)).open_writes()
     lease = driver.execute(messages.GrantLease("grant", 5.0, CALLER))["lease"]
     driver.execute(Transact("put", (), (Operation("put", "/app/0", 1),)))
     flood = [driver.submit(read) for _ in range(20)]
