@@ -40,6 +40,7 @@ SETTINGS = Settings(
     append_bytes=700,
     snapshot_chunk_bytes=900,
     slice_bytes=2000,
+    read_slice_bytes=2000,
     slice_pause_seconds=0.01,
     max_promotion_lag=8,
 )
