@@ -93,6 +93,7 @@ CHECK = ["sh", "-c", 'if grep broken "$COVEY_STATE/live"; then echo "500 on $COV
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     put_package(tmp_path, "covey-web", {"web/__init__.py": CODE, "web/web.yaml": DESCRIPTION}, {"web": "web:Web"})
+    sys.modules.pop("web", None)  # A controller that restarted as the last test ended may have imported another.
     monkeypatch.syspath_prepend(tmp_path)
     yield importlib.import_module("web")
     del sys.modules["web"]

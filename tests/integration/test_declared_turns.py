@@ -112,6 +112,7 @@ class Sites:
 @pytest.fixture
 def sites(cluster, tmp_path, monkeypatch):
     put_package(tmp_path, "covey-web", {"web/__init__.py": CODE, "web/web.yaml": DESCRIPTION}, {"web": "web:Web"})
+    sys.modules.pop("web", None)  # A controller that restarted as the last test ended may have imported another.
     monkeypatch.syspath_prepend(tmp_path)
     web = importlib.import_module("web")
     web.Web.options_root = root = tmp_path / "hosts"

@@ -23,6 +23,7 @@ StartCluster = Callable[..., HostedCluster]
 @pytest.fixture
 def slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SlowStop]:
     monkeypatch.syspath_prepend(tmp_path)
+    sys.modules.pop("covey_slow", None)  # Other tests have a package of this name too.
     yield SlowStop(tmp_path)
     for name in [name for name in sys.modules if name.startswith("covey_")]:
         del sys.modules[name]

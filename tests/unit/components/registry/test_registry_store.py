@@ -274,15 +274,15 @@ def test_a_listing_can_be_paginated() -> None:
         _put(store, f"/app/{number}", msgspec.msgpack.encode("x" * 100))
     actual, after = [], ""
     while True:
-        page = queries._list(store, List("/app/", after=after, limit=3), 10_000)
+        page = queries._list(store, List("/app/", after=after, limit=3), 10_000, lambda size: None)
         actual += [item.key for item in page.items]
         if not page.more:
             break
         after = actual[-1]
     assert actual == [f"/app/{number}" for number in range(7)]
     with pytest.raises(TooLarge, match="paginate with"):
-        queries._list(store, List("/app/"), 500)
-    short = queries._list(store, List("/app/", limit=7), 500)
+        queries._list(store, List("/app/"), 500, lambda size: None)
+    short = queries._list(store, List("/app/", limit=7), 500, lambda size: None)
     assert len(short.items) == 2 and short.more
 
 
@@ -292,7 +292,10 @@ def test_several_prefixes_give_one_sorted_listing() -> None:
         _put(store, key, b"\xc0")
 
     def keys(*prefixes: str, after: str = "", limit: int = 0) -> list[str]:
-        return [item.key for item in queries._list(store, List(prefixes, after=after, limit=limit), 10_000).items]
+        return [
+            item.key
+            for item in queries._list(store, List(prefixes, after=after, limit=limit), 10_000, lambda size: None).items
+        ]
 
     assert keys("/app/d", "/app/b/", "/app/b/1", "/app/b/") == ["/app/b/1", "/app/b/2", "/app/d"]
     assert keys("/app/a", "/app/b/", "/app/d", after="/app/b/1", limit=2) == ["/app/b/2", "/app/d"]
@@ -308,11 +311,11 @@ def test_several_prefixes_give_one_sorted_listing() -> None:
 def test_a_missing_key_is_an_error_with_the_revision() -> None:
     store = Store()
     _put(store, "/app/a", b"\xc0")
-    assert queries._get(store, Get("/app/a")).value is None
+    assert queries._get(store, Get("/app/a"), lambda size: None).value is None
     with pytest.raises(KeyNotFound) as caught:
-        queries._get(store, Get("/app/b"))
+        queries._get(store, Get("/app/b"), lambda size: None)
     assert caught.value.details == {"key": "/app/b", "revision": 1}
-    retained = queries._list_system(store, ListSystem("k"), 4, 1024)
+    retained = queries._list_system(store, ListSystem("k"), 4, 1024, lambda size: None)
     assert msgspec.to_builtins(retained) == {"entries": [], "epoch": 4, "more": False}
 
 
