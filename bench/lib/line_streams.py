@@ -62,6 +62,8 @@ class StreamMeter:
         started_at = time.monotonic()
         for count in itertools.count():
             await self._stream.send(events[count % len(events)])
+            if asyncio.current_task().cancelling():
+                return  # nats-py swallows a cancellation while it waits for its server.
             if count % 10 == 0:
                 await asyncio.sleep(started_at + count * EVENT_BYTES / bytes_per_second - time.monotonic())
 
@@ -149,7 +151,7 @@ async def nats_events(network: SlowLineCluster, stack: AsyncExitStack) -> Stream
         await wait_until(lambda: network.run_script(number, f"ss -Htl sport {NATS_PORT}"), "NATS to listen")
         with network.inside(number):  # A reconnection would start outside the namespace.
             connection = await nats.connect(f"nats://{network.host_address(number)}:{NATS_PORT}", allow_reconnect=False)
-        stack.push_async_callback(connection.close)
+        stack.push_async_callback(_close_nats_connection, connection)
         return connection
 
     async def echo(message: Any) -> None:
@@ -176,3 +178,9 @@ async def nats_events(network: SlowLineCluster, stack: AsyncExitStack) -> Stream
     subscription = await subscriber.subscribe("bench.events")
     bodies = (message.data async for message in subscription.messages)
     return Stream(partial(publisher.publish, "bench.events"), bodies, call)
+
+
+async def _close_nats_connection(connection: Any) -> None:
+    """A server that is stalled by its route may never read the publisher's last events."""
+    with suppress(OSError):
+        await asyncio.wait_for(connection.close(), 2.0)
