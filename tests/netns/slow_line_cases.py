@@ -64,6 +64,13 @@ LOADS = (
 ERRORS_OF_OVERLOAD = {errors.Timeout.code, errors.Overloaded.code, errors.Busy.code}
 """What a program may see if it asks for more than the line carries. Any other error claims that something is broken."""
 
+OWN_ERRORS_OF_OVERLOAD = {
+    # This is also the code of a proposal that was withdrawn at its timeout. `Stakes` checks that the primary stays.
+    errors.CoordinatorChanged.code: ("broadcast", "speaker", "listener"),
+    # Both sites take backups, and a new one replaces a download whose chunk is overdue.
+    errors.NotFound.code: ("backup",),
+}
+
 on_either_site = pytest.mark.parametrize("primary", [NEAR, FAR], ids=["near", "far"])
 
 
@@ -121,7 +128,7 @@ async def run_traffic(stakes: Stakes, traffics: list[Traffic], phases: list[tupl
 def assert_only_overload(traffics: list[Traffic]) -> None:
     for traffic in traffics:
         for (name, code), message in traffic.error_messages.items():
-            assert code in ERRORS_OF_OVERLOAD, f"{name}: {message}"
+            assert code in ERRORS_OF_OVERLOAD or name in OWN_ERRORS_OF_OVERLOAD.get(code, ()), f"{name}: {message}"
 
 
 def assert_no_errors(traffic: Traffic) -> None:
