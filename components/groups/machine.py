@@ -43,6 +43,7 @@ from .settings import Settings
 
 CONTACT_TOPIC = "groups.contact"
 SYNCED = "synced"  # Notified once, when this node's replica has first caught up.
+MISSED = "missed"  # Notified with a group's name and the number of events that its local members will not get.
 
 
 class GroupsMachine:
@@ -323,8 +324,12 @@ class GroupsMachine:
 
     def _apply_snapshot(self, snapshot: Snapshot) -> None:
         """Replace a group with a snapshot, because this node lagged too far or the registry was restored."""
-        self.replica.restore(snapshot)
         name = snapshot.state.name
+        before = self.replica.get(name)
+        self.replica.restore(snapshot)
+        missed, _ = self.replica.get(name).events_since(before.sequence)
+        if missed and any(member.node == self._node for member in before.members.values()):
+            self._effects.append(Notify(MISSED, (name, missed)))
         if snapshot.replaces_version:
             self.streams.drop(name)
             self.pollers.rewind(name)

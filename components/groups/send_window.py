@@ -4,14 +4,17 @@ A majority on a fast network commits faster than a far node can receive. Only a 
 the bus. A ping follows every `PING_BYTES`, and its response shows that everything before it has arrived. The remaining
 messages wait here, where `sys.*` groups go first, and a retry is dropped while its original is pending.
 Heartbeats never wait. The protocol tolerates both reordering and loss.
+
+The coordinator retains few decisions, so a dropped announcement is usually lost to the node's members. Announcements
+therefore wait for as long as the node makes progress and memory allows.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable
-from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -22,14 +25,17 @@ from ...errors import CoveyError
 from .messages import Announce, CallVote, Fast, FastSend, Fetch, FetchResponse, Heartbeat, Propose, RecoverFastResponse
 from .settings import SYSTEM_PREFIX
 
+log = logging.getLogger(__name__)
+
 WINDOW_BYTES = 128 * 1024
 """Half a second at 2 Mbit/s. The last message may exceed it."""
 
 PING_BYTES = WINDOW_BYTES // 4
 
 MAX_WAIT_SECONDS = 10.0
+"""The longest wait of a message that its sender retries, and of any message to a node that does not respond."""
+
 MAX_WAITING_BYTES = 64 * 1024 * 1024
-"""Beyond either limit, the oldest messages are dropped. The receiver fetches what is still retained."""
 
 
 class _Pending(NamedTuple):
@@ -109,21 +115,34 @@ class SendWindow:
         return heartbeat
 
     def _send_waiting(self) -> None:
-        self._drop_excess(self._user_queue)
-        self._drop_excess(self._system_queue)
+        for queue in (self._user_queue, self._system_queue):
+            if queue and self._waiting_bytes > MAX_WAITING_BYTES:
+                self._drop_all(queue, f"it is more than {MAX_WAITING_BYTES >> 20} MiB behind")
         for queue in (self._system_queue, self._user_queue):
             while queue and self._unconfirmed_bytes < WINDOW_BYTES:
-                self._transmit(queue.popleft())
+                pending = queue.popleft()
+                is_retried = not isinstance(pending.effect.message, Announce | Fast | FetchResponse)
+                if is_retried and self._is_old(pending):
+                    self._drop(pending)
+                else:
+                    self._transmit(pending)
 
-    def _drop_excess(self, queue: deque[_Pending]) -> None:
-        cutoff = self._now() - MAX_WAIT_SECONDS
-        while queue and (queue[0].queued_at < cutoff or self._waiting_bytes > MAX_WAITING_BYTES):
+    def _is_old(self, pending: _Pending) -> bool:
+        return self._now() - pending.queued_at > MAX_WAIT_SECONDS
+
+    def _drop_all(self, queue: deque[_Pending], reason: str) -> None:
+        """Empty a queue. The node could not apply what follows a gap, and its catch-up would wait behind that."""
+        log.warning("dropped %d group messages for node %d: %s", len(queue), queue[0].effect.to.node, reason)
+        while queue:
             pending = queue.popleft()
             if isinstance(pending.effect.message, FetchResponse):
                 self._transmit(pending)  # It makes up for the dropped announcements, and only one waits at a time.
             else:
-                self._waiting_bytes -= pending.size
-                self._pending_keys.discard(pending.retry_key)
+                self._drop(pending)
+
+    def _drop(self, pending: _Pending) -> None:
+        self._waiting_bytes -= pending.size
+        self._pending_keys.discard(pending.retry_key)
 
     def _transmit(self, pending: _Pending) -> None:
         self._send(pending.effect)
@@ -137,8 +156,12 @@ class SendWindow:
         self._bytes_since_ping = 0
 
     async def _confirm(self, size: int, retry_key: Hashable) -> None:
-        with suppress(CoveyError):  # The messages may be lost then, and the protocol retries them.
+        try:
             await self._ping()
+        except CoveyError as error:  # The messages may be lost, and the protocol retries them.
+            for queue in (self._user_queue, self._system_queue):
+                if queue and self._is_old(queue[0]):
+                    self._drop_all(queue, error.message)
         self._unconfirmed_bytes -= size
         self._pending_keys.discard(retry_key)
         self._send_waiting()

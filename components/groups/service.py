@@ -41,7 +41,7 @@ from ..interfaces.liveness import call_liveness
 from ..liveness.messages import VIEW_TOPIC, ViewChanged
 from ..registry.client import SystemLog, fetch_leading, parse_leading, read_nodes
 from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
-from .machine import SYNCED, GroupsMachine
+from .machine import MISSED, SYNCED, GroupsMachine
 from .messages import SERVICE, ClientGone, GroupsMessage, VoteRules
 from .requests import (
     AwaitVote,
@@ -145,7 +145,9 @@ class GroupsEngine:
         return self._windows[node]
 
     def _handle_notification(self, notify: Notify) -> None:
-        if notify.what == SYNCED:
+        if notify.what == MISSED:
+            log.warning("this node fell behind in group %s, and its members missed %d events", *notify.body)
+        elif notify.what == SYNCED:
             self.synced.set()
             # The groups may list local members whose clients disconnected while this process was not running.
             self._background.start(self._fail_disconnected_members(), "look for dead members")

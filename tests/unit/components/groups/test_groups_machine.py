@@ -305,6 +305,18 @@ def test_after_a_registry_restore_a_node_loads_the_snapshot_and_renumbers() -> N
     assert (propose.session, [item.number for item in propose.proposals]) == (51, [1])
 
 
+def test_events_that_a_snapshot_skips_are_reported_to_the_member_and_the_log() -> None:
+    node = follower()
+    node.request(JoinGroup("db", "me"))
+    node.receive(Announce(7, 1, joined()))
+    poll = node.request(Poll("db", since=1, wait=60.0))
+    state = GroupState("db", 9, 1, 9, (ME,), frontiers=((1, Frontier(50, 1)),))
+    last = Decision("db", 9, 1, (Event("message", 9, 1, (ME,)),))
+    node.receive(FetchResponse(50, 7, 7, 9, True, snapshots=(Snapshot(state, (last,)),)))
+    assert node.replies[poll].missed == 7
+    assert Notify("missed", ("db", 7)) in node.effects
+
+
 def test_a_catch_up_for_an_earlier_session_is_ignored() -> None:
     node = follower()
     node.receive(Heartbeat(7, 5))

@@ -63,9 +63,22 @@ def test_a_retry_is_dropped_only_while_its_original_is_pending(runner: asyncio.R
     assert runner.run(transmit([proposal, proposal, withdrawal], [proposal])) == [proposal, withdrawal, proposal]
 
 
-def test_old_announcements_are_dropped_but_the_catch_up_is_not(runner: asyncio.Runner) -> None:
+def test_a_slow_node_gets_every_announcement_but_no_outdated_request(runner: asyncio.Runner) -> None:
+    users = [*broadcasts("app", 100), FetchResponse(1, 1, 1, 100, True)]
+    proposal = Propose("app", "b1", 1, (Proposal(1, "message", "me"),))
+    assert runner.run(transmit([*users, proposal])) == users
+
+
+def test_a_silent_node_gets_only_the_catch_up(runner: asyncio.Runner, caplog: pytest.LogCaptureFixture) -> None:
     users = broadcasts("app", 100)
     catch_up = FetchResponse(1, 1, 1, 100, True)
-    *announced, last = runner.run(transmit([*users, catch_up, catch_up]))
+    *announced, last = runner.run(transmit([*users, catch_up, catch_up], ping_fails=True))
     assert announced in (users[:20], users[:22])
     assert last == catch_up
+    assert "group messages for node 2: the link is down" in caplog.text
+
+
+def test_an_overflow_drops_the_whole_queue(runner: asyncio.Runner, caplog: pytest.LogCaptureFixture) -> None:
+    users = broadcasts("app", 1030)
+    assert len(runner.run(transmit(users))) < 10
+    assert "for node 2: it is more than 64 MiB behind" in caplog.text
