@@ -61,6 +61,7 @@ from ..messages import (
 from ..transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
 from ..transport.inproc import Pipe, listener_at
 from ..transport.ipc import IpcConnection
+from ..transport.priorities import USER_LABEL, is_for_user
 from ..transport.trust import RateLimit
 from .batching import Outbox
 from .execution import executions, remaining_seconds
@@ -283,7 +284,8 @@ class Client:
             if isinstance(error, CoveyError):
                 error.failed_call = topic
             elif type(error) is TimeoutError:
-                message = f"{destination} did not respond to '{verb}' within {budget:g} s"
+                method = verb.removesuffix(USER_LABEL) if is_for_user(topic) else verb
+                message = f"{destination} did not respond to '{method}' within {round(budget, 3):g} s"
                 timed_out = Timeout(message, "the request may still take effect")
                 timed_out.failed_call = topic
                 raise timed_out from None

@@ -39,7 +39,7 @@ from ...errors import (
 )
 from .. import codec
 from ..messages import Header, Kind, Role
-from ..transport.priorities import is_for_user, serves_cluster
+from ..transport.priorities import is_for_user, serves_cluster, without_user_label
 from .batching import Outbox
 from .deadlines import Deadlines
 from .execution import Execution, executions
@@ -329,7 +329,7 @@ class RequestDispatcher:
 
     def _on_expired(self, number: int) -> None:
         header = self._running[number].header
-        message = f"'{header.topic}' did not finish within {header.budget:.3g} s"
+        message = f"'{without_user_label(header.topic)}' did not finish within {header.budget:.3g} s"
         self._abort(number, Timeout(message, "the request may still take effect"))
 
     def _abort(self, number: int, error: CoveyError) -> None:

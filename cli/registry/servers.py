@@ -31,7 +31,9 @@ class Goal(NamedTuple):
 
 
 VOTING = Goal("vote", lambda server: server.state in ("primary", "follower"))
-STOPPED = Goal("be offline", lambda server: server.state == "offline" and server.incarnation is None)
+STOPPED = Goal(
+    "be offline", lambda server: server.state == "offline" and server.incarnation is None and not server.timed_out
+)
 """While a server is stopping, it is offline but still reports a log position."""
 
 
@@ -51,6 +53,8 @@ def servers_table(servers: list[ServerStatus]) -> Table:
 
 def _format_state(server: ServerStatus) -> str:
     """Return a server's state. Offline learners and lagging followers are marked, since no quorum relies on them."""
+    if server.timed_out:
+        return "unknown (timed out)"
     if server.far_behind:
         return f"{server.state}, far behind"
     return "learner, offline" if server.state == "offline" and not server.voter else server.state

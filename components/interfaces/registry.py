@@ -178,7 +178,8 @@ class ServerStatus(Result, frozen=True):
 
     `outdated` tells whether its release predates leases, where that matters. `disk_full` is the disk's error, and
     `write_seconds` the time that it has recently taken to make a write durable. A follower is `far_behind` while it
-    needs a snapshot, or lacks a committed entry that is more than 3 s old.
+    needs a snapshot, or lacks a committed entry that is more than 3 s old. With `timed_out`, neither it nor the known
+    primary responded in time: its real state is unknown, and `state` is "offline" so that no quorum relies on it.
     """
 
     number: int
@@ -191,6 +192,7 @@ class ServerStatus(Result, frozen=True):
     name: Maybe[str] = UNSET
     write_seconds: Maybe[Number] = UNSET
     far_behind: Maybe[bool] = UNSET
+    timed_out: Maybe[bool] = UNSET
 
     @property
     def is_caught_up(self) -> bool:
@@ -320,7 +322,7 @@ def failures_tolerated_now(status: RegistrySummary) -> int | None:
     """Return how many more voters may fail, or None if that is unknown. It is computed unless `status` has it."""
     if status.tolerates_now is not UNSET:
         return status.tolerates_now
-    if status.tolerates is UNSET:
+    if status.tolerates is UNSET or any(server.voter and server.timed_out for server in status.servers):
         return None
     return max(status.tolerates - sum(count_failed_voters(status).values()), 0)
 

@@ -61,6 +61,8 @@ def _describe_failure(server: ServerStatus) -> str:
 def registry_listing(registry: RegistrySummary, names: Mapping[int, str]) -> Listing:
     """Describe the registry's part of `cluster status`. `names` has the node names."""
     voters = [server for server in registry.servers if server.voter]
+    if any(server.timed_out for server in voters):
+        return Listing.failed("the registry's primary did not report its servers in time")
     failures = {
         server.number: f"{names.get(server.number, server.number)} is {how}"
         for server in voters

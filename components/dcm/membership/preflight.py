@@ -71,19 +71,22 @@ def check_probes(
             continue
         endpoints = ", ".join(probe.endpoint for probe in failed)
         severity: Severity = "warning"
+        hint = (
+            "allow TCP and UDP to the node port and TCP to the join port (node port + 1) in the firewall, and check "
+            "the address and route"
+        )
         if len(failed) < len(results):
             problem = f"cannot reach {name(other)} at {len(failed)} of its {len(results)} addresses"
         elif other in linked:
             problem = f"has a working link to {name(other)}, but a new connection got no response"
+            hint = (
+                "the cause is unknown: a full line or a busy host delays new connections, so see `covey bus status`; "
+                "if both are idle, check that the firewall admits new connections"
+            )
         else:
             severity, problem = "error", f"cannot reach {name(other)} at any of its addresses"
         yield Finding(
-            "doctor.unreachable",
-            severity,
-            node,
-            f"{subject} {problem}: {endpoints}: {failed[0].problem}",
-            "allow TCP and UDP to the node port and TCP to the join port (node port + 1) in the firewall, and check "
-            "the address and route",
+            "doctor.unreachable", severity, node, f"{subject} {problem}: {endpoints}: {failed[0].problem}", hint
         )
 
 

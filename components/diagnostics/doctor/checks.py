@@ -170,6 +170,10 @@ def _check_registry(survey: Survey) -> Iterator[Finding]:
         if state == "damaged":
             hint = recovery or "it is rebuilt automatically, given a majority of other servers and enough disk space"
             yield Finding("doctor.server", "error", number, message, hint)
+        elif server.timed_out and status.quorate:
+            message = f"the state of the registry server of {name} is unknown: it did not respond in time"
+            hint = f"look for a congested link in `covey bus status`, or run `covey registry status` on {name}"
+            yield Finding("doctor.server", "warning", number, message, hint)
         elif state == "offline" and status.quorate:
             hint = f"`covey registry online {name}`" if number in running else "bring its node back"
             if registry.etcd and number in running:

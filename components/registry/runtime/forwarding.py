@@ -502,7 +502,9 @@ class RequestRouter:
         if local_report is not None and primary == node:
             return local_report
         max_seconds = min(PER_SERVER_TIMEOUT_SECONDS, max(call.seconds_left / 2, PEER_STATUS_TIMEOUT_SECONDS))
-        remote_report = await self._fetch_status(call, primary, max_seconds) if primary else None
+        timed_out: set[int] = set()
+        fetch = partial(self._fetch_status, call, timed_out)
+        remote_report = await fetch(primary, max_seconds) if primary else None
         if remote_report is not None and remote_report.primary != primary:  # That node is no longer the primary.
             self._driver.feed(PollNow())
             remote_report, primary = None, 0
@@ -510,11 +512,14 @@ class RequestRouter:
             if local_report is not None:
                 max_seconds = PEER_STATUS_TIMEOUT_SECONDS
             servers = [server for server in self.discovery.servers if server != node]
-            responses = await asyncio.gather(*(self._fetch_status(call, server, max_seconds) for server in servers))
+            responses = await asyncio.gather(*(fetch(server, max_seconds) for server in servers))
             reports = {server: report for server, report in zip(servers, responses, strict=True) if report is not None}
             if local_report is not None:
                 reports[node] = local_report
             rows, tolerates = status.merge_reports(self.discovery.servers, reports)
+            if primary:  # This node still hears from the primary, so the line may only be full.
+                unknown = timed_out - reports.keys()
+                rows = [replace(row, timed_out=True) if row.number in unknown else row for row in rows]
             newest = status.newest_report(reports.values()) or self._unreachable_status()
             remote_report = replace(newest, servers=rows, tolerates=tolerates)
             if not primary and (reason := status.blocked_election_reason(rows, self.names)):
@@ -530,17 +535,22 @@ class RequestRouter:
             report,
             primary=primary,
             epoch=leading.epoch,
-            phase=leading.phase,
+            # `leading.phase` is "offline" while the local replica awaits a snapshot, but the primary serves this node.
+            phase="writes" if leading.writable else "reads",
             writable=leading.writable,
             closed_because=remote_report.closed_because,
             quota_bytes=remote_report.quota_bytes or None,  # An older primary enforces none.
         )
 
-    async def _fetch_status(self, call: ForwardedCall, server: int, max_seconds: float) -> RegistryStatus | None:
-        """Return a server's own status, or None if it does not respond."""
+    async def _fetch_status(
+        self, call: ForwardedCall, timed_out: set[int], server: int, max_seconds: float
+    ) -> RegistryStatus | None:
+        """Return a server's own status, or None if the call fails. A timeout adds the server to `timed_out`."""
         try:
             return models.convert(await call.send_to(server, max_seconds), RegistryStatus, "the server's status")
         except CoveyError as error:
+            if isinstance(error, Timeout):
+                timed_out.add(server)
             self._log_failure(server, error)
             return None
 
@@ -598,7 +608,9 @@ class RequestRouter:
         """Log a server's failure once per error code, because clients may retry a hundred times a second."""
         level = logging.INFO if self._last_logged_codes.get(node) != error.code else logging.DEBUG
         self._last_logged_codes[node] = error.code
-        log.log(level, "node %s did not respond: %s", self.names[node], error)
+        is_refusal = isinstance(error, Busy | Damaged | NotPrimary) and not error.details.get("in_doubt")
+        outcome = "refused a request" if is_refusal else "did not respond"
+        log.log(level, "node %s %s: %s", self.names[node], outcome, error)
 
     def _format_servers(self) -> str:
         servers = ", ".join(f"node {self.names[number]}" for number in self.discovery.servers)

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -22,7 +23,7 @@ from covey.components.registry.messages import Caller, Leading, Operation
 from covey.components.registry.runtime.forwarding import RequestRouter
 from covey.components.registry.watch import RegistryWatch
 from covey.controllers.schema.content import MAX_CONTENT_BYTES, content_reference
-from covey.errors import Overloaded, Timeout
+from covey.errors import Busy, Overloaded, Timeout
 
 LEADING = Leading(1, 1, "writes", True)
 USER = Request("test", 4, Role.ADMIN, budget=10.0)
@@ -116,6 +117,37 @@ def test_a_stale_read_leaves_only_a_silent_server(runner: asyncio.Runner, silent
     bus = SlowBus(silent=silent)
     assert runner.run(forward(bus, [messages.Get("/app/a", "stale")])) == ["result"]
     assert [node for _, node in bus.calls] == asked
+
+
+async def report_status(leading: Leading) -> Any:
+    """Return the status on a node whose empty replica reports `leading`, while all other reports time out."""
+    bus: Any = SlowBus()
+    router = RequestRouter(bus, 4, (1, 2, 3), "c1")
+    router.on_replica_opened(Mock(status=AsyncMock(return_value=router._unreachable_status())))
+    router.on_replica_reported(leading)
+    return await router.execute(messages.Status(), USER)
+
+
+def test_servers_that_time_out_are_unknown_while_there_is_a_primary(runner: asyncio.Runner) -> None:
+    status = runner.run(report_status(LEADING))
+    assert all(server.timed_out for server in status.servers)
+    assert status.tolerates_now is None
+    assert runner.run(report_status(Leading(0, 0, "stale", False))).tolerates_now == 0
+
+
+@pytest.mark.parametrize(("primary", "phase"), [(1, "writes"), (0, "offline")])
+def test_a_replica_that_awaits_its_snapshot_reports_the_primarys_phase(
+    runner: asyncio.Runner, primary: int, phase: str
+) -> None:
+    assert runner.run(report_status(Leading(1, primary, "offline", bool(primary)))).phase == phase
+
+
+def test_a_busy_primary_is_not_logged_as_silent(runner: asyncio.Runner, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", RequestRouter.__module__)
+    bus: Any = SlowBus()
+    bus.call = AsyncMock(side_effect=Busy("another backup"))
+    runner.run(forward(bus, [put("/app/a")]))
+    assert "refused a request: another backup" in caplog.text
 
 
 def test_a_watch_gets_a_listing_that_takes_longer_than_its_timeout(runner: asyncio.Runner) -> None:

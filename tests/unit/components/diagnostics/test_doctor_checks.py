@@ -270,6 +270,12 @@ def test_the_hint_for_a_lost_quorum_depends_on_its_cause(third: dict[str, str], 
     assert finding.hint.startswith(hint)
 
 
+def test_a_server_that_only_timed_out_is_not_called_offline() -> None:
+    status = registry(servers=[server_status(1), server_status(2), server_status(3, "offline", timed_out=True)])
+    (finding,) = run_doctor(Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(),), {}, status))
+    assert finding.message == "the state of the registry server of n3 is unknown: it did not respond in time"
+
+
 def test_a_server_that_is_far_behind_is_named() -> None:
     status = registry(servers=[server_status(1, "primary"), server_status(2), server_status(3, far_behind=True)])
     (finding,) = run_doctor(Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(),), {}, status))
