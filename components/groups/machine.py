@@ -351,6 +351,7 @@ class GroupsMachine:
     def _mark_synced(self) -> None:
         if not self.synced:
             self.synced = True
+            self.pollers.mark_synced()
             self._effects.append(Notify(SYNCED))
 
     def _update_frozen(self, now: float) -> None:

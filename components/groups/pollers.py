@@ -47,6 +47,7 @@ class Pollers:
         self._count = 0  # The number of open polls in all groups.
         self._next_expiry: float | None = None  # No poll expires before this.
         self._frozen = False
+        self._is_synced = False
 
     def add(self, now: float, request: int, poll: Poll, cause: str) -> None:
         """Register a poll, or answer it immediately if there are events."""
@@ -93,6 +94,14 @@ class Pollers:
     def set_frozen(self, frozen: bool) -> None:
         """Notify all polls that quorum was lost or regained."""
         self._frozen = frozen
+        self._wake_all()
+
+    def mark_synced(self) -> None:
+        """Record that the replica has caught up for the first time."""
+        self._is_synced = True
+        self._wake_all()
+
+    def _wake_all(self) -> None:
         for group in sorted(self._waiting):
             self._complete_ready(group, now=None)
 
@@ -130,7 +139,9 @@ class Pollers:
         events, fast, missed_fast = self._streams.merge(group.name, waiter.fast, events[:MAX_EVENTS_PER_POLL])
         # A registry restore counts as one missed event, which makes the client reload the group's state.
         missed = evicted + missed_fast + int(waiter.rolled_back)
-        changed = waiter.frozen != self._frozen  # Quorum was lost or regained since the client last heard.
+        # After a restart, a frozen member may have been removed. It must not resume before the replica can tell.
+        frozen = self._frozen or (waiter.frozen and not self._is_synced)
+        changed = waiter.frozen != frozen  # Quorum was lost or regained since the client last heard.
         if not events and not missed and not changed and not expired:
             return False
         # `to` is where the next poll resumes. Fast messages are numbered separately, so they do not move it. It skips
@@ -138,9 +149,9 @@ class Pollers:
         sequences = [event.sequence for event in events if not event.fast]
         to = sequences[-1] if sequences else waiter.since + evicted
         if changed:
-            events.append(Event("frozen" if self._frozen else "thawed", to, group.view))
+            events.append(Event("frozen" if frozen else "thawed", to, group.view))
         polled = [format_event(event) for event in events]
-        result = PollResult(group.name, waiter.since + 1, to, fast, missed, polled, self._frozen)
+        result = PollResult(group.name, waiter.since + 1, to, fast, missed, polled, frozen)
         if missed:  # The client can no longer derive the group's state from the events.
             members = format_members(group.members.values())
             result = msgspec.structs.replace(result, members=members, view=group.view, state=format_value(group.state))

@@ -317,6 +317,15 @@ def test_events_that_a_snapshot_skips_are_reported_to_the_member_and_the_log() -
     assert Notify("missed", ("db", 7)) in node.effects
 
 
+def test_a_restarted_node_thaws_its_members_only_after_the_catch_up() -> None:
+    node = NodeStepper()
+    poll = node.request(Poll("db", since=1, wait=60.0, frozen=True))
+    node.receive(Heartbeat(7, 1))
+    assert poll not in node.replies
+    node.receive(FetchResponse(50, 7, 7, 1, True, decisions=(joined(),)))
+    assert [event.kind for event in node.replies[poll].events] == ["thawed"]
+
+
 def test_a_catch_up_for_an_earlier_session_is_ignored() -> None:
     node = follower()
     node.receive(Heartbeat(7, 5))
