@@ -201,3 +201,9 @@ async def test_a_blocking_handler_makes_no_call_for_a_caller_that_gave_up(folder
         gate.set()
         await bus.call("outer", "run", name="c")
         assert events == ["a", "a was stopped", "c"]
+
+
+async def test_a_timeout_names_a_forwarded_method_without_its_label(folder: Path) -> None:
+    async with cluster(folder, 1) as (bus,), bus.serve("registry", {"ls": lambda: asyncio.Event().wait()}):
+        with pytest.raises(errors.Timeout, match="ls' "):
+            await bus.call("registry", "ls.user", timeout=0.05)

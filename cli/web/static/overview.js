@@ -58,20 +58,22 @@ function figures({ nodes, quorate, registry }) {
   ];
 }
 
+const serverState = (server) => (server?.timed_out ? "unknown" : server?.state);
+
 function nodes(status) {
   const servers = new Map(app.stale ? [] : status.registry.servers.map((server) => [server.number, server]));
   if (status.nodes.length <= MOST_DETAILED) {
     return table([
       ["Node", (node) => nodeLink(node.number), "strong"],
       ["State", (node) => badge(nodeState(node))],
-      ["Registry", (node) => servers.get(node.number)?.state],
+      ["Registry", (node) => serverState(servers.get(node.number))],
       ["Addresses", (node) => node.addresses.join(", "), "mono wide-only"],
       ["Number", (node) => node.number, "number"],
     ], status.nodes, "This node is not in a cluster");
   }
   const troubledFirst = status.nodes.toSorted((a, b) => (a.state === "online") - (b.state === "online"));
   return h("ul.tiles", troubledFirst.map((node) => {
-    const note = !app.stale && (node.state === "online" ? servers.get(node.number)?.state : nodeState(node));
+    const note = !app.stale && (node.state === "online" ? serverState(servers.get(node.number)) : nodeState(node));
     const attributes = { href: href("node", { number: node.number }), class: tone(nodeState(node)), title: `${node.name}: ${nodeState(node)}` };
     return h("li", { class: note && "double" }, h("a", attributes, h("span", node.name), note && h("small", note)));
   }));

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.components.dcm.membership.preflight import check_probes
 from covey.components.diagnostics.doctor.checks import Survey, run_doctor
 from covey.components.diagnostics.doctor.confirmation import confirm_failures
 from covey.components.diagnostics.doctor.probes import find_linked_nodes
@@ -71,3 +72,8 @@ async def test_only_nodes_that_failed_every_probe_are_tried_over_their_links() -
     bus: Any = Bus()
     probes = (ProbeResult(2, "a:1"), *(ProbeResult(node, f"b:{node}", "timeout") for node in (2, 3, 4)))
     assert await find_linked_nodes(bus, NodeReport(probes=probes)) == (3,)
+
+
+def test_a_timeout_beside_a_working_link_has_no_known_cause() -> None:
+    (finding,) = check_probes(2, "n2", health(2, failed=3).report.probes, str, linked=(3,))
+    assert finding.hint.startswith("the cause is unknown")
