@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, TypeVar
 
 import msgspec
 import pytest
 from covey.bus.machine import Address, Asked, Effect, Message, Notify, Publish, Received, Reply, Send
+from covey.bus.rpc.driver import Background
+from covey.bus.virtual_clock import VirtualClockLoop
 from covey.components.groups.machine import CONTACT_TOPIC, GroupsMachine
 from covey.components.groups.messages import (
     Announce,
@@ -26,6 +29,7 @@ from covey.components.groups.messages import (
     Snapshot,
 )
 from covey.components.groups.requests import Broadcast, JoinGroup, LeaveGroup, ListGroups, Poll, SetState, Show
+from covey.components.groups.send_window import SendWindow
 from covey.components.groups.settings import Settings
 from covey.components.interfaces.groups import GroupMember
 from covey.components.liveness.messages import Member as LivenessMember
@@ -324,6 +328,31 @@ def test_a_restarted_node_thaws_its_members_only_after_the_catch_up() -> None:
     assert poll not in node.replies
     node.receive(FetchResponse(50, 7, 7, 1, True, decisions=(joined(),)))
     assert [event.kind for event in node.replies[poll].events] == ["thawed"]
+
+
+def test_a_member_behind_a_slow_line_gets_more_broadcasts_than_a_node_retains() -> None:
+    node = follower()
+    node.request(JoinGroup("db", "me"))
+    node.receive(Announce(7, 1, joined()))
+    seen = [1]
+
+    def deliver(effect: Send) -> None:
+        node.receive(effect.message)
+        poll = node.request(Poll("db", since=seen[-1], wait=0.0))
+        seen.extend(event.sequence for event in node.replies[poll].events)
+
+    async def broadcast() -> None:
+        window = SendWindow(deliver, lambda: asyncio.sleep(1), Background())
+        for number in range(2, 152):
+            decision = Decision(
+                "db", number, 1, (Event("message", number, 1, (ME,), msgspec.msgpack.encode(bytes(50_000))),)
+            )
+            window.put(Send(Address("groups", 1), Announce(7, number, decision)))
+        await asyncio.sleep(60)
+
+    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
+        runner.run(broadcast())
+    assert seen == list(range(1, 152))
 
 
 def test_a_catch_up_for_an_earlier_session_is_ignored() -> None:
