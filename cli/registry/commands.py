@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...config.suggestions import closest_match
-from ...errors import BadArguments, Compacted, KeyNotFound, LeasesUnavailable, UsageError
+from ...errors import BadArguments, Compacted, CoveyError, KeyNotFound, LeasesUnavailable, UsageError
 from ..core.command_types import CommandGroup
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Stream, Table, format_cell, to_json, to_plain, truncate, write_exactly
@@ -190,7 +190,12 @@ def get(key: str, consistency: Consistency, raw: bool) -> int:
 async def _missing_key_hint(session: Session, key: str, consistency: Consistency) -> str:
     """Return a hint for a missing key: a similar key, or a prefix to list."""
     parent = key[: key.rindex("/") + 1]
-    listing = await session.registry().ls(prefix=parent, limit=1000, consistency=consistency)
+    try:
+        listing = await session.registry(timeout=HINT_TIMEOUT_SECONDS).ls(
+            prefix=parent, limit=1000, consistency=consistency
+        )
+    except CoveyError:  # The listing includes the values, which may be too much for a slow line.
+        return f"`covey registry ls {parent}` lists the keys"
     similar = closest_match(key, [item.key for item in listing.items])
     prefix = parent if listing.items else "/"
     return f"did you mean {similar}?" if similar else f"`covey registry ls {prefix}` lists the keys"
@@ -274,6 +279,8 @@ def put(key: str, value: str, as_json: bool, if_revision: int | None, ttl: float
 
     return run_query(request, _render_write, code=_write_exit_code)
 
+
+HINT_TIMEOUT_SECONDS = 2.0
 
 MAX_INPUT_BYTES = 1 << 22
 """Maximum bytes read from standard input; allows for JSON escaping of the largest value."""

@@ -40,6 +40,12 @@ def test_a_stale_read_is_marked(covey, bus) -> None:
     assert json.loads(covey("registry", "get", "/a", "-o", "json").stdout)["warnings"]
 
 
+def test_a_missing_key_is_reported_although_the_search_for_a_similar_one_fails(covey, bus) -> None:
+    bus.responses["registry", "get"] = KeyNotFound("no key /app/x")
+    bus.responses["registry", "ls"] = NoQuorum("no response")
+    assert covey("registry", "get", "/app/x").exit_code == 4
+
+
 def test_get_of_missing_key_suggests_a_similar_key(covey, bus) -> None:
     bus.responses["registry", "get"] = KeyNotFound("no key /app/x")
     bus.responses["registry", "ls"] = {
