@@ -28,6 +28,11 @@ def read_parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parame
     return _read_signature(function).parameters
 
 
+def list_class_members(cls: type) -> list[tuple[str, Any]]:
+    """Return the attributes of a class by name. Unlike `inspect.getmembers`, this evaluates no annotations."""
+    return [(name, getattr(cls, name, None)) for name in dir(cls) if name != "__annotations__"]
+
+
 def unresolved_error(subject: str, error: NameError) -> UsageError:
     """Return the error for an annotation that uses an undefined name."""
     return UsageError(

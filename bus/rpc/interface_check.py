@@ -8,7 +8,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from ..annotations import evaluate_annotation, explaining_unresolved, read_parameters
+from ..annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
 from ..messages import Role
 from .interface import Interface
 from .service import Verb
@@ -22,7 +22,9 @@ def check_interface(interface: Interface[Any], *classes: type) -> None:
     if not all(map(inspect.isclass, classes)):
         raise TypeError("check_interface takes the classes that have the handlers, not instances or dicts")
     problems = []
-    for name, declared in inspect.getmembers(interface.methods, inspect.isfunction):
+    for name, declared in list_class_members(interface.methods):
+        if not inspect.isfunction(declared):
+            continue
         if name.startswith("_") and not inspect.iscoroutinefunction(declared):
             continue
         candidates = (getattr(cls, each, None) for cls in classes for each in (name, name.removesuffix("_")))

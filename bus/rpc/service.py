@@ -18,7 +18,7 @@ import msgspec
 
 from ...errors import BadArguments, CoveyError, Denied, Malformed, NoVerb, UsageError, WrongCluster
 from .. import models
-from ..annotations import evaluate_annotation, explaining_unresolved, read_parameters
+from ..annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
 from ..codec import DECODE_ERRORS, check_body, split_items
 from ..messages import MAX_CONCURRENT_REQUESTS, Header, Role, split_address
 
@@ -315,7 +315,7 @@ def check_concurrency(concurrency: int | None) -> None:
 @cache
 def _marked_methods(cls: type) -> tuple[tuple[str, Role], ...]:
     """Return the name and the required role of each `@verb` method of a class."""
-    roles = ((key, getattr(getattr(cls, key, None), "__covey_role__", None)) for key in dir(cls))
+    roles = ((key, getattr(member, "__covey_role__", None)) for key, member in list_class_members(cls))
     return tuple((key, role) for key, role in roles if role is not None)
 
 

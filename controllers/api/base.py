@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, ClassVar, Protocol, Self, SupportsFloat, SupportsIndex, TypeVar
 
+from ...bus.annotations import list_class_members
 from ...errors import Failed, Retry, Unsupported
 
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -233,8 +234,8 @@ def action(class_name: str, name: str = "") -> Callable[[Method], Method]:
 def find_action_methods(controller: type[Controller]) -> dict[tuple[str, str], list[str]]:
     """Return the names of the methods marked for each (class, action)."""
     methods: dict[tuple[str, str], list[str]] = {}
-    for name in dir(controller):
-        for pair in getattr(getattr(controller, name, None), _ACTIONS_ATTRIBUTE, ()):
+    for name, member in list_class_members(controller):
+        for pair in getattr(member, _ACTIONS_ATTRIBUTE, ()):
             methods.setdefault(pair, []).append(name)
     return methods
 

@@ -40,6 +40,7 @@ import covey
 
 class Pump(covey.Controller):
     description = "pump.yaml"
+    last: Resource | None = None
 
     def discover(self) -> Iterator[Found]:
         yield from ()
@@ -69,6 +70,19 @@ def test_the_request_and_the_result_of_a_handler_are_not_evaluated() -> None:
     for handler in (price, wrapper, functools.partial(price), functools.cache(price), Shop(), Shop().__call__):
         arguments = Service("shop", {"price": handler}).verbs["price"].describe()["arguments"]
         assert arguments["properties"] == {"count": {"type": "integer"}}
+
+
+def test_the_attributes_of_a_class_of_handlers_are_not_evaluated() -> None:
+    # A base from a module with the `__future__` import has this entry, so `dir` lists it for each subclass.
+    base = type("Base", (), {"__annotations__": {}})
+
+    class Shop(base):
+        last: Decimal | None = None
+
+        @covey.verb()
+        def count(self) -> int: ...
+
+    assert "count" in Service("shop", Shop()).verbs
 
 
 def test_an_argument_of_an_undefined_type_is_refused() -> None:
