@@ -217,8 +217,9 @@ class ClusterFileHandlers:
             except NotFound:
                 continue  # That version is no longer kept.
         return [
-            f"this leaves {format_some(sorted(path for path, last in last_declared.items() if last == number))} alone; "
-            f"to get back an original that covey has found there, roll back to version {number} first"
+            "this neither restores nor removes "
+            f"{format_some(sorted(path for path, last in last_declared.items() if last == number))}; "
+            f"if there was an original that you want back, roll back to version {number} first"
             for number in sorted(set(last_declared.values()))[-MAX_SKIPPED_VERSIONS:]
         ]
 
