@@ -205,7 +205,7 @@ class ControllerSettingsHandlers:
         if not (entry or settings.get("options")):  # The entry may be removed even if the controller needs options.
             trial = Trial(classes=trial.classes, keys=trial.keys)
         result = NodeTrial(trial, running=row is not None and row.state == "running", current_classes=current_classes)
-        if result.running and name == "exec":
+        if name == "exec":  # Failover reads with instances of its own, also while this one restarts or has failed.
             classes = {each["name"]: each for each in trial.classes}
             unreadable, unmet = await try_reads(local_node.bus, self._settings, request, classes)
             return msgspec.structs.replace(result, unreadable=unreadable, unmet=unmet)

@@ -40,7 +40,7 @@ async def try_reads(
     resources, node = StandaloneResources(), request.node
     identity = {"node": node.number, "node_name": node.name, "cluster_name": node.cluster, "state_dir": node.state}
     common = {"controller": request.controller, "folder": request.folder, "node": identity, "stored": {}}
-    unreadable: dict[str, str] = {}
+    broken: dict[tuple[str, str], str] = {}
     unmet: dict[str, str] = {}
     used: dict[tuple[str, str], list[tuple[str, ResourceRef]]] = {}  # Each with the services here that require it.
 
@@ -53,8 +53,12 @@ async def try_reads(
             try:
                 values = await read(cls, key, request.options)
             except CoveyError as error:
-                await read(cls, key, current)
-                unreadable.setdefault(cls, f"a read of {cls} {key} fails: {error.message}")
+                # This is noted first, because the time may run out during the read with the current options.
+                broken[cls, key] = f"a read of {cls} {key} fails: {error.message}"
+                try:
+                    await read(cls, key, current)
+                except CoveyError:
+                    del broken[cls, key]
                 return
             for service, ref in used[cls, key]:
                 outcome, reason = interpret(ref, classes[cls], values, "require")
@@ -74,4 +78,5 @@ async def try_reads(
         with suppress(TimeoutError):
             async with asyncio.timeout(READS_TIMEOUT_SECONDS):
                 await asyncio.gather(*(compare(cls, key) for cls, key in sorted(used) if cls in classes))
+    unreadable = {cls: reason for (cls, _), reason in sorted(broken.items(), reverse=True)}
     return unreadable, unmet

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 from typing import Any
 
 import pytest
+from covey.components.cluster_file.trial_reads import READS_TIMEOUT_SECONDS
 from covey.components.failover.component import mirror
+from covey.controllers.runtime.standalone_resources import StandaloneResource
 from covey.errors import InvalidFile
 from covey.testing import HostedNode, clock, cluster
 from support.failover.devices import Devices
@@ -114,7 +117,8 @@ def test_a_device_protects_a_service_that_the_same_file_defines(pumps, cluster, 
         assert ("no way to kill" in str(warnings)) == is_warned
 
 
-def test_an_exec_class_of_a_service_must_stay_readable(cluster, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("instant_threads")
+def test_an_exec_class_of_a_service_must_stay_readable(cluster, monkeypatch) -> None:
     node = cluster(1, controllers={"exec": {}})[1]
     classes = CLASS.partition("controller: exec\n")[2].replace("\n", "\n      ").replace("flag.sh", "-c, 'true'")
     text = f"covey: 1\ncontrollers:\n  exec:\n    options:\n      {classes}\n"
@@ -127,6 +131,17 @@ def test_an_exec_class_of_a_service_must_stay_readable(cluster, tmp_path: Path) 
         node.call("dcm", "cluster_apply", text=misspelt, timeout=60)
     assert node.call("dcm", "cluster_apply", text=text.replace("60s", "50s"), plan=True)["changed"]
     assert node.call("dcm", "cluster_apply", text=misspelt + "failover: {}\n", prune=True, plan=True)["changed"]
+
+    read = StandaloneResource.read
+
+    async def succeed_slowly(self, **arguments):
+        values = await read(self, **arguments)
+        await asyncio.sleep(READS_TIMEOUT_SECONDS + 1)
+        return values
+
+    monkeypatch.setattr(StandaloneResource, "read", succeed_slowly)
+    with pytest.raises(InvalidFile, match="shh"):
+        node.call("dcm", "cluster_apply", text=misspelt, timeout=60)
 
 
 @pytest.mark.slow
