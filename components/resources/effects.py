@@ -110,7 +110,12 @@ class EffectRunner:
                 descriptions = await controller(timeout=settings.describe_deadline).classes()
                 profile = await controller(timeout=settings.describe_deadline).profile()
                 return Described(
-                    id, tuple(descriptions), profile.discover_deadline, profile.pushes, profile.single_threaded
+                    id,
+                    tuple(descriptions),
+                    profile.discover_deadline,
+                    profile.pushes,
+                    profile.single_threaded,
+                    profile.setup_hooks,
                 )
             case Discover(id) if to.service in self._cached_discoveries:
                 cached = self._cached_discoveries.pop(to.service)

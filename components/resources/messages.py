@@ -43,6 +43,7 @@ class Described(Message, frozen=True):
     discover_deadline: float | None = None
     pushes: bool = False
     single_threaded: bool = False
+    setup_hooks: int = 0
 
 
 class Discover(Message, frozen=True):

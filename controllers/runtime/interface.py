@@ -30,6 +30,8 @@ class Profile(Result, frozen=True):
     discover_deadline: float | None
     pushes: bool
     single_threaded: bool
+    setup_hooks: int = 0
+    """The set-up hooks that precede the next discovery. Each may take as long as a discovery."""
 
 
 class DiscoveryPage(Result, frozen=True):

@@ -161,6 +161,11 @@ class Lifecycle:
         may_report = any(takes_reporter(hook) or inspect.iscoroutinefunction(hook) for hook in self._pending)
         self.reports = self._queue if may_report or self._unstarted_tasks else None
 
+    @property
+    def pending_setup_hooks(self) -> int:
+        """The number of set-up hooks that have not succeeded yet."""
+        return len(self._pending)
+
     def class_revision(self, name: str) -> str:
         """Return the revision of one class, or "" if the controller has only one for all of them."""
         return next((method(name) for method in _find_hooks(self._controller, "class_revision")), "")

@@ -165,10 +165,11 @@ class ControllerService:
 
     @verb(role=Role.COMPONENT)
     async def profile(self) -> Profile:
-        """Return how to call this controller: `{discover_deadline, pushes, single_threaded}`."""
+        """Return how to call this controller: `{discover_deadline, pushes, single_threaded, setup_hooks}`."""
         executor = self._require_loaded()[2]
         self._discover_deadline = await self._lifecycle.discovery_deadline(CALL_TIMEOUT_SECONDS)
-        return Profile(self._discover_deadline, self._lifecycle.reports is not None, executor.single_threaded)
+        pushes = self._lifecycle.reports is not None
+        return Profile(self._discover_deadline, pushes, executor.single_threaded, self._lifecycle.pending_setup_hooks)
 
     @verb(role=Role.COMPONENT)
     async def discover(self, request: Request, *, paged: bool = False) -> DiscoveryPage:

@@ -5,9 +5,11 @@ import asyncio
 import pytest
 import yaml
 from covey.bus.rpc.client import connect
+from covey.components.declared.store import content_store
 from covey.components.resources.effects import EffectRunner
 from covey.controllers.runtime import runner
-from covey.errors import ServiceDied
+from covey.controllers.runtime.lifecycle import Lifecycle
+from covey.errors import Failed, ServiceDied
 from covey.testing import clock, cluster
 
 __all__ = ["clock", "cluster"]  # fixtures
@@ -150,3 +152,55 @@ def test_a_step_during_which_its_controller_exits_is_repeated_once(host, monkeyp
     host.apply(controllers=host.controllers(), resources=host.file("new", rollout={"at_once": 1}, on_change=RELOAD))
     assert host.outcome()[0] == state
     assert (host.root / "loaded").read_text() == {"complete": "new", "halted": "old"}[state]
+
+
+def test_set_up_does_not_use_up_the_time_of_the_first_discovery(host, monkeypatch):
+    set_up = Lifecycle.set_up
+    started = set()
+
+    async def start_slowly(self, deadline):
+        if self not in started:
+            await asyncio.sleep(7 + 7)  # A hook and a discovery, each within its 10 s.
+            started.add(self)
+        await set_up(self, deadline)
+
+    monkeypatch.setattr(Lifecycle, "set_up", start_slowly)
+    monkeypatch.setattr(Lifecycle, "pending_setup_hooks", 1)
+    host.apply(controllers=host.controllers(), resources=host.file("new", rollout={"timeout": "3s"}, on_change=RELOAD))
+    host.assert_completes()
+
+
+def test_no_action_runs_in_a_controller_that_has_not_discovered(host, monkeypatch):
+    host.apply(controllers=host.controllers())
+    discover = EffectRunner._discover
+
+    async def fail_for_exec(self, to, request, cause):
+        if to.service == "controller.exec":
+            raise Failed("not yet")
+        return await discover(self, to, request, cause)
+
+    host.node.clock.advance("2s")
+    monkeypatch.setattr(EffectRunner, "_discover", fail_for_exec)
+    host.apply(controllers=host.controllers(attribute="Other"), resources=host.file("new", on_change=RELOAD))
+    assert host.outcome()[0] == "stuck"
+    assert not (host.root / "loaded").exists()
+
+
+def test_a_turn_waits_for_a_content_on_a_slow_line(host, monkeypatch):
+    read_content = content_store.read_content
+
+    async def read_slowly(bus, reference):
+        await asyncio.sleep(20)
+        return await read_content(bus, reference)
+
+    commit = content_store.ContentStore.commit
+
+    async def commit_as_another_node(self, references):
+        await commit(self, references)
+        self._unstage(references)
+
+    monkeypatch.setattr(content_store, "read_content", read_slowly)
+    monkeypatch.setattr(content_store.ContentStore, "commit", commit_as_another_node)
+    host.apply(resources=host.file("new", rollout={"timeout": "10s"}))
+    host.assert_completes()
+    assert host.motd.read_text() == "new"

@@ -109,9 +109,9 @@ async def main(context: ComponentContext) -> None:
     runner.on("respond", responder.respond)
     runner.on("log_transition", log_transition)
     runner.on("bad_condition", lambda body: log.warning("cannot evaluate condition %(name)s: %(reason)s", body))
-    declared = DeclaredResources(context, machine, runner, cluster.variants)
-    router.note_change = declared.note_manual_change
     contents = ContentStore(context.bus, cluster.variants)
+    declared = DeclaredResources(context, machine, runner, cluster.variants, contents)
+    router.note_change = declared.note_manual_change
     section = DeclarationSection(context.bus, cluster.variants, contents, declared.rollouts)
     handlers = ResourcesService(
         context.bus, runner, cluster, router, settings, responder, alerts, declared, health, contents, section

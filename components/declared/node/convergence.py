@@ -88,7 +88,7 @@ class _TurnState:
     reported: Outcome | None = None
     is_over: bool = False
     waited: float = 0.0
-    """The seconds spent waiting for controllers. They have their own deadlines, so `timeout` does not include that."""
+    """The seconds spent waiting for controllers and contents. They have their own deadlines, apart from `timeout`."""
     waiting_since: float | None = None
 
 
@@ -500,7 +500,7 @@ class Convergence:
             planner.guarded = guarded
 
     def _count_waiting(self, now: float, state: _TurnState) -> None:
-        """Stop the clock of a turn while it needs a controller that is starting."""
+        """Stop the clock of a turn while it needs a controller that is starting, or contents that are on their way."""
         if state.waiting_since is not None:
             state.waited += now - state.waiting_since
         classes = set()
@@ -511,6 +511,7 @@ class Convergence:
             if entry.wait and entry.wait.name in self.entries:
                 classes.add(self.entries[entry.wait.name].declaration.cls)
         is_waiting = any(self._observe(cls).expects_controller for cls in classes)
+        is_waiting |= any(self.planners[cls].awaits_contents for cls in classes & self.planners.keys())
         state.waiting_since = now if is_waiting else None
 
     def _advance_turn(self, now: float, state: _TurnState) -> None:

@@ -110,7 +110,10 @@ async def _find_target(trigger: Trigger, surroundings: Surroundings) -> str:
                 observation = surroundings.observe(trigger.cls)
                 if observation.expects_controller:
                     raise Postponed
-                if found := observation.find(to_key_text(trigger.cls, trigger.key)):
+                found = observation.find(to_key_text(trigger.cls, trigger.key))
+                owner = surroundings.machine.pending_requests.owner(trigger.cls)
+                # Until a restarted controller has discovered, the resources are those of its previous settings.
+                if found and owner and owner.has_discovered:
                     return found[0]
                 if observation.listed_at >= started_at:
                     break

@@ -42,6 +42,7 @@ from ..model.declaration import Declaration, Target, source_name
 from ..rollouts.driver import RolloutDriver
 from ..rollouts.mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, DeclarationMirror
 from ..rollouts.stored import Applied
+from ..store.content_store import ContentStore
 from ..store.removals import drop_removals
 from ..store.unit_record import UnitRecord
 from . import reports
@@ -67,7 +68,12 @@ class DeclaredResources:
     """The declared resources of this node."""
 
     def __init__(
-        self, context: ComponentContext, machine: ResourcesMachine, runner: EffectRunner, variants: ClassVariants
+        self,
+        context: ComponentContext,
+        machine: ResourcesMachine,
+        runner: EffectRunner,
+        variants: ClassVariants,
+        contents: ContentStore,
     ) -> None:
         self._context = context
         self._machine = machine
@@ -91,6 +97,7 @@ class DeclaredResources:
             self._journal,
             self._progressed,
             UnitRecord(context.bus, variants),
+            contents,
         )
         self._convergence = Convergence(self._journal.records, self._new_planner, self._surroundings.observe)
         self._removal_finished = asyncio.Event()

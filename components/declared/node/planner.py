@@ -63,6 +63,8 @@ class ClassPlanner:
         self.guarded: Mapping[str, str] = {}
         """The declarations of a turn that has a `rollout`, each with the turn's id."""
         self.needs_plan = False
+        self.awaits_contents = False
+        """Whether the contents of the due changes are being transferred to this node."""
         self._node = node
         self.node_name = node_name
         self._backoff = backoff

@@ -16,6 +16,7 @@ from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import wait_for_event
 from ....bus.wall_clock import current_timestamp
 from ....controllers.schema.classes import resource_path
+from ....controllers.schema.content import is_content_reference
 from ....controllers.schema.key_notation import names_resource
 from ....errors import BadAttribute, Busy, CoveyError, Failed, Refused, ResourceNotFound, ServiceDied
 from ...interfaces.dcm import call_dcm
@@ -31,6 +32,7 @@ from ..model.declaration import Secrets, can_undo, source_name
 from ..model.removals import CONTROLLERS_PREFIX
 from ..rollouts.mirror import DeclarationMirror
 from ..rollouts.stored import Applied
+from ..store.content_store import ContentStore
 from ..store.unit_record import UnitRecord
 from .convergence import Convergence
 from .entries import Assessment, Entry, Observation
@@ -70,6 +72,7 @@ class Surroundings:
     journal: Journal
     progressed: asyncio.Event
     units: UnitRecord
+    contents: ContentStore
 
     def observe(self, cls: str, *planners: ClassPlanner) -> Observation:
         """Return the current state of a class, without secrets, and give the planners its description."""
@@ -167,7 +170,7 @@ class ClassReconciler:
             for start in range(0, len(work.returns), size):
                 await asyncio.gather(*map(self._set_back, work.returns[start : start + size]))
         elif work.due:
-            await self._change_all(work.due, observation)
+            await self._fetch_and_change(work.due, observation)
         if work.due or work.returns:
             self.wake.set()
         else:
@@ -199,6 +202,16 @@ class ClassReconciler:
             details = {"class": self._cls, "declarations": [record.name]}
             outcome = error.code if error else "done"
             await audit(self._surroundings.bus, SERVICE, -1, "declared_return", outcome, details)
+
+    async def _fetch_and_change(self, names: list[str], observation: Observation) -> None:
+        """Transfer the new contents first, since on a slow line that takes longer than a controller may."""
+        planned = self.planner.entries
+        references = {each for name in names for each in _new_contents(planned[name], observation)}
+        self.planner.awaits_contents = True
+        async with self._surroundings.contents.prefetched(sorted(references)):
+            self.planner.awaits_contents = False
+            if self.planner.entries is planned:
+                await self._change_all(names, observation)
 
     async def _change_all(self, names: list[str], planned_with: Observation) -> None:
         """Record all changes with one write of the journal, and then make them in batches."""
@@ -334,6 +347,17 @@ class ClassReconciler:
                 DeclaredCorrection(name, item.cls, item.key, item.message, current_timestamp())
             )
         return "done" if error is None else error.code
+
+
+def _new_contents(entry: Entry, observation: Observation) -> list[str]:
+    """Return the references of the declared contents that the resource does not have."""
+    if entry.target is None or observation.description is None:
+        return []
+    current = observation.attributes(entry.id) or {}
+    declared = entry.target.values
+    names = [field.name for field in observation.description.attributes if field.type == "content"]
+    values = [declared[name] for name in names if name in declared and declared[name] != current.get(name)]
+    return [value for value in values if is_content_reference(value)]
 
 
 def _read_secrets(paths: Collection[str]) -> tuple[Secrets, dict[str, str]]:

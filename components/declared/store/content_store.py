@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import base64
 import copy
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -51,6 +51,9 @@ STAGING_SECONDS = 300.0
 MIN_STAGED_BYTES = 1024
 """What a small content counts as, which bounds their number."""
 
+CONCURRENT_READS = 4
+"""The contents that `prefetched` reads at once. They share the line, and each has its own timeout."""
+
 CONCURRENT_WRITES = 8
 CONCURRENT_WRITE_BYTES = MAX_CONTENT_BYTES
 """The contents that are written at once. Lock changes and views wait behind them in the registry's log."""
@@ -71,6 +74,7 @@ class ContentStore:
         self._staged: dict[str, bytes] = {}
         self._staged_bytes = 0
         self._reads: dict[str, asyncio.Task[bytes]] = {}
+        self._prefetched: dict[str, bytes] = {}
         self._expiry: asyncio.TimerHandle | None = None
 
     def stage(self, contents: Collection[bytes]) -> None:
@@ -176,12 +180,28 @@ class ContentStore:
         """
         if reference in self._staged:
             return self._staged[reference]
+        if reference in self._prefetched:
+            return self._prefetched[reference]
         if reference not in self._reads:
             self._reads[reference] = asyncio.create_task(read_content(self._bus, reference))
             self._reads[reference].add_done_callback(partial(self._on_read_done, reference))
         data = await asyncio.shield(self._reads[reference])
         self._reads.pop(reference, None)
         return data
+
+    @asynccontextmanager
+    async def prefetched(self, references: Sequence[str]) -> AsyncIterator[None]:
+        """Transfer contents, so that `read` returns them at once within the context. Errors are left to that `read`."""
+        try:
+            with suppress(CoveyError):
+                for start in range(0, len(references), CONCURRENT_READS):
+                    batch = references[start : start + CONCURRENT_READS]
+                    contents = await asyncio.gather(*map(self.read, batch))
+                    self._prefetched.update(zip(batch, contents, strict=True))
+            yield
+        finally:
+            for reference in references:
+                self._prefetched.pop(reference, None)
 
     def _on_read_done(self, reference: str, read: asyncio.Task[bytes]) -> None:
         if read.cancelled() or read.exception():

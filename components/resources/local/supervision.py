@@ -109,6 +109,7 @@ class ControllerSupervisor:
         self._listing_failure = NOT_DISCOVERED  # Why the last discovery is not current, or "".
         self._call_started_at = float("-inf")
         self._pushes = False
+        self._setup_hooks = 0
         self._task_failure = ""  # Why background tasks are down. Discoveries and reads go on meanwhile.
         self._hang_reason = ""  # The last timeout that the controller itself reported, with the line where it hung.
         self._report_poll_id = ""
@@ -247,6 +248,7 @@ class ControllerSupervisor:
         )
         self.poller.single_threaded = message.single_threaded
         self._pushes = message.pushes
+        self._setup_hooks = message.setup_hooks
         self._described = self.awaits_dependencies = True
         self._restart_deadline = None
         self.next_call_at = None
@@ -444,6 +446,8 @@ class ControllerSupervisor:
 
     def _start_call(self, now: float, kind: Literal["describe", "discover"]) -> None:
         deadlines = {"describe": self._settings.describe_deadline, "discover": self.discover_deadline}
+        if not self._discovered:  # The call runs the set-up hooks first, and the controller times each step itself.
+            deadlines["discover"] += self._setup_hooks * self.discover_deadline
         self.attempt += 1
         self._call_started_at = now
         self.call = Call(self._next_id(), kind, now + deadlines[kind], deadlines[kind])
