@@ -13,12 +13,14 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import Context, copy_context
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, TypeVarTuple
 
 from .threads import ThreadPolicy, thread_policy
 
 T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
 
 POLL_INTERVAL_ITERATIONS = 8
 """While callbacks are ready, sockets are polled once in this many iterations."""
@@ -105,6 +107,8 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
         self.now = 0.0
         self.awaited_threads = 0
         self.fastest = 0.0
+        # A lingering job keeps the clock at real speed.
+        self._thread_policy = ThreadPolicy(self._real_time, linger_seconds=0.002, clock=self.time)
         selector = _Selector()
         selector.loop = self
         super().__init__(selector)
@@ -114,12 +118,23 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
 
     def run_until_complete(self, future: Awaitable[T] | Generator[Any, None, T]) -> T:
         """Run an awaitable, with this loop's thread policy injected into every task that it starts."""
-        # A lingering job keeps the clock at real speed.
-        token = thread_policy.set(ThreadPolicy(self._real_time, linger_seconds=0.002, clock=self.time))
+        token = thread_policy.set(self._thread_policy)
         try:
             return super().run_until_complete(future)
         finally:
             thread_policy.reset(token)
+
+    def call_soon_threadsafe(
+        self, callback: Callable[[*Arguments], object], *args: *Arguments, context: Context | None = None
+    ) -> asyncio.Handle:
+        """Schedule a callback with this loop's thread policy, which the context of another thread lacks.
+
+        The tasks that follow from the callback inherit its context, and the clock must wait for their threads too.
+        """
+        if context is None:
+            context = copy_context()
+            context.run(thread_policy.set, self._thread_policy)
+        return super().call_soon_threadsafe(callback, *args, context=context)
 
     def run_in_executor(  # type: ignore[override]  # the base signature is variadic
         self, executor: Any, func: Callable[..., Any], *args: Any

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 from covey.bus import virtual_clock
+from covey.bus.threads import thread_policy
 from support.waiting import block_until
 
 
@@ -53,3 +54,18 @@ def test_a_remainder_too_small_for_the_clock_does_not_spin_forever() -> None:
 
     with asyncio.Runner(loop_factory=virtual_clock.VirtualClockLoop) as runner:
         assert 2 <= runner.run(wait_two_seconds()) < 2.001
+
+
+def test_the_clock_waits_for_the_threads_of_a_task_that_a_thread_has_started() -> None:
+    loop = virtual_clock.VirtualClockLoop()
+    counts = loop.create_future()
+
+    async def count_awaited_threads() -> None:
+        with thread_policy.get().waiting():
+            counts.set_result(loop.awaited_threads)
+
+    thread = threading.Thread(target=asyncio.run_coroutine_threadsafe, args=(count_awaited_threads(), loop))
+    thread.start()
+    thread.join()
+    with closing(loop):
+        assert loop.run_until_complete(counts) == 1
