@@ -97,8 +97,8 @@ cluster views
 cluster rollout status
 cluster rollout retry --wait
 cluster wait-for converged
-cluster modify --name night
 cluster balance $new/pools.yaml --plan
+cluster modify --name night
 registry status
 registry quota 2GiB
 registry put /app/a '{"b": [1, null]}' --json
@@ -217,7 +217,7 @@ node forget day --yes
 """.splitlines()
 
 FILES = {
-    "pools.yaml": "{covey: 1, pools: {all: {nodes: [2], clusters: {night: 1}}}}",
+    "pools.yaml": "{covey: 1, pools: {all: {nodes: [2], clusters: {lab: 1}}}}",
     "txn.yaml": "{compare: [{key: /app/b, mod_revision: 0}], then: [{op: put, key: /app/b, value: 1}]}",
     "conditions.yaml": """
         covey: 1

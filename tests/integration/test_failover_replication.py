@@ -124,10 +124,19 @@ def test_a_move_loses_no_asynchronous_write_although_the_old_primary_restarts_sl
     node = define(cluster, SERVICE + "    nodes: [n1, n2]\n")
     wait_until(node, lambda: all(each["in_sync"] for each in node.call("failover", "ls")[0]["instances"]))
     ledger.loading.add("n1")
+    stop_instance = ledger.Ledger.stop_instance
+    acknowledged = []
+
+    async def stop_after_a_last_write(self, resource):
+        if self.node.name == "n1" and not acknowledged:
+            ledger.cut.add("n2")
+            acknowledged.append(ledger.write("n1", "b"))
+        await stop_instance(self, resource)
+
+    ledger.Ledger.stop_instance = stop_after_a_last_write
     node.call("failover", "move", name="db", to="n2", wait=False)
-    ledger.cut.add("n2")
-    assert ledger.write("n1", "b")
     node.clock.advance("6s")
+    assert acknowledged == [True]
     assert [ledger.copies[each].role for each in ("n1", "n2")] == ["replica", "replica"]
 
     ledger.loading.clear()
