@@ -22,31 +22,28 @@ class Turn(NamedTuple):
 
 
 class Assignment(NamedTuple):
-    """The declarations that a node enforces now, with its own values.
-
-    Until its turn, a node has the previous version of each declaration that a rollout changes, and lacks the new ones.
-    It must remember what the `reserved` declarations have replaced, because they are not checked yet.
-    It gets the `lacking` ones with a later turn, and has no version of them now. No node has checked the `unproved`.
-    """
+    """What a rollout asks of one node now. `rollouts/state.py` defines the states of a change."""
 
     declarations: dict[str, Declaration]
+    """What the node enforces, with its own values. Until its turn, these are the previous versions."""
     turn: Turn | None = None
     reserved: frozenset[str] = frozenset()
+    """The unchecked changes that may yet be taken back, so the node must remember what they have replaced."""
     lacking: Mapping[str, Declaration] = {}
+    """The declarations that the node gets with a later turn, and of which it has no version now."""
     unproved: frozenset[str] = frozenset()
+    """During a turn, the changes that no node has succeeded with."""
 
 
 class Outcome(NamedTuple):
-    """How a turn went on this node. `failed` names the declaration at fault, or is empty after a success.
-
-    The `message` of a success names the resources that are not quite as declared.
-
-    `absent` names those of the turn whose class the node lacks, or that it must leave alone, as a standby does. They
-    prove nothing, so another node must still go first with them. A failure that `is_final` is not retried, and the
-    node has returned to the values that it found; otherwise a later outcome of the same turn replaces it.
-    """
+    """How a turn went on this node."""
 
     failed: str = ""
+    """The name of the declaration at fault. It is empty after a success."""
     message: str = ""
+    """The reason of a failure. After a success, it names the resources that are not quite as declared."""
     is_final: bool = False
+    """Whether the node has returned to the values that it found. Otherwise it retries, and may report again."""
     absent: frozenset[str] = frozenset()
+    """The declarations whose class the node lacks, or that it must leave alone, as a standby does. The turn proves
+    nothing about them, so another node must still go first."""

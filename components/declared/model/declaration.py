@@ -34,8 +34,9 @@ PREFIX = "/declared/"
 """A `Declaration` for each name."""
 
 GUARD_KEY = GUARDS + SECTION
-FILE_CLASS = "File"
 """Rewritten with every change of the declarations, so its revision identifies their state."""
+
+FILE_CLASS = "File"
 
 MAX_DECLARATIONS = 2000
 """Replacing all of them takes twice as many operations, which must fit in one transaction."""
@@ -98,7 +99,8 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     approval: str = ""
     """Set if an admin has applied it: `required` if its class required that at the time, and otherwise `given`."""
     tombstone: Tombstone | None = None
-    """No file has this. With it, `values` are the key, and a rollout has definition ids in `nodes` and `per_node`."""
+    """Set if this stands for a pending removal, and never in a cluster file. `values` then has only the key, and
+    `nodes` and `per_node` have the nodes' definition ids instead of their names."""
 
     @property
     def group(self) -> str:
@@ -120,7 +122,7 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         """`on_change`, marked with the role of who has declared it, since an action can outlast its declaration."""
         if self.tombstone:
             return self.on_change
-        return tuple(msgspec.structs.replace(each, by_operator=not self.approval) for each in self.on_change)
+        return tuple(replace(each, by_operator=not self.approval) for each in self.on_change)
 
     def lacks_approval(self, description: ClassDescription) -> bool:
         """Return whether a class requires the role admin, and no admin is known to have applied this."""
@@ -136,9 +138,11 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
             return self
         values = dict(self.values)
         for name, value in self.per_node.get(node_name, {}).items():
-            is_merged = isinstance(value, dict) and isinstance(values.get(name), dict)
-            values[name] = values[name] | value if is_merged else value
-        return msgspec.structs.replace(self, values=values, per_node={})
+            if isinstance(value, dict) and isinstance(values.get(name), dict):
+                values[name] = values[name] | value
+            else:
+                values[name] = value
+        return replace(self, values=values, per_node={})
 
 
 def removal_group(cls: str) -> str:
@@ -174,13 +178,15 @@ def interpret(description: ClassDescription, values: Mapping[str, Any]) -> Targe
     """Validate a declaration's values without reading its secret files. Raises BadAttribute."""
     files: dict[str, list[str]] = {}
 
-    def record(attribute: str, path: str, _: Field) -> str:
+    def note_path(attribute: str, path: str, _: Field) -> str:
         files.setdefault(attribute, []).append(path)
         return path
 
-    with_paths = _replace_references(description, values, record)
-    relaxed = msgspec.structs.replace(description, attributes=tuple(map(_accept_paths, description.attributes)))
-    key, checked = checked_definition(relaxed if files else description, with_paths, as_text=True)
+    with_paths = _replace_references(description, values, note_path)
+    checked_against = description
+    if files:  # Each secret is only a path here, which would not fit its attribute's real type.
+        checked_against = replace(description, attributes=tuple(map(_accept_paths, description.attributes)))
+    key, checked = checked_definition(checked_against, with_paths, as_text=True)
     hidden = {attribute.name for attribute in description.attributes if attribute.sensitive}
     visible = {description.current_name(name) for name in values} - hidden
     wanted = {name: value for name, value in checked.items() if name in visible}
@@ -208,9 +214,10 @@ def declared_key(description: ClassDescription, values: Mapping[str, Any]) -> di
     fields = tuple(attribute for attribute in description.attributes if attribute.name in description.key)
     given = {name: value for name, value in values.items() if name in description.key}
     try:
-        return checked_definition(msgspec.structs.replace(description, attributes=fields), given, as_text=True)[0]
+        key, _ = checked_definition(replace(description, attributes=fields), given, as_text=True)
     except BadAttribute:
         return None
+    return key
 
 
 def has_reference(value: Any) -> bool:
@@ -225,51 +232,63 @@ def _is_reference(value: Any) -> bool:
 
 
 def _replace_references(
-    description: ClassDescription, values: Mapping[str, Any], replace: Callable[[str, str, Field], Any]
+    description: ClassDescription, values: Mapping[str, Any], substitute: Callable[[str, str, Field], Any]
 ) -> dict[str, Any]:
-    """Replace each sensitive part, which must be a reference, by `replace(attribute, path, field)`."""
+    """Replace each *reference* `{file: PATH}` by `substitute(attribute, path, field)`, and parse numbers with units.
+
+    Raises BadAttribute unless the references are exactly the sensitive parts of the values.
+    """
 
     def visit(attribute: str, value: Any, field: Field | None) -> Any:
-        def error(message: str, hint: str) -> BadAttribute:
-            return BadAttribute(f"{description.name}: {attribute} {message}", hint, attribute=attribute)
-
         if field is None or value is None:
             return value
-        if field.sensitive and _is_reference(value):
-            if not value["file"].startswith("/") or not value["file"].isprintable():
-                raise error("needs an absolute path", "each node reads the file itself")
-            return replace(attribute, value["file"], field)
         if not field.has_secrets:
-            if _is_reference(value) and not field.parts:
-                raise error(
-                    "is not sensitive, so the registry would show the file's contents", "write the value itself"
-                )
-            items = value if field.many and isinstance(value, list) else [value]
-            if field.type == "string" and any(isinstance(item, int | float) for item in items):
-                raise error("takes text, but YAML reads a number or a boolean", "put the value in quotes, as in '0644'")
+            _check_public_value(description, attribute, value, field)
             return value
+        if field.sensitive and _is_reference(value):
+            path = value["file"]
+            if not path.startswith("/") or not path.isprintable():
+                raise _bad_value(description, attribute, "needs an absolute path", "each node reads the file itself")
+            return substitute(attribute, path, field)
+        # A field that has secrets without being sensitive itself has them among its parts.
         if not field.sensitive and isinstance(value, Mapping):
             return {name: visit(attribute, item, field.field(name)) for name, item in value.items()}
         if not field.sensitive and isinstance(value, list):
             return [visit(attribute, item, field) for item in value]
+        message = "has a sensitive value, and every local user can read the cluster's settings"
         hint = "write {file: PATH}, and store the secret in that file on each node with mode 0600"
-        raise error("has a sensitive value, and every local user can read the cluster's settings", hint)
+        raise _bad_value(description, attribute, message, hint)
 
-    values = parse_quantities(description, values)
-    current = {name: description.current_name(name) for name in values}
-    return {name: visit(current[name], value, description.attribute(current[name])) for name, value in values.items()}
+    replaced = {}
+    for name, value in parse_quantities(description, values).items():
+        attribute = description.current_name(name)
+        replaced[name] = visit(attribute, value, description.attribute(attribute))
+    return replaced
+
+
+def _check_public_value(description: ClassDescription, attribute: str, value: Any, field: Field) -> None:
+    """Raise BadAttribute if a field without secrets has a reference, or a number where it takes text."""
+    if _is_reference(value) and not field.parts:
+        message = "is not sensitive, so the registry would show the file's contents"
+        raise _bad_value(description, attribute, message, "write the value itself")
+    items = value if field.many and isinstance(value, list) else [value]
+    if field.type == "string" and any(isinstance(item, int | float) for item in items):
+        message = "takes text, but YAML reads a number or a boolean"
+        raise _bad_value(description, attribute, message, "put the value in quotes, as in '0644'")
+
+
+def _bad_value(description: ClassDescription, attribute: str, message: str, hint: str) -> BadAttribute:
+    return BadAttribute(f"{description.name}: {attribute} {message}", hint, attribute=attribute)
 
 
 def _accept_paths(field: F) -> F:
     """Return a field whose sensitive parts are plain strings."""
     if field.sensitive:
-        return msgspec.structs.replace(
-            field, type="string", many=False, enum=(), min=None, max=None, fields=(), values=None
-        )
+        return replace(field, type="string", many=False, enum=(), min=None, max=None, fields=(), values=None)
     if not field.has_secrets:
         return field
     values = field.values and _accept_paths(field.values)
-    return msgspec.structs.replace(field, fields=tuple(map(_accept_paths, field.fields)), values=values)
+    return replace(field, fields=tuple(map(_accept_paths, field.fields)), values=values)
 
 
 def split_by_node(declaration: Declaration, nodes: Sequence[str]) -> dict[str, Declaration]:
@@ -277,6 +296,7 @@ def split_by_node(declaration: Declaration, nodes: Sequence[str]) -> dict[str, D
     if not declaration.per_node:
         return {"": declaration}
     parts = {node: replace(declaration.for_node(node), nodes=(node,)) for node in declaration.per_node}
-    if others := tuple(node for node in declaration.nodes or nodes if node not in parts):
+    concerned = declaration.nodes or nodes
+    if others := tuple(node for node in concerned if node not in parts):
         parts[""] = replace(declaration, per_node={}, nodes=others)
     return parts

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
 from typing import Literal, NamedTuple
 
@@ -25,18 +26,18 @@ def stages(declarations: Mapping[str, Declaration], depends: Depends) -> list[li
     A predecessor that is not among `declarations` is ignored. Those in or after a cycle form the last stage.
     """
     sorter = TopologicalSorter(_graph(declarations, depends))
-    try:
+    with suppress(CycleError):  # The sorter still yields what precedes the cycle.
         sorter.prepare()
-    except CycleError:
-        remaining = set(declarations)  # The sorter still yields what precedes the cycle.
-    else:
-        remaining = set()
     result = []
+    unsorted = set(declarations)
     while ready := sorter.get_ready():
-        result.append(sorted(vertex.name for vertex in ready if vertex.kind == "declaration"))
-        remaining.difference_update(result[-1])
+        if stage := sorted(vertex.name for vertex in ready if vertex.kind == "declaration"):
+            result.append(stage)
+            unsorted.difference_update(stage)
         sorter.done(*ready)
-    return [stage for stage in [*result, sorted(remaining)] if stage]
+    if unsorted:
+        result.append(sorted(unsorted))
+    return result
 
 
 def find_cycle(declarations: Mapping[str, Declaration], depends: Depends) -> list[str]:
@@ -44,7 +45,9 @@ def find_cycle(declarations: Mapping[str, Declaration], depends: Depends) -> lis
     try:
         TopologicalSorter(_graph(declarations, depends)).prepare()
     except CycleError as error:
-        return [vertex.name for vertex in reversed(error.args[1][1:]) if vertex.kind == "declaration"]
+        # The error lists each vertex before the one that waits for it, and repeats the first at the end.
+        cycle = error.args[1][1:]
+        return [vertex.name for vertex in reversed(cycle) if vertex.kind == "declaration"]
     return []
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import msgspec
@@ -19,25 +19,26 @@ CONTROLLERS_PREFIX = "/cluster/controllers/"
 
 
 class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """A resource of the former declaration `name`, and the nodes that still have to remove it.
-
-    `settings` is the revision of the controller's settings, since with other ones the key may name another resource.
-    `values` has the attributes of the key. `role` is that of the user who confirmed it, and `token` tells it from an
-    earlier removal of the same key. One that `restores` gives a file back as covey has found it.
-    """
+    """A resource that is no longer declared, and the nodes that still have to remove it."""
 
     name: str
+    """The name of its former declaration, from which `after`, `on_change` and `rollout` come."""
     cls: str = msgspec.field(name="class")
     key: str
     values: dict[str, Any]
+    """The attributes of the key."""
     token: int
+    """Tells it from an earlier removal of the same key."""
     nodes: list[int]
     role: Role
+    """The role of the user who has confirmed it."""
     settings: int = 0
+    """The revision of the controller's settings, since with other ones the key may name another resource."""
     after: tuple[str, ...] = ()
     on_change: tuple[Trigger, ...] = ()
     rollout: RolloutPolicy | None = None
     restores: bool = False
+    """Whether it gives the resource back as covey has found it, as a rollback does."""
     follows: int | None = None
     """The version of the settings before the apply that confirmed it. 0.4.0 does not record that."""
 
@@ -64,11 +65,11 @@ class Removals(msgspec.Struct, frozen=True):
 
     def without(self, is_over: Callable[[Removal, int], bool]) -> Removals:
         """Drop the removals for which `is_over(removal, node)` holds."""
-        items = [
-            msgspec.structs.replace(item, nodes=[node for node in item.nodes if not is_over(item, node)])
-            for item in self.items
-        ]
-        return Removals([item for item in items if item.nodes], self.definitions)
+        items = []
+        for item in self.items:
+            if nodes := [node for node in item.nodes if not is_over(item, node)]:
+                items.append(msgspec.structs.replace(item, nodes=nodes))
+        return Removals(items, self.definitions)
 
     def describe_taken_back(self, version: int, unfinished: Collection[str]) -> list[str]:
         """Return a warning for each resource whose removal a rollback to `version` cancels."""
@@ -76,24 +77,29 @@ class Removals(msgspec.Struct, frozen=True):
         return [f"this cancels the unfinished removal of {cls} {key}, which stays as it is" for cls, key in resources]
 
     def tombstones(self) -> dict[str, Declaration]:
-        """Return a declaration for each removal, so that it takes turns as any change does. `after` is reversed."""
+        """Return a *tombstone* for each removal: a declaration, so that it takes turns as any change does."""
+        groups: dict[str, list[Removal]] = {}
         dependants: dict[str, list[str]] = {}
         for item in self.items:
+            groups.setdefault(item.tombstone_name, []).append(item)
             for name in item.after:
                 dependants.setdefault(name, []).append(item.tombstone_name)
-        keys: dict[str, dict[str, dict[str, Any]]] = {}
-        for item in self.items:
-            keys.setdefault(item.tombstone_name, {}).update({self.definitions[str(n)]: item.values for n in item.nodes})
-        return {
-            name: Declaration(
-                cls=item.cls,
-                nodes=tuple(keys[name]),
-                values=item.values,
-                per_node={node: values for node, values in keys[name].items() if values != item.values},
-                after=tuple(dict.fromkeys(dependants.get(item.name, ()))),
-                on_change=item.on_change,
-                rollout=item.rollout,
-                tombstone=Tombstone(item.token, item.role, item.settings, item.restores),
-            )
-            for name, item in {item.tombstone_name: item for item in self.items}.items()
-        }
+        return {name: self._tombstone(items, dependants) for name, items in groups.items()}
+
+    def _tombstone(self, items: list[Removal], dependants: Mapping[str, list[str]]) -> Declaration:
+        """Merge the removals of one declaration, which are several if its nodes had different keys.
+
+        `dependants` has the tombstones of what came `after` each declaration. They are removed before it.
+        """
+        keys_by_node = {self.definitions[str(node)]: item.values for item in items for node in item.nodes}
+        common = items[-1]
+        return Declaration(
+            cls=common.cls,
+            nodes=tuple(keys_by_node),
+            values=common.values,
+            per_node={node: key for node, key in keys_by_node.items() if key != common.values},
+            after=tuple(dict.fromkeys(dependants.get(common.name, ()))),
+            on_change=common.on_change,
+            rollout=common.rollout,
+            tombstone=Tombstone(common.token, common.role, common.settings, common.restores),
+        )

@@ -30,19 +30,27 @@ def replace_quantities(description: ClassDescription, values: Mapping[str, Any],
     def replace(path: str, value: Any, field: Field | None) -> Any:
         if field is None or field.sensitive:
             return value
-        if field.many and unit_of(field) and isinstance(value, str) and value[:1].isdigit():
+        is_list_as_text = field.many and isinstance(value, str) and value[:1].isdigit()
+        if is_list_as_text and unit_of(field):
             value = [item.strip() for item in value.split(",")]
         if field.many and isinstance(value, list):
-            return [replace(path, item, msgspec.structs.replace(field, many=False)) for item in value]
+            item_field = msgspec.structs.replace(field, many=False)
+            return [replace(path, item, item_field) for item in value]
         if field.parts and isinstance(value, Mapping):
-            paths = {name: f"{path}.{name if field.fields else '*'}" for name in value}
-            return {name: replace(paths[name], item, field.field(name)) for name, item in value.items()}
-        return visit(path, value, field) if unit_of(field) and not field.many else value
+            return {name: replace(_part_path(path, field, name), value[name], field.field(name)) for name in value}
+        if unit_of(field) and not field.many:
+            return visit(path, value, field)
+        return value
 
     return {
         name: replace(name, value, description.attribute(description.current_name(name)))
         for name, value in values.items()
     }
+
+
+def _part_path(path: str, field: Field, name: str) -> str:
+    """Return the path of a part of a value. All values of a mapping without fixed fields share one."""
+    return f"{path}.{name}" if field.fields else f"{path}.*"
 
 
 def unit_of(field: Field) -> str:
@@ -56,7 +64,9 @@ def _has_quantity(field: Field) -> bool:
 
 def is_plain_number(value: Any) -> bool:
     """Return whether a value is a number without a unit, even a quoted one."""
-    return type(resolve(value) if isinstance(value, str) else value) in (int, float)
+    if isinstance(value, str):
+        value = resolve(value)
+    return type(value) in (int, float)  # `isinstance` would also accept a boolean.
 
 
 def units_in_use(descriptions: Iterable[ClassDescription], all_values: Iterable[Mapping[str, Any]]) -> Units:
@@ -79,10 +89,14 @@ def with_units(description: ClassDescription, values: Mapping[str, Any], units: 
     """Write out the recorded unit of each plain number that this version of the class would take for another."""
 
     def spell_out(path: str, value: Any, field: Field) -> Any:
-        has_changed = units.get(path, unit_of(field)) != unit_of(field)
-        return f"{value} {units[path]}" if has_changed and is_plain_number(value) else value
+        recorded = units.get(path, unit_of(field))
+        if recorded != unit_of(field) and is_plain_number(value):
+            return f"{value} {recorded}"
+        return value
 
-    return replace_quantities(description, values, spell_out) if units else dict(values)
+    if not units:
+        return dict(values)
+    return replace_quantities(description, values, spell_out)
 
 
 def parse_quantities(description: ClassDescription, values: Mapping[str, Any]) -> dict[str, Any]:

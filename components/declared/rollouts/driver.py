@@ -9,7 +9,7 @@ import asyncio
 import logging
 import math
 import secrets
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -55,6 +55,8 @@ VACANCY_SECONDS = 120.0
 """How long a rollout waits for a node to start a failover service. After that, the service may need the change."""
 
 CATCH_UP_SECONDS = 3.0
+"""How long a query waits for this node's copy of the rollout to be current."""
+
 RETRY_SECONDS = (0.2, 2.0)
 MAX_RETRY_ATTEMPTS = 8
 """How often `rollout retry` tries to store its rollout while nodes advance the present one."""
@@ -65,6 +67,13 @@ class Cluster(NamedTuple):
 
     members: list[Member]
     services: list[Service]
+
+
+class _Sighting(NamedTuple):
+    """A revision of the progress, and since when something has been true of it."""
+
+    revision: int
+    since: float
 
 
 class RolloutDriver:
@@ -79,12 +88,15 @@ class RolloutDriver:
         self._entries: dict[str, Any] = {}
         """The nodes, their reports and the failover services, which are followed while a rollout is open."""
         self._first_seen: dict[str, float] = {}
+        """When this node first saw each turn. The clocks of the nodes may differ, so no such time is stored."""
         self._missing_since: dict[str, float] = {}
+        """Since when the node of each active turn has been offline."""
         self._vacant_since: dict[str, float] = {}
-        self._progress_seen = (0, 0.0)
-        """The revision of the progress, and when this node first saw it."""
-        self._overdue: tuple[int, float] | None = None
-        """The revision of a progress that needs a step, and since when."""
+        """Since when each failover service has been vacant."""
+        self._progress_seen = _Sighting(0, 0.0)
+        """Since when this node has had the present progress."""
+        self._step_due: _Sighting | None = None
+        """Since when the progress has needed a step."""
 
     async def run(self) -> None:
         """Work on each rollout while it is open, until cancelled."""
@@ -96,7 +108,8 @@ class RolloutDriver:
                     following = tasks.create_task(self._follow_entries())
                     await self._drive()
                     following.cancel()
-                self._entries, self._vacant_since = {}, {}
+                self._entries = {}
+                self._vacant_since = {}
 
     @property
     def is_held(self) -> bool:
@@ -108,13 +121,15 @@ class RolloutDriver:
         return self._describe((await self._fetch_cluster()).members)
 
     def _describe(self, members: list[Member]) -> RolloutStatus:
+        """Return the status. During a hold, what would be running is waiting, since no node changes anything."""
         status = describe_rollout(self._mirror.rollout, members, self._mirror.revision(GUARD_KEY))
         if not (self._mirror.held and status.is_open):
             return status
         nodes = [replace(row, state="waiting") if row.state == "applying" else row for row in status.nodes]
-        state = "waiting" if status.state == "running" else status.state
-        message = f"the rollout waits: {HELD}" if state == "waiting" else status.message
-        return replace(status, state=state, nodes=nodes, message=message, hint="see `covey cluster resume --plan`")
+        status = replace(status, nodes=nodes, hint="see `covey cluster resume --plan`")
+        if status.state in ("running", "waiting"):
+            return replace(status, state="waiting", message=f"the rollout waits: {HELD}")
+        return status
 
     async def plan_after_hold(self, names: Collection[str], nodes: Collection[str]) -> dict[str, Any]:
         """Return the registry values of a rollout of `names` and of all open changes. One of `nodes` goes first.
@@ -132,7 +147,8 @@ class RolloutDriver:
 
     def withheld(self, node_name: str) -> list[DeclaredDifference]:
         """Return the declarations of which this node does not enforce the newest version yet."""
-        message, hint = "has a change that is not rolled out to this node yet", "see `covey cluster rollout status`"
+        message = "has a change that is not rolled out to this node yet"
+        hint = "see `covey cluster rollout status`"
         classes = {name: self._mirror.declarations[name].cls for name in self._mirror.withheld(node_name)}
         return [
             DeclaredDifference(name, cls, "", "pending", [], f"the declared {cls} {message}", hint)
@@ -141,27 +157,12 @@ class RolloutDriver:
 
     async def findings(self) -> list[Finding]:
         """Report a rollout that cannot continue, and the nodes that keep failing or would ignore a rollout."""
-        members, rollout = (await self._fetch_cluster()).members, self._mirror.rollout
-        status, findings = self._describe(members), []
-        for member in (member for member in members if member.node.is_online):
-            if name := min(member.failing.keys() & rollout.wanted.keys(), default=""):
-                message = f"resources/{source_name(name)} keeps failing on {member.node.name}: {member.failing[name]}"
-                findings.append(Finding("doctor.rollout", "error", member.number, message, "see `covey cluster drift`"))
-        if status.state in FAILED_STATES:
-            findings.append(Finding("doctor.rollout", "error", None, status.message, status.hint))
-        elif rollout.parked:  # The alert lasts while other changes are rolled out.
-            halted = Rollout(rollout.wanted, rollout.changes, Progress(state="halted"))
-            status = describe_rollout(halted, members, 0)
-            findings.append(Finding("doctor.rollout", "error", None, status.message, status.hint))
-        elif status.state == "waiting":
-            findings.append(Finding("doctor.rollout", "warning", None, status.message, status.hint))
+        members = (await self._fetch_cluster()).members
+        status = self._describe(members)
+        findings = list(_find_failing_nodes(self._mirror.rollout, members))
+        findings += _find_standstill(self._mirror.rollout, members, status)
         if status.is_open or any(each.needs_rollouts for each in self._mirror.declarations.values()):
-            for row in (row for row in status.nodes if row.state == "unsupported"):
-                message = (
-                    f"{row.name} runs an older release, which applies every change at once and ignores `rollout`, "
-                    "`per_node`, `after` and `on_change`"
-                )
-                findings.append(Finding("doctor.rollout", "warning", row.number, message, "upgrade it"))
+            findings += _find_outdated_nodes(status)
         return findings
 
     async def retry(self, *states: RolloutState, names: Collection[str] | None = None) -> bool:
@@ -171,12 +172,14 @@ class RolloutDriver:
         """
         for _ in range(MAX_RETRY_ATTEMPTS):
             cluster = await self._fetch_cluster()
-            present, revision = self._mirror.rollout, self._mirror.revision(PROGRESS_KEY)
+            present = self._mirror.rollout
+            revision = self._mirror.revision(PROGRESS_KEY)
             has_parked = any(names is None or source_name(name) in names for name in present.parked)
             if describe_rollout(present, cluster.members, 0).state not in states and not has_parked:
                 return False
             values = encode_rollout(next_rollout(present, present.wanted, cluster, listed=names))
-            if await self._store(revision, values, [] if CHANGES_KEY in values else [CHANGES_KEY]):
+            obsolete = [] if CHANGES_KEY in values else [CHANGES_KEY]
+            if await self._store(revision, values, obsolete):
                 return True
         raise Busy("the rollout keeps changing; nothing was retried", "try again")
 
@@ -192,6 +195,7 @@ class RolloutDriver:
             raise Timeout("this node has not received the current state of the rollout yet") from None
 
     async def _follow_entries(self) -> None:
+        """Keep `_entries` current, until cancelled."""
         prefixes = (*CLUSTER_PREFIXES, REPORTS_PREFIX)
         entries = RegistryMirror[Any](prefixes)
         async for batch in RegistryWatch(self._bus, prefixes).batches():
@@ -200,6 +204,7 @@ class RolloutDriver:
             self._mirror.rollout_changed.set()
 
     async def _drive(self) -> None:
+        """Store this node's reports and the rollout's steps, until the rollout is complete."""
         retry = RetryDelay(*RETRY_SECONDS)
         while self._mirror.rollout.progress.is_open:
             self._mirror.rollout_changed.clear()
@@ -213,56 +218,73 @@ class RolloutDriver:
             await wait_for_event(self._mirror.rollout_changed, TICK_SECONDS)
 
     async def _store_report(self) -> None:
-        """Comparing with the stored report also repairs it after a late write of an earlier one.
+        """Store the outcome of this node's turn whenever the stored one differs, as after a delayed earlier write.
 
         The write is bound to the progress, or it could outlast the end of the rollout, which deletes the reports.
         """
-        key, report = f"{REPORTS_PREFIX}{self._node}", self._mirror.current_report
-        if report and (key not in self._entries or msgspec.convert(self._entries[key], Report) != report):
-            value = msgspec.to_builtins(report)
-            if await self._store(self._mirror.revision(PROGRESS_KEY), {key: value}, []):
-                self._entries[key] = value
+        key = f"{REPORTS_PREFIX}{self._node}"
+        report = self._mirror.current_report
+        if report is None:
+            return
+        if key in self._entries and msgspec.convert(self._entries[key], Report) == report:
+            return
+        value = msgspec.to_builtins(report)
+        if await self._store(self._mirror.revision(PROGRESS_KEY), {key: value}, []):
+            self._entries[key] = value
 
     async def _advance(self) -> None:
-        rollout, revision, now = self._mirror.rollout, self._mirror.revision(PROGRESS_KEY), self._clock()
+        """Store the next step, if there is one and the nodes with lower numbers have had their time to store it."""
+        rollout = self._mirror.rollout
+        revision = self._mirror.revision(PROGRESS_KEY)
+        now = self._clock()
         if self._mirror.held:
             self._first_seen = {}  # No node changes anything until `covey cluster resume`, so no turn runs out.
             return
-        self._first_seen = {each.id: self._first_seen.get(each.id, now) for each in rollout.progress.turns.values()}
+        ages = self._measure_turns(rollout.progress, now)
         members = read_members(self._entries, self._table.nodes, rollout.wanted)
         online = [member.number for member in members if member.node.is_online]
         if self._node not in online:
             return  # This node does not know yet who is online.
-        reports = {key: value for key, value in self._entries.items() if key.startswith(REPORTS_PREFIX)}
-        ages = {turn: now - seen for turn, seen in self._first_seen.items()}
         nodes = self._excuse_short_absences([member.node for member in members], rollout.progress, now)
         services = self._end_long_vacancies(read_services(self._entries), now)
+
         delay = online.index(self._node) * TAKEOVER_SECONDS
-        if self._progress_seen[0] != revision:
-            self._progress_seen = revision, now
-        if now < self._progress_seen[1] + delay:
+        if self._progress_seen.revision != revision:
+            self._progress_seen = _Sighting(revision, now)
+        if now < self._progress_seen.since + delay:
             return  # Computing a step is costly, and another node is still making them.
+        reports = {key: value for key, value in self._entries.items() if key.startswith(REPORTS_PREFIX)}
         progress = advance(rollout, nodes, msgspec.convert(list(reports.values()), list[Report]), ages, services)
         if progress == rollout.progress:
-            self._overdue = None
+            self._step_due = None
             return
-        if self._overdue is None or self._overdue[0] != revision:
-            self._overdue = revision, now
-        if now < self._overdue[1] + delay:
+        if self._step_due is None or self._step_due.revision != revision:
+            self._step_due = _Sighting(revision, now)
+        if now < self._step_due.since + delay:
             return
-        previous_state, obsolete = rollout.progress.state, [] if progress.is_open else [CHANGES_KEY, *reports]
+
+        previous_state = rollout.progress.state
+        obsolete = [] if progress.is_open else [CHANGES_KEY, *reports]
         is_stored = await self._store(revision, {PROGRESS_KEY: msgspec.to_builtins(progress)}, obsolete)
-        self._overdue = revision, math.inf  # Whoever has won, that revision is outdated.
+        # This node or another has replaced that revision, so no further step is due for it.
+        self._step_due = _Sighting(revision, math.inf)
         if is_stored and progress.state not in (previous_state, "running"):
             await self._record(rollout, progress, members)
 
+    def _measure_turns(self, progress: Progress, now: float) -> dict[str, float]:
+        """Return the seconds for which this node has seen each turn."""
+        self._first_seen = {each.id: self._first_seen.get(each.id, now) for each in progress.turns.values()}
+        return {turn: now - seen for turn, seen in self._first_seen.items()}
+
     def _excuse_short_absences(self, nodes: list[Node], progress: Progress, now: float) -> list[Node]:
+        """Count a node as online until it has been missing from its turn for `ABSENCE_SECONDS`."""
         missing = [turn for node in nodes if not node.is_online and (turn := progress.active_turn(node.id))]
         self._missing_since = {turn: self._missing_since.get(turn, now) for turn in missing}
         excused = {turn for turn, since in self._missing_since.items() if now < since + ABSENCE_SECONDS}
         return [node._replace(is_online=True) if progress.active_turn(node.id) in excused else node for node in nodes]
 
     def _end_long_vacancies(self, services: list[Service], now: float) -> list[Service]:
+        """Count a service as stopped once it has been vacant for `VACANCY_SECONDS`."""
         vacant = [service.name for service in services if service.state == "vacant"]
         self._vacant_since = {name: self._vacant_since.get(name, now) for name in vacant}
         overdue = {name for name, since in self._vacant_since.items() if now > since + VACANCY_SECONDS}
@@ -273,13 +295,50 @@ class RolloutDriver:
         ]
 
     async def _store(self, revision: int, values: Mapping[str, Any], obsolete: list[str]) -> bool:
-        then = (*(Operation("put", *item) for item in values.items()), *(Operation("delete", key) for key in obsolete))
-        return (await call_registry(self._bus).txn(compare=(Comparison(PROGRESS_KEY, revision),), then=then)).succeeded
+        """Write `values` and delete the `obsolete` keys if the progress still has `revision`. Return whether it had."""
+        puts = [Operation("put", key, value) for key, value in values.items()]
+        deletions = [Operation("delete", key) for key in obsolete]
+        compare = (Comparison(PROGRESS_KEY, revision),)
+        result = await call_registry(self._bus).txn(compare=compare, then=(*puts, *deletions))
+        return result.succeeded
 
     async def _record(self, rollout: Rollout, progress: Progress, members: list[Member]) -> None:
+        """Write a new state of the rollout to the log and the audit trail."""
         message = describe_rollout(Rollout(rollout.wanted, rollout.changes, progress), members, 0).message
         log.log(logging.WARNING if progress.is_open else logging.INFO, "%s", message)
         await audit(self._bus, SERVICE, -1, "rollout", progress.state, {"rollout": progress.id, "message": message})
+
+
+def _find_failing_nodes(rollout: Rollout, members: Iterable[Member]) -> Iterator[Finding]:
+    """Yield an error for each online node that keeps retrying a declaration outside a turn."""
+    for member in members:
+        names = member.failing.keys() & rollout.wanted.keys()
+        if member.node.is_online and names:
+            name = min(names)
+            message = f"resources/{source_name(name)} keeps failing on {member.node.name}: {member.failing[name]}"
+            yield Finding("doctor.rollout", "error", member.number, message, "see `covey cluster drift`")
+
+
+def _find_standstill(rollout: Rollout, members: list[Member], status: RolloutStatus) -> Iterator[Finding]:
+    """Yield a finding if the rollout cannot go on by itself, or has left a failed change behind."""
+    if status.state in FAILED_STATES:
+        yield Finding("doctor.rollout", "error", None, status.message, status.hint)
+    elif rollout.parked:  # The alert lasts while other changes are rolled out.
+        halted = describe_rollout(Rollout(rollout.wanted, rollout.changes, Progress(state="halted")), members, 0)
+        yield Finding("doctor.rollout", "error", None, halted.message, halted.hint)
+    elif status.state == "waiting":
+        yield Finding("doctor.rollout", "warning", None, status.message, status.hint)
+
+
+def _find_outdated_nodes(status: RolloutStatus) -> Iterator[Finding]:
+    """Yield a warning for each node whose release has no rollouts."""
+    for row in status.nodes:
+        if row.state == "unsupported":
+            message = (
+                f"{row.name} runs an older release, which applies every change at once and ignores `rollout`, "
+                "`per_node`, `after` and `on_change`"
+            )
+            yield Finding("doctor.rollout", "warning", row.number, message, "upgrade it")
 
 
 def read_cluster(entries: Iterable[RegistryEntry], table: VersionTable, present: Rollout) -> Cluster:
@@ -296,5 +355,6 @@ def next_rollout(
     listed: Collection[str] | None = None,
 ) -> Rollout:
     """Return the successor of a rollout, with a new id."""
-    nodes, start = [member.node for member in cluster.members], Progress(secrets.token_hex(6), current_timestamp())
+    nodes = [member.node for member in cluster.members]
+    start = Progress(id=secrets.token_hex(6), started=current_timestamp())
     return successor(present, wanted, nodes, start, identify, cluster.services, listed)

@@ -85,8 +85,10 @@ class DeclarationMirror:
     @property
     def current_report(self) -> Report | None:
         """The last outcome of the turn that this node is taking."""
-        is_current = self._report and self._report.turn == self.rollout.progress.active_turn(self._definition_id)
-        return self._report if is_current else None
+        turn_id = self.rollout.progress.active_turn(self._definition_id)
+        if self._report is None or self._report.turn != turn_id:
+            return None
+        return self._report
 
     def assignment(self, node_name: str) -> Assignment:
         """Return what this node must enforce now."""
@@ -125,7 +127,8 @@ class DeclarationMirror:
                 self.applied = self._applied.values.get("", Applied())
             if self._update_rollout(batch):
                 await on_change(is_first)
-            is_first, self.settled = False, True
+            is_first = False
+            self.settled = True
             self._updated.set()
             self._updated = asyncio.Event()
 
@@ -147,20 +150,21 @@ class DeclarationMirror:
                 self.applied = applied
 
     def _update_rollout(self, batch: RegistryBatch) -> bool:
-        """Return whether the batch may concern this node. The turns of other nodes do not."""
+        """Bring `rollout` up to date. Return whether the batch may concern this node, as others' turns do not."""
         self.rollout_changed.set()
-        before, progress = (
-            self.rollout.progress_of(self._assigned),
-            decode_progress(self._fencing.values.get(PROGRESS_KEY)),
-        )
+        progress = decode_progress(self._fencing.values.get(PROGRESS_KEY))
         keys = {change.key for change in batch.changes}
         if batch.is_listing or not keys.isdisjoint((GUARD_KEY, CHANGES_KEY, REMOVALS_KEY)):
-            tombstones = msgspec.convert(self._fencing.values.get(REMOVALS_KEY, {}), Removals).tombstones()
-            own = self._definition_id
-            self.tombstones = {name: each.for_node(own) for name, each in tombstones.items() if own in each.nodes}
-            self.rollout = Rollout(
-                self.declarations | tombstones, decode_changes(self._changes.values.get("")), progress
-            )
+            self._replace_rollout(progress)
             return True
+        own_progress_before = self.rollout.progress_of(self._assigned)
         self.rollout.set_progress(progress)
-        return keys != {PROGRESS_KEY} or self.rollout.progress_of(self._assigned) != before
+        return keys != {PROGRESS_KEY} or self.rollout.progress_of(self._assigned) != own_progress_before
+
+    def _replace_rollout(self, progress: Progress) -> None:
+        """Build `rollout` and `tombstones` again, since the declarations, the changes or the removals are new."""
+        tombstones = msgspec.convert(self._fencing.values.get(REMOVALS_KEY, {}), Removals).tombstones()
+        own_id = self._definition_id
+        self.tombstones = {name: each.for_node(own_id) for name, each in tombstones.items() if own_id in each.nodes}
+        changes = decode_changes(self._changes.values.get(""))
+        self.rollout = Rollout(self.declarations | tombstones, changes, progress)

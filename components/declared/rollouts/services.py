@@ -22,19 +22,26 @@ ServiceState = Literal["running", "changing", "vacant", "stopped", "failed"]
 A *failed* one has failed on each online node that may run it. *stopped* stands for any other reason not to run.
 """
 
+Resources = frozenset[tuple[str, str]]
+"""Resources by their classes and their keys as text."""
+
+_Status = Mapping[str, Any]
+"""What one node reports about one service."""
+
 
 class Service(NamedTuple):
-    """A failover service. `resources` are its classes and keys, and `owner` names the node that has claimed it.
-
-    `run` identifies that claim. `failures` has the reason by node name.
-    """
+    """A failover service."""
 
     name: str
     state: ServiceState
-    resources: frozenset[tuple[str, str]]
+    resources: Resources
+    """What it starts and stops."""
     owner: str = ""
+    """The name of the node that has claimed it."""
     run: str = ""
+    """Identifies that claim, so it differs after each move."""
     failures: Mapping[str, str] = {}
+    """Why it has failed on some nodes, by their names."""
     has_ever_run: bool = True
 
     @property
@@ -42,43 +49,91 @@ class Service(NamedTuple):
         """Whether it is moving or restarting, so that a rollout waits for it. A first start has nothing to protect."""
         return self.state in ("changing", "vacant") and self.has_ever_run
 
+    def runs_on(self, node_name: str) -> bool:
+        """Return whether it has started on a node."""
+        return self.state == "running" and self.owner == node_name
+
 
 def read_services(entries: Mapping[str, Any]) -> list[Service]:
     """Return the services, given the values under `SERVICE_PREFIXES`."""
-    members = {
-        key.removeprefix(MEMBERS_PREFIX): each for key, each in entries.items() if key.startswith(MEMBERS_PREFIX)
-    }
-    names = [key.removeprefix(DEFINITIONS_PREFIX) for key in entries if key.startswith(DEFINITIONS_PREFIX)]
-    return [_read_service(name, entries, members) for name in sorted(names)]
+    members = _under(MEMBERS_PREFIX, entries)
+    return [_read_service(name, entries, members) for name in sorted(_under(DEFINITIONS_PREFIX, entries))]
+
+
+def _under(prefix: str, entries: Mapping[str, Any]) -> dict[str, Any]:
+    return {key.removeprefix(prefix): value for key, value in entries.items() if key.startswith(prefix)}
 
 
 def _read_service(name: str, entries: Mapping[str, Any], members: Mapping[str, Any]) -> Service:
-    definition, stored = entries[DEFINITIONS_PREFIX + name], entries.get(STATES_PREFIX + name, {})
+    """Return one service. `members` has the report of each online node, by its name."""
+    definition = entries[DEFINITIONS_PREFIX + name]
+    stored = entries.get(STATES_PREFIX + name, {})
     statuses = {node: member.get("services", {}).get(name, {}) for node, member in members.items()}
+    allowed_nodes = definition.get("nodes") or statuses.keys()
     candidates = {
         node: status
         for node, status in statuses.items()
-        if node in (definition.get("nodes") or [node]) and STANDBY_PREFIX + node not in entries
+        if node in allowed_nodes and STANDBY_PREFIX + node not in entries
     }
-    failures = {node: status["failed"] for node, status in candidates.items() if status.get("failed")}
     owner = stored.get("owner", "") if stored.get("active") else ""
-    phase = statuses.get(owner, {}).get("phase")
-    state: ServiceState = "changing" if phase in ("starting", "stopping") else "vacant"
-    if stored.get("stopped") or stored.get("blocked") or (stored.get("paused") and not owner):
-        state, owner = "stopped", ""
-    elif stored.get("paused") or (phase == "running" and not stored.get("restart")):
-        state = "running"
-    elif all(each.get("failed") or each.get("missing") or each.get("unmet") for each in candidates.values()):
-        state = "failed" if failures else "stopped"
-    resources = frozenset((each["class"], to_key_text(each["class"], each["key"])) for each in definition["resources"])
-    has_ever_run = bool(stored.get("proven"))
-    return Service(name, state, resources, owner, f"{name}:{stored.get('token', 0)}", failures, has_ever_run)
+    state: ServiceState
+    if _is_kept_down(stored, owner):
+        state = "stopped"
+        owner = ""
+    else:
+        state = _read_state(stored, statuses.get(owner, {}), candidates)
+    return Service(
+        name=name,
+        state=state,
+        resources=_read_resources(definition["resources"]),
+        owner=owner,
+        run=f"{name}:{stored.get('token', 0)}",
+        failures={node: status["failed"] for node, status in candidates.items() if status.get("failed")},
+        has_ever_run=bool(stored.get("proven")),
+    )
+
+
+def _is_kept_down(stored: Mapping[str, Any], owner: str) -> bool:
+    """Return whether no node will start a service until an operator acts."""
+    is_paused_while_down = stored.get("paused") and not owner
+    return bool(stored.get("stopped") or stored.get("blocked") or is_paused_while_down)
+
+
+def _read_state(stored: Mapping[str, Any], at_owner: _Status, candidates: Mapping[str, _Status]) -> ServiceState:
+    """Return the state of a service that is meant to run. The `candidates` are the nodes that may run it."""
+    phase = at_owner.get("phase")
+    if stored.get("paused"):  # It stays on its owner.
+        return "running"
+    if phase == "running" and not stored.get("restart"):
+        return "running"
+    if all(map(_is_unfit, candidates.values())):
+        has_failed = any(status.get("failed") for status in candidates.values())
+        return "failed" if has_failed else "stopped"
+    return "changing" if phase in ("starting", "stopping") else "vacant"
+
+
+def _is_unfit(status: _Status) -> bool:
+    """Return whether a node cannot run a service: that has failed there, or lacks a resource or a requirement."""
+    return bool(status.get("failed") or status.get("missing") or status.get("unmet"))
+
+
+def _read_resources(references: Iterable[Mapping[str, Any]]) -> Resources:
+    return frozenset((each["class"], to_key_text(each["class"], each["key"])) for each in references)
 
 
 def services_of(declaration: Declaration, services: Iterable[Service]) -> list[Service]:
     """Return the services that must run on a node if the actions and the check of a declaration are to run there."""
-    subjects = {(each.cls, to_key_text(each.cls, each.key)) for each in declaration.on_change}
-    if declaration.rollout and declaration.rollout.check:  # Any value may be the key, since the class is not known.
-        texts = [value_text(value) for value in declaration.values.values()]
-        subjects |= {(declaration.cls, to_key_text(declaration.cls, text)) for text in texts}
+    subjects = _action_targets(declaration)
+    if declaration.rollout and declaration.rollout.check:
+        subjects |= _possible_resources(declaration)
     return [service for service in services if not subjects.isdisjoint(service.resources)]
+
+
+def _action_targets(declaration: Declaration) -> Resources:
+    return frozenset((each.cls, to_key_text(each.cls, each.key)) for each in declaration.on_change)
+
+
+def _possible_resources(declaration: Declaration) -> Resources:
+    """Return what a declaration's own resource may be. Without the class's description, any value may be the key."""
+    texts = map(value_text, declaration.values.values())
+    return frozenset((declaration.cls, to_key_text(declaration.cls, text)) for text in texts)

@@ -1,7 +1,16 @@
 """The stored state of a rollout, and the version of each declaration that it gives to a node. Pure: no I/O.
 
-An apply stores a `Change` for each declaration that some node does not have yet, with the versions that the nodes keep
-meanwhile. `Progress` has the nodes' turns. `README.md` defines the states of a change.
+An apply stores the new declarations at once, but a node must not enforce them before its *turn*. So the apply also
+stores a `Change` for each declaration that some node does not have yet, with the versions that the nodes keep
+meanwhile. `Progress` has the nodes' turns. From these two, each node computes its own `Assignment`.
+
+The *wanted* version of a declaration is the newest one. A change is in one of these states:
+
+- *unproved*: no node has applied it with its actions and its check. Only nodes that are taking their turn have it.
+- *unchecked*: it is unproved, and its failover service does not run on any node that needs it, so nobody can prove
+  it now. Nodes keep it after their turn, and the next start of the service is the check.
+- *proved*: some node has succeeded with it. Nodes keep it after their turn.
+- *parked*: it has failed, and a later apply has left it out. No turn includes it until it is retried.
 """
 
 from __future__ import annotations
@@ -16,23 +25,36 @@ from ..model.assignment import Assignment, Turn
 from ..model.declaration import FILE_CLASS, Declaration
 
 RolloutState = Literal["none", "running", "stuck", "halted", "waiting", "complete"]
+"""A *stuck* rollout has a node that keeps retrying, and a *halted* one has a turn that has failed for good.
+
+A *waiting* one needs an offline node, or the start of a failover service.
+"""
+
 TurnState = Literal["applying", "failing", "done", "failed", "lost", "offline"]
+"""A *failing* node keeps retrying, while a *failed* one has gone back to its previous values.
+
+A node that leaves during its turn is *lost* if the turn has a `rollout:`. Otherwise it is *offline*, which halts
+nothing: it gets another turn if it returns in time.
+"""
+
 ACTIVE = ("applying", "failing")
+"""The states of a turn that is not over."""
+
 HALTING = ("failed", "lost")
+"""The states of a turn that halt the rollout."""
 
 
 class Node(NamedTuple):
-    """A defined node. `id` is that of its definition, because numbers are reused and names change.
-
-    `given_up` has the reason for each declaration that the node has given up outside a turn. A node that `is_upgraded`
-    has `CHECKS_FEATURE`.
-    """
+    """A defined node."""
 
     id: str
+    """The id of its definition, because numbers are reused and names change."""
     name: str
     is_online: bool = True
     given_up: Mapping[str, str] = {}
+    """The reason for each declaration that has failed on the node outside a turn, and that it no longer tries."""
     is_upgraded: bool = True
+    """Whether it has `CHECKS_FEATURE`."""
 
 
 class Received(msgspec.Struct, frozen=True):
@@ -51,51 +73,63 @@ class Failure(msgspec.Struct, frozen=True):
 
 
 class Change(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What the nodes enforce before their turn: `previous`, or what they have `received`.
-
-    An earlier rollout has given the wanted version to the nodes in `done`, and to those in `begun` without an outcome.
-    The `doubtful` nodes have tried some version without success, so they need a turn whatever they enforce.
-    The `companions` of a removal are the declarations that its apply has changed, one of which may replace it.
-    """
+    """What the nodes have of one declaration before their turn. Nodes are listed by their ids."""
 
     previous: Declaration | None = None
+    """The version before the change, or None for a new declaration."""
     received: tuple[Received, ...] = msgspec.field(default=(), name="held")
+    """The versions that some nodes have instead of `previous`."""
     done: tuple[str, ...] = ()
+    """The nodes that have succeeded with the wanted version in an earlier rollout."""
     begun: tuple[str, ...] = ()
+    """The nodes that got the wanted version in an earlier rollout, but have no outcome."""
     doubtful: tuple[str, ...] = ()
+    """The nodes that have tried some version without success. They need a turn whatever they enforce."""
     parked: Failure | None = None
+    """The failure for which the change is parked."""
     companions: tuple[str, ...] = ()
+    """For a removal, the declarations that its apply has changed. One of them may replace the removed resource."""
 
     def earlier(self, node: Node) -> Declaration | None:
-        """Return the version to which a node returns if its turn fails."""
-        return next((each.declaration for each in self.received if node.id in each.nodes), self.previous)
+        """Return the version that a node has before its turn, and to which it returns if the turn fails."""
+        for received in self.received:
+            if node.id in received.nodes:
+                return received.declaration
+        return self.previous
 
     def has_reached(self, node: Node) -> bool:
         """Return whether an earlier rollout has given the wanted version to a node."""
         return node.id in self.done or node.id in self.begun
 
     def needs_turn(self, wanted: Declaration, node: Node) -> bool:
-        """A change of `nodes`, or of another node's values, is no change for a node that had the declaration."""
+        """Return whether a node must take a turn to get the wanted version."""
         if not concerns(wanted, node) or node.id in self.done:
             return False
-        earlier, own = own_version(self.earlier(node), node), own_version(wanted, node)
-        return node.id in self.doubtful or not (earlier and own) or replace(earlier, nodes=own.nodes) != own
+        if node.id in self.doubtful:
+            return True
+        own_earlier = own_version(self.earlier(node), node)
+        own_wanted = own_version(wanted, node)
+        if own_earlier is None or own_wanted is None:
+            return True
+        # Which other nodes have the declaration makes no difference on this one.
+        return replace(own_earlier, nodes=own_wanted.nodes) != own_wanted
 
 
 class TurnRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A node's last turn. An `offline` node gets another one if it returns in time.
-
-    `run` identifies the failover services that ran on the node when the turn began. If others run there later, the node
-    can check more, and gets a turn that `is_further`. It has finished the `kept` changes, whatever becomes of the rest.
-    """
+    """A node's last turn."""
 
     id: str
     state: TurnState
     declaration: str = ""
+    """The declaration at fault, if the turn has a failure."""
     message: str = ""
     run: str = ""
+    """Identifies the runs of the changes' failover services on this node when the turn began. It is empty if none ran
+    there, in which case the node skips their actions and checks."""
     is_further: bool = False
+    """Whether the node has passed a turn before, and has this one to check a service that has started there since."""
     kept: tuple[str, ...] = ()
+    """The changes that the node has finished in that earlier turn. They stay, whatever becomes of this one."""
 
 
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -109,23 +143,24 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The part of a rollout that changes. `turns` is by node id, and `issued` counts them.
-
-    Nodes take turns in the order of their `ranks`, and then of their numbers. `completed` outlasts the changes.
-    `arriving` names, by class, the nodes that get the class from the controller settings of the same apply.
-    `unchecked` says of each such change whether the nodes go back if it fails.
-    """
+    """The part of a rollout that changes with each step."""
 
     id: str = ""
     started: str | None = None
     state: RolloutState = "none"
     unproved: tuple[str, ...] = ()
     turns: dict[str, TurnRecord] = {}
+    """The last turn of each node, by its id."""
     issued: int = 0
+    """The number of turns so far, which gives each a new id."""
     ranks: dict[str, int] = {}
+    """The nodes that go first (-1) or last (1) because of an earlier failure, by their ids."""
     arriving: dict[str, tuple[str, ...]] = {}
+    """By class, the names of the nodes that get the class from the controller settings of the same apply."""
     completed: tuple[str, ...] = ()
+    """The names of the changes of a complete rollout, since the changes themselves are deleted then."""
     unchecked: dict[str, bool] = {}
+    """For each unchecked change, whether the nodes go back to their earlier versions if its check fails."""
 
     @property
     def is_open(self) -> bool:
@@ -139,13 +174,15 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Rollout:
-    """The wanted declarations and tombstones, and those among them that are being rolled out."""
+    """The wanted declarations and tombstones, and the changes among them that are being rolled out."""
 
     def __init__(self, wanted: Mapping[str, Declaration], changes: Mapping[str, Change], progress: Progress) -> None:
         self.wanted = wanted
-        self.changes = {name: change for name, change in changes.items() if name in wanted and progress.is_open}
+        self.changes: dict[str, Change] = {}
+        if progress.is_open:
+            self.changes = {name: change for name, change in changes.items() if name in wanted}
         self.parked = {name: change.parked for name, change in self.changes.items() if change.parked}
-        self._pending: dict[tuple[str, str], frozenset[str]] = {}
+        self._pending_cache: dict[tuple[str, str], frozenset[str]] = {}
         self._changes_by_node: dict[str | None, list[str]] = {}  # None stands for all nodes.
         for name in self.changes:
             for node_name in wanted[name].nodes or [None]:
@@ -157,44 +194,71 @@ class Rollout:
         self.progress = progress
         self.unproved = frozenset(progress.unproved)
 
+    def is_removal(self, name: str) -> bool:
+        """Return whether a name is that of a tombstone."""
+        return self.wanted[name].tombstone is not None
+
     def assignment(self, node: Node) -> Assignment:
         """Return what a node must enforce now."""
-        versions = ((name, own_version(self.version(name, node), node)) for name in self.wanted)
-        declarations = {name: version for name, version in versions if version is not None}
+        declarations = {}
+        for name in self.wanted:
+            if (version := own_version(self.version(name, node), node)) is not None:
+                declarations[name] = version
         for name in self._premature_removals(declarations, node):
             del declarations[name]
         reserved = frozenset(name for name, goes_back in self.progress.unchecked.items() if goes_back)
         lacking = {name: self.wanted[name] for name in self._changes_for(node) if name not in declarations}
-        if not (turn_id := self.progress.active_turn(node.id)):
+        turn = self._turn(node)
+        if turn is None:
             return Assignment(declarations, None, reserved, lacking)
-        names = self.turn_names(node)
-        for name in names & declarations.keys():
-            # A node that is named waits for the class, instead of reporting it absent before its controller starts.
+        for name in turn.names & declarations.keys():
+            # A node reports a missing class as absent, unless `nodes` names it. Then it waits for the controller.
             if node.name in self.progress.arriving.get(declarations[name].cls, ()):
                 declarations[name] = replace(declarations[name], nodes=(node.name,))
-        is_further = self.progress.turns[node.id].is_further
-        repeated = frozenset(name for name in names if node.id in self.changes[name].doubtful and not is_further)
-        return Assignment(declarations, Turn(turn_id, names, repeated), reserved, lacking, self.unproved)
+        return Assignment(declarations, turn, reserved, lacking, self.unproved)
+
+    def _turn(self, node: Node) -> Turn | None:
+        """Return the turn that a node is taking."""
+        turn_id = self.progress.active_turn(node.id)
+        if not turn_id:
+            return None
+        names = self.turn_names(node)
+        if self.progress.turns[node.id].is_further:  # The node has repeated the actions in its first turn.
+            return Turn(turn_id, names)
+        repeated = frozenset(name for name in names if node.id in self.changes[name].doubtful)
+        return Turn(turn_id, names, repeated)
 
     def _premature_removals(self, declarations: Mapping[str, Declaration], node: Node) -> list[str]:
-        """A removal must not overtake the changes that replace its resource, nor their check unless it is of a file."""
-        removals = [name for name, each in declarations.items() if each.tombstone and name in self.changes]
-        # One that an earlier rollout has given to the node belongs to changes that the node keeps too.
-        removals = [name for name in removals if name in self.unproved or not self.changes[name].has_reached(node)]
-        others = [name for name in self.pending(node) if not self.wanted[name].tombstone] if removals else []
-        is_behind = not all(self.has_wanted(name, node) for name in others)
-        is_unchecked = not self.progress.unchecked.keys().isdisjoint(others)
-        return [name for name in removals if is_behind or (is_unchecked and declarations[name].cls != FILE_CLASS)]
+        """Return the tombstones among `declarations` that a node must not get yet.
+
+        The other changes may replace what is removed, so a removal must not overtake them. It also waits for their
+        check, unless it can be undone.
+        """
+        removals = [name for name, each in declarations.items() if each.tombstone and self._may_withhold(name, node)]
+        if not removals:
+            return []
+        others = [name for name in self.pending(node) if not self.is_removal(name)]
+        if not all(self.has_wanted(name, node) for name in others):
+            return removals
+        if any(name in self.progress.unchecked for name in others):
+            return [name for name in removals if declarations[name].cls != FILE_CLASS]
+        return []
+
+    def _may_withhold(self, removal: str, node: Node) -> bool:
+        """A proved removal that an earlier rollout has given to a node stays, as do the changes that came with it."""
+        if removal not in self.changes:
+            return False
+        return removal in self.unproved or not self.changes[removal].has_reached(node)
 
     def pending(self, node: Node) -> frozenset[str]:
         """Return the declarations for which a node needs a turn in this rollout, even if it has had it."""
-        if (node.id, node.name) not in self._pending:
-            names = (name for name in self._changes_for(node) if name not in self.parked)
-            self._pending[node.id, node.name] = frozenset(
-                name for name in names if self.changes[name].needs_turn(self.wanted[name], node)
-            )
-        pending = self._pending[node.id, node.name]
-        return pending.difference(kept) if (kept := self.kept(node)) else pending
+        key = (node.id, node.name)
+        if key not in self._pending_cache:
+            unparked = [name for name in self._changes_for(node) if name not in self.parked]
+            self._pending_cache[key] = frozenset(name for name in unparked if self._needs_turn(name, node))
+        if kept := self.kept(node):
+            return self._pending_cache[key].difference(kept)
+        return self._pending_cache[key]
 
     def kept(self, node: Node) -> tuple[str, ...]:
         """Return the changes that a node has finished before a failover service's check reopened its turn."""
@@ -202,47 +266,67 @@ class Rollout:
         return record.kept if record else ()
 
     def turn_names(self, node: Node) -> frozenset[str]:
-        """Return the declarations of a node's last turn. An unchecked one that it has already needs only a check."""
-        if (record := self.progress.turns.get(node.id)) and record.run:
+        """Return the declarations of a node's last turn.
+
+        An unchecked change that the node has already needs only a check, so it is left out unless a service runs there.
+        """
+        record = self.progress.turns.get(node.id)
+        if record and record.run:
             return self.pending(node)
         unchecked = self.changes.keys() & self.progress.unchecked.keys()
-        return self.pending(node).difference(name for name in unchecked if node.id in self.changes[name].begun)
+        already_there = {name for name in unchecked if node.id in self.changes[name].begun}
+        return self.pending(node) - already_there
 
     def progress_of(self, node: Node) -> Hashable:
-        """Return all of the progress on which a node's assignment depends."""
-        state, unchecked = self.turn_state(node), frozenset(self.progress.unchecked)
-        unproved = self.unproved.intersection(self._changes_for(node))
-        return unchecked, self.progress.active_turn(node.id) or (state and (state, unproved))
+        """Return all of the progress on which a node's assignment depends. Other nodes' turns leave it equal."""
+        unchecked = frozenset(self.progress.unchecked)
+        if turn_id := self.progress.active_turn(node.id):
+            return unchecked, turn_id
+        state = self.turn_state(node)
+        if state is None:
+            return unchecked, None
+        # After its turn, a node has only those of its changes that are proved.
+        return unchecked, (state, self.unproved.intersection(self._changes_for(node)))
 
     def _changes_for(self, node: Node) -> list[str]:
+        """Return the changes that concern a node. A tombstone lists its nodes by id, and a declaration by name."""
         return [name for key in (node.name, node.id, None) for name in self._changes_by_node.get(key, ())]
+
+    def _needs_turn(self, name: str, node: Node) -> bool:
+        return self.changes[name].needs_turn(self.wanted[name], node)
 
     def withheld(self, node: Node) -> list[str]:
         """Return the declarations whose wanted version a node does not enforce now."""
-        names = (name for name in self._changes_for(node) if not self.has_wanted(name, node))
-        return sorted(name for name in names if self.changes[name].needs_turn(self.wanted[name], node))
+        names = [name for name in self._changes_for(node) if not self.has_wanted(name, node)]
+        return sorted(name for name in names if self._needs_turn(name, node))
 
     def version(self, name: str, node: Node) -> Declaration | None:
         """Return the version of a declaration that a node enforces now."""
         wanted = self.wanted.get(name)
         if wanted is None or not concerns(wanted, node):
             return None  # To stop enforcing a declaration changes nothing on the host, so that needs no turn.
-        return wanted if self.has_wanted(name, node) else self.changes[name].earlier(node)
+        if self.has_wanted(name, node):
+            return wanted
+        return self.changes[name].earlier(node)
 
     def has_wanted(self, name: str, node: Node) -> bool:
         """Return whether a node enforces the newest version of a declaration."""
         change = self.changes.get(name)
-        state = None if name in self.parked else self.turn_state(node)
-        if change is None or state in ACTIVE:
+        if change is None:
+            return True
+        state = None if name in self.parked else self.turn_state(node)  # A parked change is part of no turn.
+        if state in ACTIVE:
             return True
         if node.id in change.done or name in self.kept(node):
             return True
-        if name not in self.progress.unchecked and (name in self.unproved or state in HALTING):
+        is_not_known_to_work = name in self.unproved or state in HALTING
+        if is_not_known_to_work and name not in self.progress.unchecked:
             return False
-        return state is not None or node.id in change.begun
+        has_had_turn = state is not None
+        return has_had_turn or node.id in change.begun
 
     def turn_state(self, node: Node) -> TurnState | None:
-        """Return the state of a node's last turn."""
+        """Return the state of a node's last turn, or None if it has had none."""
         record = self.progress.turns.get(node.id)
         return record.state if record else None
 
@@ -253,7 +337,7 @@ def concerns(declaration: Declaration, node: Node) -> bool:
 
 
 def own_version(declaration: Declaration | None, node: Node) -> Declaration | None:
-    """Return a declaration as a node enforces it."""
+    """Return a declaration with a node's own values, or None if it does not concern the node."""
     if declaration is None or not concerns(declaration, node):
         return None
     if declaration.tombstone:

@@ -26,51 +26,89 @@ HINTS = {
 
 def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int) -> RolloutStatus:
     """Return the status of a rollout. It also counts as halted while a change is parked, or a node has given one up."""
-    progress, rows = rollout.progress, []
-    done = {node_id for change in rollout.changes.values() for node_id in change.done}
-    records = dict(progress.turns)
-    parked = {each.node: TurnRecord("", "failed", each.declaration, each.message) for each in rollout.parked.values()}
-    for number, node, is_outdated, _ in members:
-        record, earlier_failure = records.pop(node.id, None), parked.pop(node.id, None)
-        if given_up := min(node.given_up, default=""):
-            message = f"it was given up outside a turn: {node.given_up[given_up]}"
-            earlier_failure = TurnRecord("", "failed", given_up, message)
-        if is_outdated:
-            rows.append(RolloutNode(number, node.name, "unsupported", message="it runs an older release"))
-        elif earlier_failure and (record is None or record.state in ("done", "offline")):
-            rows.append(_row(number, node.name, earlier_failure))
-        elif record and record.state == "offline" and node.is_online:
-            rows.append(RolloutNode(number, node.name, "late", message="it was offline, and catches up by itself"))
-        elif record:
-            rows.append(_row(number, node.name, record))
-        elif rollout.pending(node):
-            rows.append(RolloutNode(number, node.name, "waiting" if node.is_online else "offline"))
-        elif node.id in done:
-            rows.append(RolloutNode(number, node.name, "done"))
-    rows += [_row(0, "an undefined node", each) for each in (parked | records).values() if each.state in HALTING]
+    progress = rollout.progress
+    rows = _node_rows(rollout, members)
     failed = [row for row in rows if row.state == "failed"]
-    state = "halted" if failed and progress.state not in ("running", "stuck") else progress.state
-    message, hint = _summarize(state, rows), HINTS.get(state, "")
+    state = progress.state
+    if failed and state not in ("running", "stuck"):
+        state = "halted"
+    message = _summarize(state, rows)
+    hint = HINTS.get(state, "")
     if any(NEW_AND_STAYING in row.message for row in failed):
         hint = hint.replace("roll back", "roll back with --undefine, which removes the new resource")
     unchecked = _source_names(progress.unchecked)
     if state == "waiting" and unchecked:
         message = f"the rollout is not complete: no node could check {format_some(unchecked, MAX_NAMED)}"
         hint = "the change is checked when its failover service starts on a node that has it"
-    names = _source_names(rollout.changes if progress.is_open else progress.completed)
     unfinished = _source_names(unfinished_changes(rollout, [member.node for member in members]))
-    details = progress.id, progress.started, revision, names, rows, message, hint
-    return RolloutStatus(state, *details, unchecked or UNSET, unfinished or UNSET)
+    return RolloutStatus(
+        state=state,
+        id=progress.id,
+        started=progress.started,
+        revision=revision,
+        declarations=_source_names(rollout.changes if progress.is_open else progress.completed),
+        nodes=rows,
+        message=message,
+        hint=hint,
+        unchecked=unchecked or UNSET,
+        unfinished=unfinished or UNSET,
+    )
 
 
 def unfinished_changes(rollout: Rollout, nodes: Iterable[Node]) -> set[str]:
-    """Return the declarations that are parked or given up, or that some online node has yet to apply."""
+    """Return the declarations that are parked, given up or untried, or that some online node has yet to apply."""
     names = set(rollout.parked)
     for node in nodes:
         names.update(node.given_up)
-        if rollout.turn_state(node) != "done" and (node.is_online or rollout.turn_state(node) in HALTING):
+        state = rollout.turn_state(node)
+        if state in HALTING or (node.is_online and state != "done"):
             names |= rollout.turn_names(node)
-    return names | ((rollout.changes.keys() & rollout.unproved) - rollout.progress.unchecked.keys())
+    untried = (rollout.changes.keys() & rollout.unproved) - rollout.progress.unchecked.keys()
+    return names | untried
+
+
+def _node_rows(rollout: Rollout, members: Sequence[Member]) -> list[RolloutNode]:
+    """Return a row for each node that has a part in the rollout, and for each failure of a node that is undefined."""
+    parked = {each.node: TurnRecord("", "failed", each.declaration, each.message) for each in rollout.parked.values()}
+    done_earlier = {node_id for change in rollout.changes.values() for node_id in change.done}
+    rows = []
+    for member in members:
+        if row := _member_row(rollout, member, parked.get(member.node.id)):
+            rows.append(row)
+        elif member.node.id in done_earlier:
+            rows.append(RolloutNode(member.number, member.node.name, "done"))
+    defined = {member.node.id for member in members}
+    for node_id, record in (parked | rollout.progress.turns).items():
+        if node_id not in defined and record.state in HALTING:
+            rows.append(_row(0, "an undefined node", record))
+    return rows
+
+
+def _member_row(rollout: Rollout, member: Member, parked: TurnRecord | None) -> RolloutNode | None:
+    """Return a node's row, if it has or needs a turn. `parked` is its failure with a change that is parked."""
+    number = member.number
+    node = member.node
+    if member.is_outdated:
+        return RolloutNode(number, node.name, "unsupported", message="it runs an older release")
+    record = rollout.progress.turns.get(node.id)
+    has_nothing_to_show = record is None or record.state in ("done", "offline")
+    if has_nothing_to_show and (earlier_failure := _given_up(node) or parked):
+        return _row(number, node.name, earlier_failure)
+    if record and record.state == "offline" and node.is_online:
+        return RolloutNode(number, node.name, "late", message="it was offline, and catches up by itself")
+    if record:
+        return _row(number, node.name, record)
+    if rollout.pending(node):
+        return RolloutNode(number, node.name, "waiting" if node.is_online else "offline")
+    return None
+
+
+def _given_up(node: Node) -> TurnRecord | None:
+    """Return the first declaration that a node has given up, in the form of a failed turn."""
+    if not node.given_up:
+        return None
+    name = min(node.given_up)
+    return TurnRecord("", "failed", name, f"it was given up outside a turn: {node.given_up[name]}")
 
 
 def _source_names(names: Iterable[str]) -> list[str]:
@@ -82,29 +120,40 @@ def _row(number: int, name: str, record: TurnRecord) -> RolloutNode:
 
 
 def _summarize(state: RolloutState, rows: list[RolloutNode]) -> str:
-    def named(*states: str) -> str:
-        names = [row.name for row in rows if row.state in states]
-        return ", ".join(names[:MAX_NAMED]) + (f" and {len(names) - MAX_NAMED} more" if names[MAX_NAMED:] else "")
-
-    def cause(*states: str) -> str:
-        row = next((row for row in rows if row.state in states), None)
-        if row is None:
-            return ""
-        return f" on {named(*states)}: " + (f"resources/{row.declaration}: " if row.declaration else "") + row.message
-
+    """Return the one-line message of a status."""
     match state:
         case "none":
             return "there has been no rollout"
-        case "running" if not named(*ACTIVE):
-            return "the rollout waits for a failover service that is being moved or restarted"
-        case "running":
+        case "running" if active := _name_nodes(rows, ACTIVE):
             done = sum(row.state == "done" for row in rows)
-            return f"the rollout is running on {named(*ACTIVE)}; {done} of {len(rows)} nodes are done"
+            return f"the rollout is running on {active}; {done} of {len(rows)} nodes are done"
+        case "running":
+            return "the rollout waits for a failover service that is being moved or restarted"
         case "stuck":
-            return f"the rollout is stuck{cause('failing')}"
+            return f"the rollout is stuck{_describe_cause(rows, ['failing'])}"
         case "halted":
-            return f"the rollout has halted{cause(*HALTING)}"
+            return f"the rollout has halted{_describe_cause(rows, HALTING)}"
         case "waiting":
-            nodes = named("waiting", "offline", "unsupported")
+            nodes = _name_nodes(rows, ["waiting", "offline", "unsupported"])
             return f"the rollout waits for {nodes}, because no online node could try all of its changes"
-    return "the rollout is complete" + (f", without waiting for {named('offline')}" if named("offline") else "")
+    if offline := _name_nodes(rows, ["offline"]):
+        return f"the rollout is complete, without waiting for {offline}"
+    return "the rollout is complete"
+
+
+def _name_nodes(rows: Sequence[RolloutNode], states: Sequence[str]) -> str:
+    """List the nodes that are in one of `states`, or return "" if there are none."""
+    names = [row.name for row in rows if row.state in states]
+    listed = ", ".join(names[:MAX_NAMED])
+    if len(names) > MAX_NAMED:
+        return f"{listed} and {len(names) - MAX_NAMED} more"
+    return listed
+
+
+def _describe_cause(rows: Sequence[RolloutNode], states: Sequence[str]) -> str:
+    """Return the end of a sentence with the nodes that are in one of `states`, and the failure of the first."""
+    first = next((row for row in rows if row.state in states), None)
+    if first is None:
+        return ""
+    declaration = f"resources/{first.declaration}: " if first.declaration else ""
+    return f" on {_name_nodes(rows, states)}: {declaration}{first.message}"

@@ -33,15 +33,16 @@ MAX_CHANGES_BYTES = 960 * 1024
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """What a node stores about its work outside its turns.
-
-    `digests` are those of the applied declarations with `drift: report`. `given_up` and `failing` have reasons by name.
-    """
+    """What a node stores about its work outside its turns. Each field is by the name of a declaration."""
 
     digests: dict[str, str] = {}
+    """The digests of the declarations with `drift: report` that it has applied."""
     given_up: dict[str, str] = {}
+    """Why it no longer tries some declarations."""
     given_up_digests: dict[str, str] = {}
+    """The digests of the versions that it has given up."""
     failing: dict[str, str] = {}
+    """Why it keeps retrying some declarations."""
 
 
 class Member(NamedTuple):
@@ -60,28 +61,42 @@ def read_members(
     entries: Mapping[str, Any], online: Collection[int], wanted: Mapping[str, Declaration]
 ) -> list[Member]:
     """Return the nodes in order, given the values under `CLUSTER_PREFIXES` and the nodes with a Resource Manager."""
-    advertised = {
-        value["definition_id"]: value["features"] for key, value in entries.items() if key.startswith(FEATURES_PREFIX)
-    }
-    applied = {value["node"]: value for key, value in entries.items() if key.startswith(APPLIED_PREFIX)}
+    advertised = {value["definition_id"]: value["features"] for value in _values_under(FEATURES_PREFIX, entries)}
+    stored_work = {value["node"]: value for value in _values_under(APPLIED_PREFIX, entries)}
     members = []
-    for definition in (value for key, value in entries.items() if key.startswith(NODES_PREFIX)):
-        number, features = definition["number"], advertised.get(definition["definition_id"])
+    for definition in _values_under(NODES_PREFIX, entries):
+        number = definition["number"]
+        features = advertised.get(definition["definition_id"])
+        # The oldest releases advertise nothing, but neither has a node that was never online.
         is_outdated = number in online if features is None else FEATURE not in features
-        is_upgraded = CHECKS_FEATURE in (features or ())
         node = Node(
-            definition["definition_id"], definition["name"], number in online and not is_outdated, {}, is_upgraded
+            id=definition["definition_id"],
+            name=definition["name"],
+            is_online=number in online and not is_outdated,
+            is_upgraded=CHECKS_FEATURE in (features or ()),
         )
-        own = msgspec.convert(applied.get(number, {}), Applied)
-        # An offline node cannot take back what it has given up, so that counts until the values change.
-        given_up = {
-            name: reason
-            for name, reason in own.given_up.items()
-            if name in wanted
-            and (node.is_online or own.given_up_digests.get(name) == wanted[name].for_node(node.name).digest)
-        }
-        members.append(Member(number, node._replace(given_up=given_up), is_outdated, own.failing))
+        applied = msgspec.convert(stored_work.get(number, {}), Applied)
+        node = node._replace(given_up=_still_given_up(applied, node, wanted))
+        members.append(Member(number, node, is_outdated, applied.failing))
     return sorted(members)
+
+
+def _values_under(prefix: str, entries: Mapping[str, Any]) -> list[Any]:
+    return [value for key, value in entries.items() if key.startswith(prefix)]
+
+
+def _still_given_up(applied: Applied, node: Node, wanted: Mapping[str, Declaration]) -> dict[str, str]:
+    """Return the reasons for what a node has given up, unless its report is outdated.
+
+    An offline node cannot update its report, so that counts only until the declared values change.
+    """
+    given_up = {}
+    for name, reason in applied.given_up.items():
+        if name not in wanted:
+            continue
+        if node.is_online or applied.given_up_digests.get(name) == wanted[name].for_node(node.name).digest:
+            given_up[name] = reason
+    return given_up
 
 
 def decode_progress(value: Any) -> Progress:
@@ -91,7 +106,9 @@ def decode_progress(value: Any) -> Progress:
 
 def decode_changes(value: str | None) -> dict[str, Change]:
     """Return the changes in `CHANGES_KEY`."""
-    return msgspec.json.decode(zlib.decompress(base64.b64decode(value)), type=dict[str, Change]) if value else {}
+    if not value:
+        return {}
+    return msgspec.json.decode(zlib.decompress(base64.b64decode(value)), type=dict[str, Change])
 
 
 def encode_rollout(rollout: Rollout) -> dict[str, Any]:

@@ -1,8 +1,15 @@
-"""Computes the rollout that an apply or a retry puts in place of the present one. Pure: no I/O."""
+"""Computes the rollout that an apply or a retry puts in place of the present one. Pure: no I/O.
+
+There is only one rollout at a time, and an apply need not wait for it to complete. The nodes may then have different
+versions of a declaration. So the *successor* records, for each change, what each node has now: that is what the node
+keeps until its turn, and to what it returns after a failure. Changes that have failed are carried over as well, and
+are either retried or parked. `state.py` defines the terms.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,6 +25,7 @@ MAX_COMPANIONS = 32
 """A removal from a larger apply records none, and so stays parked while any declaration does."""
 
 _FUTURE_NODE = Node("", "")
+"""Stands for a node that is defined later. Only declarations without `nodes` concern it."""
 
 
 def successor(
@@ -33,134 +41,240 @@ def successor(
 
     `start` has its id and its time. Of the changes that have failed, only the `listed` ones are retried, or else all.
     """
-    is_upgraded = all(node.is_upgraded for node in nodes)
-    changed = {name for name in wanted.keys() | present.wanted.keys() if wanted.get(name) != present.wanted.get(name)}
-    parked: dict[str, Failure] = {}
-    if is_upgraded and listed is not None:
-        retried = changed | {name for name in wanted if source_name(name) in listed}
-        parked = _park(present, nodes, retried)
-        nodes = [node._replace(given_up=dict.fromkeys(node.given_up.keys() & retried, "")) for node in nodes]
-    nodes = [_with_its_removals(node, wanted) for node in nodes]
-    names = wanted.keys() & changed.union(present.changes, *(node.given_up for node in nodes))
-    names = {name for name in names if is_upgraded or not wanted[name].tombstone}
-    inherited = {node.id: _inherited(present, wanted, names, node, identify) for node in (*nodes, _FUTURE_NODE)}
-    undoing = {node.id for node in nodes if _undoes_rename(present, wanted, node)}
-    declared = {name for name in changed & wanted.keys() if not wanted[name].tombstone}
-    changes, unproved, unchecked = {}, [], {}
-    for name in sorted(names):
-        doubtful = _doubtful(present, name, nodes, name in changed or name in parked) if is_upgraded else ()
-        marks = Change(doubtful=doubtful, parked=parked.get(name))
-        if wanted[name].tombstone:
-            marks = replace(marks, companions=_companions(present, name, declared, wanted))
-        change = _change(present, name, wanted[name], nodes, inherited, marks, undoing)
-        is_proved = wanted[name] in (change.previous, *(each.declaration for each in change.received))
-        is_proved |= name not in changed and name not in present.unproved
-        awaited = [node for node in nodes if node.is_online or not is_proved]
-        if not (change.parked or any(change.needs_turn(wanted[name], node) for node in awaited)):
+    succession = _Succession(present, wanted, nodes, identify, listed)
+    changes = {}
+    unproved = []
+    unchecked = {}
+    for name in sorted(succession.candidates):
+        change = succession.change(name)
+        is_proved = succession.is_proved(name, change)
+        # An offline node catches up with a proved change by itself, so only the online ones count for that.
+        awaited = [node for node in succession.nodes if node.is_online or not is_proved]
+        if not change.parked and not any(change.needs_turn(wanted[name], node) for node in awaited):
             continue
         changes[name] = change
-        unproved += [] if is_proved else [name]
-        if name in present.progress.unchecked and not is_proved:
-            own = services_of(wanted[name], services)
-            if name not in changed or (own and all(service.state != "running" for service in own)):
-                unchecked[name] = present.progress.unchecked[name] and wanted[name].rollout is not None
-    failed_on = {failure.node for name, failure in present.parked.items() if name not in parked}
-    ranks = {node.id: rank for node in nodes if (rank := -1 if node.id in failed_on else _rank(present, node))}
-    progress = Progress(start.id, start.started, "running", tuple(unproved), ranks=ranks, unchecked=unchecked)
+        if is_proved:
+            continue
+        unproved.append(name)
+        if succession.stays_unchecked(name, services):
+            unchecked[name] = present.progress.unchecked[name] and wanted[name].rollout is not None
+    progress = Progress(
+        start.id, start.started, "running", tuple(unproved), ranks=succession.ranks(), unchecked=unchecked
+    )
     rollout = Rollout(wanted, changes, progress)
-    rollout.set_progress(advance(rollout, nodes, services=services))
+    rollout.set_progress(advance(rollout, succession.nodes, services=services))
     return rollout
 
 
+class _Position(NamedTuple):
+    """Where a node stands with a declaration: its version before its next turn, and how far it got with the wanted."""
+
+    version: Declaration | None
+    reached: Literal["nothing", "begun", "done"] = "nothing"
+
+
+class _Succession:
+    """What the present rollout passes on to its successor. The arguments are those of `successor`."""
+
+    def __init__(
+        self,
+        present: Rollout,
+        wanted: Mapping[str, Declaration],
+        nodes: Sequence[Node],
+        identify: Identify,
+        listed: Collection[str] | None,
+    ) -> None:
+        self._present = present
+        self._wanted = wanted
+        self._is_upgraded = all(node.is_upgraded for node in nodes)
+        all_names = wanted.keys() | present.wanted.keys()
+        self._changed = {name for name in all_names if wanted.get(name) != present.wanted.get(name)}
+        self._changed_declarations = {name for name in self._changed & wanted.keys() if not wanted[name].tombstone}
+
+        self._parked: dict[str, Failure] = {}
+        if self._is_upgraded and listed is not None:
+            retried = self._changed | {name for name in wanted if source_name(name) in listed}
+            self._parked = _park(present, nodes, retried)
+            nodes = [node._replace(given_up=dict.fromkeys(node.given_up.keys() & retried, "")) for node in nodes]
+        self.nodes = [_with_its_removals(node, wanted) for node in nodes]
+        """The nodes, whose `given_up` now has what they are to try again."""
+
+        given_up = {name for node in self.nodes for name in node.given_up}
+        self.candidates = wanted.keys() & (self._changed | present.changes.keys() | given_up)
+        """The declarations for which some node may need a turn."""
+        if not self._is_upgraded:  # An older node removes a resource without a turn.
+            self.candidates = {name for name in self.candidates if not wanted[name].tombstone}
+
+        self._inherited = {
+            node.id: _inherited(present, wanted, self.candidates, node, identify)
+            for node in (*self.nodes, _FUTURE_NODE)
+        }
+        self._undoing_rename = {node.id for node in self.nodes if _undoes_rename(present, wanted, node)}
+
+    def change(self, name: str) -> Change:
+        """Return the change of one of the `candidates`."""
+        change = replace(self._versions(name), parked=self._parked.get(name))
+        if self._is_upgraded:
+            is_interrupted = name in self._changed or name in self._parked
+            change = replace(change, doubtful=_doubtful(self._present, name, self.nodes, is_interrupted))
+        if self._wanted[name].tombstone:
+            change = replace(change, companions=self._companions(name))
+        return change
+
+    def is_proved(self, name: str, change: Change) -> bool:
+        """Return whether the wanted version is known to work, as it is if a rollback returns to it."""
+        earlier_versions = [change.previous, *(each.declaration for each in change.received)]
+        if self._wanted[name] in earlier_versions:
+            return True
+        return name not in self._changed and name not in self._present.unproved
+
+    def stays_unchecked(self, name: str, services: Sequence[Service]) -> bool:
+        """Return whether an unproved change was unchecked and still is. A new version is if its services are down."""
+        if name not in self._present.progress.unchecked:
+            return False
+        if name not in self._changed:
+            return True
+        own = services_of(self._wanted[name], services)
+        return bool(own) and all(service.state != "running" for service in own)
+
+    def ranks(self) -> dict[str, int]:
+        """Return `Progress.ranks`. The node on which a parked change has failed goes first when that is retried."""
+        failed_on = {failure.node for name, failure in self._present.parked.items() if name not in self._parked}
+        ranks = {}
+        for node in self.nodes:
+            if node.id in failed_on:
+                ranks[node.id] = -1
+            elif rank := _rank(self._present, node):
+                ranks[node.id] = rank
+        return ranks
+
+    def _versions(self, name: str) -> Change:
+        """Return a change that has only the versions of the nodes, and how far each got with the wanted one."""
+        old = self._present.changes.get(name) or Change(previous=self._present.wanted.get(name))
+        previous = old.previous or self._inherited[_FUTURE_NODE.id].get(name)
+        received: list[Received] = []
+        done = []
+        begun = []
+        for node in self.nodes:
+            if not concerns(self._wanted[name], node):
+                continue
+            position = self._position(name, old, node)
+            if position.reached == "done":
+                done.append(node.id)
+                continue
+            if position.reached == "begun":
+                begun.append(node.id)
+            if own_version(position.version, node) != own_version(previous, node):
+                _add_received(received, position.version, node)
+        return Change(previous, tuple(received), tuple(done), tuple(begun))
+
+    def _position(self, name: str, old: Change, node: Node) -> _Position:
+        """Return where a node stands with a declaration, given its change `old` in the present rollout."""
+        present = self._present
+        if name in node.given_up:
+            return _Position(None)  # Its version has failed there, so it must not try that outside its next turn.
+        version = _proved_version(present, name, node) or self._inherited[node.id].get(name)
+        is_unchanged = name not in self._changed
+        if is_unchanged and name in present.progress.unchecked:
+            return _Position(version, "begun" if present.has_wanted(name, node) else "nothing")
+        is_new_there = name in present.pending(node) and old.earlier(node) is None
+        if is_new_there and node.id in self._undoing_rename:
+            return _Position(None)
+        has_wanted = is_unchanged and version is present.wanted[name]
+        if not has_wanted:
+            return _Position(version)
+        has_passed_turn = present.turn_state(node) == "done" and not old.parked
+        if has_passed_turn or node.id in old.done or name in present.kept(node):
+            return _Position(version, "done")
+        return _Position(old.earlier(node), "begun")
+
+    def _companions(self, removal: str) -> tuple[str, ...]:
+        """Return `Change.companions`. If an apply drops one, what that apply changes may be the next replacement."""
+        earlier = self._present.changes.get(removal, Change()).companions
+        remaining = [name for name in earlier if name in self._wanted]
+        if removal in self._present.wanted and len(remaining) == len(earlier):
+            return earlier
+        names = self._changed_declarations.union(remaining)
+        return tuple(sorted(names)) if len(names) <= MAX_COMPANIONS else ()
+
+
+def _add_received(received: list[Received], version: Declaration | None, node: Node) -> None:
+    """Add a node to the group of those that have a version."""
+    for group in received:
+        if group.declaration == version:
+            group.nodes.append(node.id)
+            return
+    received.append(Received(version, [node.id]))
+
+
 def _failed_changes(rollout: Rollout, nodes: Sequence[Node]) -> dict[str, Failure]:
-    """Return the parked changes, and those of the turns that keep the rollout from going on, with all removals."""
-    failures, by_id = dict(rollout.parked), {node.id: node for node in nodes}
+    """Return the parked changes, and those of the turns that keep the rollout from going on.
+
+    Any removal may belong to a change of such a turn, so all of them count as failed with it.
+    """
+    failures = dict(rollout.parked)
+    nodes_by_id = {node.id: node for node in nodes}
     for node_id, record in rollout.progress.turns.items():
-        if record.state in HALTING or (record.state, rollout.progress.state) == ("failing", "stuck"):
-            own = rollout.turn_names(by_id[node_id]) if node_id in by_id else rollout.changes
-            names = [name for name in rollout.changes if name in own or rollout.wanted[name].tombstone]
-            failures = dict.fromkeys(names, Failure(node_id, record.declaration, record.message)) | failures
+        is_stuck = record.state == "failing" and rollout.progress.state == "stuck"
+        if not (is_stuck or record.state in HALTING):
+            continue
+        # The turn of a node that has been undefined since may have had any of the changes.
+        in_turn = rollout.turn_names(nodes_by_id[node_id]) if node_id in nodes_by_id else rollout.changes
+        failure = Failure(node_id, record.declaration, record.message)
+        for name in rollout.changes:
+            if name in in_turn or rollout.is_removal(name):
+                failures.setdefault(name, failure)
     return failures
 
 
 def _park(present: Rollout, nodes: Sequence[Node], retried: Collection[str]) -> dict[str, Failure]:
-    """A file does not list a removal, so it is retried with its companions, or else with what has failed beside it."""
+    """Return the failed changes that the successor leaves out.
+
+    A cluster file cannot list a removal. So a removal is retried when a change with the same failure is, unless one of
+    its companions stays parked. If it has no recorded companions, any declaration may be one.
+    """
     failures = _failed_changes(present, nodes)
     parked = {name: failure for name, failure in failures.items() if name not in retried}
-    revived = {failure for name, failure in failures.items() if name in retried}
-    declarations = {name for name in parked if not present.wanted[name].tombstone}
-    for name in parked.keys() - declarations:
-        companions = present.changes[name].companions
-        if parked[name] in revived and declarations.isdisjoint(companions or declarations):
-            del parked[name]
+    retried_failures = {failure for name, failure in failures.items() if name in retried}
+    parked_declarations = {name for name in parked if not present.is_removal(name)}
+    for removal in parked.keys() - parked_declarations:
+        companions = present.changes[removal].companions or parked_declarations
+        if parked[removal] in retried_failures and parked_declarations.isdisjoint(companions):
+            del parked[removal]
     return parked
 
 
-def _companions(present: Rollout, name: str, changed: Collection[str], wanted: Collection[str]) -> tuple[str, ...]:
-    """If an apply drops a companion, what it changes may be the next replacement."""
-    earlier = present.changes[name].companions if name in present.changes else ()
-    if name in present.wanted and all(each in wanted for each in earlier):
-        return earlier
-    names = {*changed, *(each for each in earlier if each in wanted)}
-    return tuple(sorted(names)) if len(names) <= MAX_COMPANIONS else ()
-
-
 def _with_its_removals(node: Node, wanted: Mapping[str, Declaration]) -> Node:
-    """A node's removals wait for what it has given up, and may be what that needs, so they share the new turn."""
-    names = [name for name, each in wanted.items() if each.tombstone and concerns(each, node)] if node.given_up else []
-    return node._replace(given_up={**node.given_up, **dict.fromkeys(names, "")})
+    """Count the removals of a node as given up if anything is, so that they share its next turn.
+
+    They wait for what it has given up, and that may in turn need them to be done.
+    """
+    if not node.given_up:
+        return node
+    removals = [name for name, each in wanted.items() if each.tombstone and concerns(each, node)]
+    return node._replace(given_up={**node.given_up, **dict.fromkeys(removals, "")})
 
 
 def _doubtful(present: Rollout, name: str, nodes: Sequence[Node], is_interrupted: bool) -> tuple[str, ...]:
-    """Return the nodes that have tried a version without showing that it works, and have had no good turn since."""
-    if (old := present.changes.get(name)) is None:
+    """Return the nodes that have tried a version without showing that it works, and have had no good turn since.
+
+    A change `is_interrupted` if the successor replaces or parks it, so that the present attempts end without a result.
+    """
+    old = present.changes.get(name)
+    if old is None:
         return ()
 
     def is_doubtful(node: Node) -> bool:
         state = present.turn_state(node) if name in present.pending(node) else None
-        has_tried = state in (*ACTIVE, *HALTING) or (state == "done" and name in present.progress.unchecked)
-        return (is_interrupted and has_tried) or (node.id in old.doubtful and state != "done")
+        if node.id in old.doubtful and state != "done":
+            return True
+        if not is_interrupted:
+            return False
+        if state == "done":
+            return name in present.progress.unchecked
+        return state in ACTIVE or state in HALTING
 
     return tuple(node.id for node in nodes if is_doubtful(node))
-
-
-def _change(
-    present: Rollout,
-    name: str,
-    wanted: Declaration,
-    nodes: Sequence[Node],
-    inherited: Mapping[str, dict[str, Declaration]],
-    marks: Change,
-    undoing: Collection[str],
-) -> Change:
-    """Return `marks` with the versions that the nodes have. The `undoing` nodes take an unfinished rename back."""
-    old = present.changes.get(name) or Change(present.wanted.get(name))
-    previous = old.previous or inherited[_FUTURE_NODE.id].get(name)
-    is_unchanged = wanted == present.wanted.get(name)
-    received: list[Received] = []
-    done, begun = [], []
-    for node in (node for node in nodes if concerns(wanted, node)):
-        version = _proved_version(present, name, node) or inherited[node.id].get(name)
-        if name in node.given_up:
-            version = None  # The node needs a turn, and must not try that version before it, or after a failure.
-        elif is_unchanged and name in present.progress.unchecked:
-            begun += [node.id] if present.has_wanted(name, node) else []
-        elif node.id in undoing and name in present.pending(node) and old.earlier(node) is None:
-            version = None
-        elif is_unchanged and version is present.wanted[name]:
-            has_finished = present.turn_state(node) == "done" and not old.parked
-            if has_finished or node.id in old.done or name in present.kept(node):
-                done.append(node.id)
-                continue
-            begun.append(node.id)
-            version = old.earlier(node)
-        if own_version(version, node) == own_version(previous, node):
-            continue
-        if group := next((each for each in received if each.declaration == version), None):
-            group.nodes.append(node.id)
-        else:
-            received.append(Received(version, [node.id]))
-    return replace(marks, previous=previous, received=tuple(received), done=tuple(done), begun=tuple(begun))
 
 
 def _undoes_rename(present: Rollout, wanted: Mapping[str, Declaration], node: Node) -> bool:
@@ -168,15 +282,21 @@ def _undoes_rename(present: Rollout, wanted: Mapping[str, Declaration], node: No
 
     It then takes both back, since it would otherwise be left with the old and the new resource, or with neither.
     """
-    begun = [name for name in present.pending(node) if present.version(name, node)]
-    if present.turn_state(node) == "done" or not any(present.wanted[name].tombstone for name in begun):
+    if present.turn_state(node) == "done":
         return False
-    new = [name for name in begun if not (present.wanted[name].tombstone or present.changes[name].earlier(node))]
-    return any(wanted.get(name) != present.wanted[name] or name in present.unproved for name in new)
+    begun = [name for name in present.pending(node) if present.version(name, node)]
+    if not any(map(present.is_removal, begun)):
+        return False
+    for name in begun:
+        is_new = not present.is_removal(name) and present.changes[name].earlier(node) is None
+        is_replaced = wanted.get(name) != present.wanted[name]
+        if is_new and (is_replaced or name in present.unproved):
+            return True
+    return False
 
 
 def _proved_version(present: Rollout, name: str, node: Node) -> Declaration | None:
-    """Return the version that a node keeps if its turn is interrupted."""
+    """Return the version that a node keeps if its turn is interrupted: never an unproved one."""
     version = present.version(name, node)
     if version is not None and name in present.unproved and name in present.changes:
         return present.changes[name].earlier(node)
@@ -186,23 +306,49 @@ def _proved_version(present: Rollout, name: str, node: Node) -> Declaration | No
 def _inherited(
     present: Rollout, wanted: Mapping[str, Declaration], names: Collection[str], node: Node, identify: Identify
 ) -> dict[str, Declaration]:
-    """Find the declarations that take a resource over from another, which the node keeps until its turn."""
+    """Return the old declaration for each of `names` that takes a node's resource over from it, as a renamed one does.
+
+    The node goes on enforcing the old one, under the new name, until its turn.
+    """
+    released = _released(present, wanted, node, identify)
+    if not released:
+        return {}
+    inherited = {}
+    for name in names:
+        if wanted[name].tombstone:
+            continue
+        own = own_version(wanted[name], node)
+        if own is not None and (version := released.get(identify(own))):
+            inherited[name] = version
+    return inherited
+
+
+def _released(
+    present: Rollout, wanted: Mapping[str, Declaration], node: Node, identify: Identify
+) -> dict[Hashable, Declaration | None]:
+    """Return the declarations that a node has now and that `wanted` takes from it, by what identifies the resource."""
     released = {}
-    for name in (name for name, each in present.wanted.items() if not each.tombstone):
-        is_released = name not in wanted or not wanted[name].concerns(node.name)
-        if is_released and (own := own_version(version := _proved_version(present, name, node), node)):
-            released[identify(own)] = version
-    released.pop(None, None)
-    heirs = ((name, own_version(wanted[name], node)) for name in names if released and not wanted[name].tombstone)
-    return {name: version for name, own in heirs if own and (version := released.get(identify(own)))}
+    for name, declaration in present.wanted.items():
+        is_still_wanted = name in wanted and wanted[name].concerns(node.name)
+        if declaration.tombstone or is_still_wanted:
+            continue
+        version = _proved_version(present, name, node)
+        own = own_version(version, node)
+        if own is not None and (resource := identify(own)) is not None:
+            released[resource] = version
+    return released
 
 
 def _rank(present: Rollout, node: Node) -> int:
-    """Let the node with a doubtful change try it again, so that the change reaches no second host.
+    """Return -1 for a node that goes first in the successor, 1 for one that goes last, and otherwise 0.
 
-    A node that fails at what others have applied goes last, so that it holds nothing up.
+    The node that has tried a doubtful change tries it again, so that the change reaches no second host. A node that
+    fails at what others have applied goes last, so that it holds nothing up.
     """
     state = present.turn_state(node) if present.progress.is_open else None
-    if state in HALTING or (state in ACTIVE and not present.pending(node).isdisjoint(present.unproved)):
+    is_trying = state in ACTIVE and not present.pending(node).isdisjoint(present.unproved)
+    if is_trying or state in HALTING:
         return -1
-    return 1 if state == "failing" or node.given_up else 0
+    if state == "failing" or node.given_up:
+        return 1
+    return 0

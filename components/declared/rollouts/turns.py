@@ -1,6 +1,11 @@
 """Decides whose turn it is, and how a rollout ends. Pure: no I/O.
 
-Any node may compute the next `Progress`, and store it by compare-and-swap.
+A rollout has no leader: any node may compute the next `Progress`, and store it by compare-and-swap. Each step reads the
+outcomes of the active turns, halts if one has failed, and otherwise gives turns to as many nodes as the pace allows.
+
+A failover service makes this harder, because a change's actions and check do something only where the service runs.
+A *checker* of a change is a node that needs the change and runs one of its services. Checkers go first. If there is
+none, the change becomes unchecked. `state.py` defines the states of a change.
 """
 
 from __future__ import annotations
@@ -8,10 +13,10 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ....config.fields.quantity_text import parse_seconds
 from .services import Service, services_of
 from .state import ACTIVE, HALTING, Node, Progress, Report, Rollout, RolloutState, TurnRecord
 
@@ -38,53 +43,77 @@ def advance(
     """
     if not rollout.progress.is_open:
         return rollout.progress
-    step = _Step(rollout, nodes, ages, services if all(node.is_upgraded for node in nodes) else ())
-    step.judge_turns({report.turn: report for report in reports})
+    if not all(node.is_upgraded for node in nodes):
+        services = ()  # An older node would drop the fields for unchecked changes when it stores a step.
+    step = _Step(rollout, nodes, ages, services)
+    step.update_active_turns({report.turn: report for report in reports})
     step.blame_failed_services()
     if any(record.state in HALTING for record in step.turns.values()):
         step.take_back_unchecked()
         return step.progress("halted")
-    step.release_unchecked()
+    step.mark_unchecked()
     step.issue_turns()
     return step.conclude()
 
 
+class _Pace(NamedTuple):
+    """How many nodes may try the same unproved change at once, and how many may take their turn at once."""
+
+    max_trying: float
+    max_active: float
+
+
 class _Step:
-    """The next progress while it is computed. A *checker* of a change is a node on which one of its services runs."""
+    """The next progress while it is computed. `turns`, `issued`, `unproved` and `unchecked` are as in `Progress`."""
 
     def __init__(
         self, rollout: Rollout, nodes: Sequence[Node], ages: Mapping[str, float], services: Sequence[Service]
     ) -> None:
-        self.rollout, self.nodes, self.ages = rollout, nodes, ages
+        self.rollout = rollout
+        self.nodes = nodes
+        self.ages = ages
         self.turns = dict(rollout.progress.turns)
         self.issued = rollout.progress.issued
         self.unproved = rollout.changes.keys() & rollout.unproved
         self.unchecked = {name: each for name, each in rollout.progress.unchecked.items() if name in self.unproved}
-        names = rollout.changes.keys() - rollout.parked.keys() if services else set()
-        self.services = {name: found for name in names if (found := services_of(rollout.wanted[name], services))}
+        self.services: dict[str, list[Service]] = {}
+        """The failover services of each change that has some and is not parked."""
+        if services:
+            for name in rollout.changes.keys() - rollout.parked.keys():
+                if found := services_of(rollout.wanted[name], services):
+                    self.services[name] = found
 
     def progress(self, state: RolloutState) -> Progress:
-        parts = {"turns": self.turns, "issued": self.issued, "unchecked": self.unchecked}
-        return replace(self.rollout.progress, state=state, unproved=tuple(sorted(self.unproved)), **parts)
+        """Return the result of this step for a rollout that stays open."""
+        return replace(
+            self.rollout.progress,
+            state=state,
+            unproved=tuple(sorted(self.unproved)),
+            turns=self.turns,
+            issued=self.issued,
+            unchecked=self.unchecked,
+        )
 
-    def judge_turns(self, reports: Mapping[str, Report]) -> None:
-        by_id = {node.id: node for node in self.nodes}
+    # --- Outcomes ---
+
+    def update_active_turns(self, reports: Mapping[str, Report]) -> None:
+        """Update each active turn from its report, which `reports` has by the turn's id."""
+        nodes_by_id = {node.id: node for node in self.nodes}
         for node_id, record in self.rollout.progress.turns.items():
             if record.state not in ACTIVE:
                 continue
-            node, report = by_id.get(node_id, Node(node_id, "", is_online=False)), reports.get(record.id)
-            self.turns[node_id] = self._judge_turn(node, record, report)
+            node = nodes_by_id.get(node_id, Node(node_id, "", is_online=False))  # It may have been undefined.
+            report = reports.get(record.id)
+            self.turns[node_id] = self._updated_turn(node, record, report)
             if report and not report.failed:
-                proved = set(self.rollout.pending(node)).difference(report.absent, () if record.run else self.unchecked)
-                if record.run != self._run_on(node):  # An action on a service that has just stopped shows nothing.
-                    proved -= self.services.keys()
-                self.unproved -= proved
-                self.unchecked = {name: each for name, each in self.unchecked.items() if name not in proved}
+                self._mark_proved(node, record, report)
 
-    def _judge_turn(self, node: Node, record: TurnRecord, report: Report | None) -> TurnRecord:
-        if report and (report.is_final or not report.failed):
-            outcome = replace(record, declaration=report.failed, message=report.message)
-            return replace(outcome, state="failed" if report.failed else "done")
+    def _updated_turn(self, node: Node, record: TurnRecord, report: Report | None) -> TurnRecord:
+        """Return the next record of an active turn."""
+        if report and not report.failed:
+            return replace(record, state="done", declaration="", message=report.message)
+        if report and report.is_final:
+            return replace(record, state="failed", declaration=report.failed, message=report.message)
         policies = [policy for name in self.rollout.pending(node) if (policy := self.rollout.wanted[name].rollout)]
         if not node.is_online and policies:
             message = "it went offline during its turn, so the result is unknown"
@@ -93,162 +122,265 @@ class _Step:
             return TurnRecord(record.id, "offline", kept=record.kept)
         if report:
             return replace(record, state="failing", declaration=report.failed, message=report.message)
-        limits = [(parse_seconds(each) or 0) + REPORT_GRACE_SECONDS for each in {each.timeout for each in policies}]
-        limit = max(limits, default=MAX_SILENCE_SECONDS)
+        limit = MAX_SILENCE_SECONDS
+        if policies:
+            limit = max(policy.timeout_seconds for policy in set(policies)) + REPORT_GRACE_SECONDS
         if self.ages.get(record.id, 0.0) < limit:
             return record
         state = "lost" if policies else "failing"
         return replace(record, state=state, declaration="", message=f"it reported nothing in {limit:g} s")
 
-    def blame_failed_services(self) -> None:
-        """Fail a turn whose service has failed with an unproved change, before failover carries that to all nodes.
+    def _mark_proved(self, node: Node, record: TurnRecord, report: Report) -> None:
+        """Mark the changes that a successful turn has proved."""
+        proved = set(self.rollout.pending(node)).difference(report.absent)
+        if not record.run:  # No service ran on the node, so it has checked none of the unchecked changes.
+            proved -= self.unchecked.keys()
+        if record.run != self._run_on(node):  # A service has stopped meanwhile, and an action on it shows nothing.
+            proved -= self.services.keys()
+        self.unproved -= proved
+        self.unchecked = {name: each for name, each in self.unchecked.items() if name not in proved}
 
-        After an unchecked change, one failed start may be the host's fault, so the service must have failed everywhere.
-        """
+    def blame_failed_services(self) -> None:
+        """Fail a passed turn whose service has failed with an unproved change, before failover takes it elsewhere."""
         for node in self.nodes:
-            if (record := self.turns.get(node.id)) is None or record.state != "done":
+            record = self.turns.get(node.id)
+            if record is None or record.state != "done":
                 continue
             for name in sorted(self.rollout.pending(node) & self.unproved & self.services.keys()):
-                for service in (each for each in self.services[name] if node.name in each.failures):
-                    has_failed_start = self.unchecked.get(name) and service.state == "failed"
-                    if has_failed_start or (record.run and name not in self.unchecked):
+                for service in self.services[name]:
+                    if node.name in service.failures and self._is_to_blame(name, service, record):
                         message = f"the failover service {service.name} has failed: {service.failures[node.name]}"
                         self.turns[node.id] = TurnRecord(record.id, "failed", name, message, kept=self._finished(node))
 
-    def take_back_unchecked(self) -> None:
-        """After a halt, let the nodes go back from the unchecked changes, except for earlier ones that have no part."""
-        rollout = self.rollout
-        names = {name for name in self.unchecked if not rollout.changes[name].begun}
-        names |= {name for name, found in self.services.items() if any(each.state == "failed" for each in found)}
-        for node in self.nodes:
-            if (record := self.turns.get(node.id)) and record.state in HALTING:
-                names |= rollout.pending(node) if record.run else {record.declaration}
-        if not names.isdisjoint(self.unchecked):  # They may be what has replaced a removed file.
-            names |= {name for name in self.unchecked if rollout.wanted[name].tombstone}
-        self.unchecked = {name: back for name, back in self.unchecked.items() if not (back and name in names)}
+    def _is_to_blame(self, name: str, service: Service, record: TurnRecord) -> bool:
+        """Return whether an unproved change counts as the cause of a service's failure on the node of a turn."""
+        if name not in self.unchecked:
+            return bool(record.run)  # The service ran there until the change.
+        # One failed start may be the host's fault, so the service must have failed on every node.
+        goes_back = self.unchecked[name]
+        return goes_back and service.state == "failed"
 
-    def release_unchecked(self) -> None:
+    def take_back_unchecked(self) -> None:
+        """After a halt, let the nodes go back from the unchecked changes that may have caused it.
+
+        Such a change stays unproved but stops being unchecked, so no node has it outside a turn.
+        """
+        suspects = self._suspects()
+        self.unchecked = {
+            name: goes_back for name, goes_back in self.unchecked.items() if not (goes_back and name in suspects)
+        }
+
+    def _suspects(self) -> set[str]:
+        """Return the changes that may have a part in a halt. Unchecked ones from earlier rollouts usually have none."""
+        rollout = self.rollout
+        suspects = {name for name in self.unchecked if not rollout.changes[name].begun}
+        for name, services in self.services.items():
+            if any(service.state == "failed" for service in services):
+                suspects.add(name)
+        for node in self.nodes:
+            record = self.turns.get(node.id)
+            if record is None or record.state not in HALTING:
+                continue
+            if record.run:  # The running service has loaded all changes of the node.
+                suspects |= rollout.pending(node)
+            else:
+                suspects.add(record.declaration)
+        # A suspect may have replaced a removed resource, which must then come back too.
+        if not suspects.isdisjoint(self.unchecked):
+            suspects.update(filter(rollout.is_removal, self.unchecked))
+        return suspects
+
+    def mark_unchecked(self) -> None:
         """Let all nodes have the changes that none can check, because there is no running service to protect."""
-        trying = {name for node in self.nodes if self._is_checking(node) for name in self.rollout.pending(node)}
-        for name in sorted((self.unproved & self.services.keys()) - self.unchecked.keys() - trying):
+        being_checked = {name for node in self.nodes if self._is_checking(node) for name in self.rollout.pending(node)}
+        for name in sorted((self._untried() & self.services.keys()) - being_checked):
             services = self.services[name]
-            if not any(service.is_on_its_way for service in services) and not self._checkers(name):
-                has_worked = all(service.has_ever_run and not service.failures for service in services)
-                self.unchecked[name] = has_worked and self.rollout.wanted[name].rollout is not None
+            if any(service.is_on_its_way for service in services) or self._checkers(name):
+                continue
+            # Going back is useful only if the services worked with the earlier version.
+            has_worked = all(service.has_ever_run and not service.failures for service in services)
+            self.unchecked[name] = has_worked and self.rollout.wanted[name].rollout is not None
+
+    # --- New turns ---
 
     def issue_turns(self) -> None:
+        """Give turns to the nodes that need one, as far as the pace allows."""
         active = [node for node in self.nodes if self._is_active(node)]
-        untried = self.unproved - self.unchecked.keys()
-        trying = Counter(name for node in active for name in self.rollout.pending(node) & untried)
-        max_first, max_active = self._pace()
         unfinished = sorted(self._unfinished(), key=lambda node: self.rollout.progress.ranks.get(node.id, 0))
-        removals = {name for name in self.rollout.changes if self.rollout.wanted[name].tombstone}
-        online = [node for node in (*active, *unfinished) if node.is_online and removals]
-        has_untried_successor = any(not self.rollout.pending(node).isdisjoint(untried - removals) for node in online)
+        pace = self._pace()
+        untried = self._untried()
+        nodes_trying = Counter(name for node in active for name in self.rollout.pending(node) & untried)
+        removals = set(filter(self.rollout.is_removal, self.rollout.changes))
+        # What one node removes may be what another is about to take over, so the other changes are tried first.
+        removals_must_wait = bool(removals) and self._is_needed_online(untried - removals, [*active, *unfinished])
         for node in unfinished:
-            if has_untried_successor and self.rollout.pending(node) <= removals:
-                continue  # What this node removes may be what another node is about to take over.
-            if not node.is_online or len(active) >= max_active or self._waits_for_services(node):
+            if not node.is_online or len(active) >= pace.max_active:
                 continue
-            names = self.rollout.pending(node) & untried
-            if all(trying[name] < max_first for name in names):
-                self.issued += 1
-                is_further = node.id in self.turns and self.turns[node.id].state == "done"
-                turn_id = f"{self.rollout.progress.id}-{self.issued}"
-                details = self._run_on(node), is_further, self._finished(node)
-                self.turns[node.id] = TurnRecord(turn_id, "applying", "", "", *details)
-                active.append(node)
-                trying.update(names)
+            if removals_must_wait and self.rollout.pending(node) <= removals:
+                continue
+            if self._waits_for_services(node):
+                continue
+            own_untried = self.rollout.pending(node) & untried
+            if any(nodes_trying[name] >= pace.max_trying for name in own_untried):
+                continue
+            self._issue_turn(node)
+            active.append(node)
+            nodes_trying.update(own_untried)
+
+    def _issue_turn(self, node: Node) -> None:
+        self.issued += 1
+        self.turns[node.id] = TurnRecord(
+            id=f"{self.rollout.progress.id}-{self.issued}",
+            state="applying",
+            run=self._run_on(node),
+            is_further=self._has_passed(node),
+            kept=self._finished(node),
+        )
+
+    def _untried(self) -> set[str]:
+        """Return the changes that must succeed on one node before the others get them."""
+        return self.unproved - self.unchecked.keys()
+
+    def _is_needed_online(self, names: set[str], nodes: Iterable[Node]) -> bool:
+        """Return whether an online one of some nodes needs a turn for one of these changes."""
+        return any(node.is_online and not self.rollout.pending(node).isdisjoint(names) for node in nodes)
+
+    def _pace(self) -> _Pace:
+        """Return the slowest pace among the changes. Without `at_once`, one node goes first and then all others."""
+        max_trying = math.inf
+        max_active = math.inf
+        for name in self.rollout.changes.keys() - self.rollout.parked.keys() - self.unchecked.keys():
+            policy = self.rollout.wanted[name].rollout
+            if policy is None or policy.at_once is None:
+                max_trying = 1
+            elif policy.at_once != "all":
+                max_active = min(max_active, policy.at_once)
+        return _Pace(max_trying, max_active)
+
+    def _unfinished(self) -> list[Node]:
+        """Return the nodes that still need a turn. One that has become a checker since its turn needs another."""
+        served = {node_id for node_id, record in self.turns.items() if record.state != "offline"}
+        for name in self.unproved & self.services.keys():
+            served -= {node.id for node in self._checkers(name) if not self._is_active(node)}
+        return [node for node in self.nodes if node.id not in served and self.rollout.pending(node)]
 
     def _finished(self, node: Node) -> tuple[str, ...]:
-        """Return the changes of a node's successful turn that share no failover service with an unproved change."""
-        record, pending = self.turns.get(node.id), self.rollout.pending(node)
-        if record is None or record.state != "done":
-            return self.rollout.kept(node)
+        """Return the changes that a node keeps even if a further turn fails.
+
+        These are the proved ones of its passed turn, unless they share a failover service with an unproved one.
+        """
+        kept = self.rollout.kept(node)
+        if not self._has_passed(node):
+            return kept
+        pending = self.rollout.pending(node)
         doubted = [service for name in pending & self.unproved for service in self.services.get(name, ())]
-        names = (
-            name for name in pending - self.unproved if not any(each in doubted for each in self.services.get(name, ()))
-        )
-        return tuple(sorted({*record.kept, *names}))
+        finished = set(kept)
+        for name in pending - self.unproved:
+            if not any(service in doubted for service in self.services.get(name, ())):
+                finished.add(name)
+        return tuple(sorted(finished))
+
+    # --- Failover services ---
 
     def _waits_for_services(self, node: Node) -> bool:
-        """Return whether a service is about to run, or whether another node must check a change first."""
+        """Return whether a node's turn must wait for a service to run, or for a checker to go first."""
         names = self.rollout.pending(node) & self.services.keys()
         for name in names:
             for service in self.services[name]:
                 is_starting_here = service.owner == node.name and service.state != "running"
-                if is_starting_here or (service.is_on_its_way and name not in self.unchecked):
+                if is_starting_here:
+                    return True
+                if service.is_on_its_way and name not in self.unchecked:
                     return True
         checkers = {name: self._checkers(name) for name in names & self.unproved}
-        is_checker = any(node in each for each in checkers.values())
-        return not is_checker and any(each for name, each in checkers.items() if name not in self.unchecked)
+        if any(node in nodes for nodes in checkers.values()):
+            return False
+        return any(nodes for name, nodes in checkers.items() if name not in self.unchecked)
 
     def _checkers(self, name: str) -> list[Node]:
-        """Return the checkers that need the change, and have not had a turn since their services started."""
+        """Return the checkers of a change that have not passed a turn since their services started."""
         owners = {service.owner for service in self.services[name] if service.state == "running"}
         nodes = [node for node in self.nodes if node.name in owners and name in self.rollout.pending(node)]
-        return [node for node in nodes if self._is_active(node) or not self._has_checked(node)]
+        return [node for node in nodes if not self._has_checked(node)]
 
     def _has_checked(self, node: Node) -> bool:
-        record = self.turns.get(node.id)
-        return record is not None and record.state == "done" and record.run == self._run_on(node)
+        """Return whether a node has passed a turn with the services that run there now."""
+        return self._has_passed(node) and self.turns[node.id].run == self._run_on(node)
 
     def _run_on(self, node: Node) -> str:
-        services = [each for name in self.rollout.pending(node) & self.services.keys() for each in self.services[name]]
-        return " ".join(sorted({each.run for each in services if (each.state, each.owner) == ("running", node.name)}))
+        """Return the present value of `TurnRecord.run` for a node."""
+        runs: set[str] = set()
+        for name in self.rollout.pending(node) & self.services.keys():
+            runs.update(service.run for service in self.services[name] if service.runs_on(node.name))
+        return " ".join(sorted(runs))
 
     def _is_active(self, node: Node) -> bool:
         return node.id in self.turns and self.turns[node.id].state in ACTIVE
 
+    def _has_passed(self, node: Node) -> bool:
+        return node.id in self.turns and self.turns[node.id].state == "done"
+
     def _is_checking(self, node: Node) -> bool:
+        """Return whether a node is taking a turn that began while one of its services ran there."""
         return self._is_active(node) and bool(self.turns[node.id].run)
 
-    def _pace(self) -> tuple[float, float]:
-        """Return how many nodes may try an unproved change, and how many may take their turn at once."""
-        max_first = max_active = math.inf
-        for name in self.rollout.changes.keys() - self.rollout.parked.keys() - self.unchecked.keys():
-            policy = self.rollout.wanted[name].rollout
-            if policy is None or policy.at_once is None:
-                max_first = 1
-            elif policy.at_once != "all":
-                max_active = min(max_active, policy.at_once)
-        return max_first, max_active
-
-    def _unfinished(self) -> list[Node]:
-        """Return the nodes that still need a turn."""
-        served = {node_id for node_id, record in self.turns.items() if record.state != "offline"}
-        checkers = [node for name in self.unproved & self.services.keys() for node in self._checkers(name)]
-        served -= {node.id for node in checkers if not self._is_active(node)}
-        return [node for node in self.nodes if node.id not in served and self.rollout.pending(node)]
+    # --- The state of the rollout ---
 
     def conclude(self) -> Progress:
-        rollout, unfinished = self.rollout, self._unfinished()
-        failing = [self.ages.get(record.id, 0.0) for record in self.turns.values() if record.state == "failing"]
-        # A node that has seen the turn only briefly must not take back what another has found.
-        if failing and (rollout.progress.state == "stuck" or max(failing) >= STUCK_AFTER_SECONDS):
+        """Return the progress of a rollout in which no turn has failed for good."""
+        if self._is_stuck():
             return self.progress("stuck")
         if any(record.state in ACTIVE for record in self.turns.values()):
             return self.progress("running")
-        # An offline node holds no removal up, because it has that among its pending removals in any case.
-        online = {name for node in self.nodes if node.is_online for name in rollout.pending(node)}
-        awaited = {
-            name
-            for name in self.unproved - rollout.parked.keys()
-            if name in online or not rollout.wanted[name].tombstone
-        }
-        untried = (awaited & self.services.keys()) - self.unchecked.keys()
-        others = {name for name in awaited - self.services.keys() if not rollout.wanted[name].tombstone}
-        needed = [node for node in unfinished if not rollout.pending(node).isdisjoint(others)]
-        if not all(node.is_online for node in [*needed, *(each for name in untried for each in self._checkers(name))]):
+        unfinished = self._unfinished()
+        awaited = self._awaiting_proof()
+        awaiting_checker = (awaited & self.services.keys()) - self.unchecked.keys()
+        if not all(node.is_online for node in self._possible_provers(awaited, unfinished)):
             return self.progress("waiting")
-        if untried or any(node.is_online for node in unfinished):
+        if awaiting_checker or any(node.is_online for node in unfinished):
             return self.progress("running")
-        # If the service runs on a node that has nothing to remove, no start will ever check the removal.
-        down = {name for name, services in self.services.items() if any(each.state != "running" for each in services)}
-        if any(name in down or not rollout.wanted[name].tombstone for name in awaited & self.unchecked.keys()):
+        if any(map(self._is_checked_by_a_start, awaited & self.unchecked.keys())):
             return self.progress("waiting")
-        if rollout.parked:
+        if self.rollout.parked:
             return self.progress("halted")
-        turns = self.turns | {node.id: TurnRecord("", "offline") for node in unfinished}
-        completed = tuple(sorted(rollout.changes))
-        return Progress(rollout.progress.id, rollout.progress.started, "complete", turns=turns, completed=completed)
+        return Progress(
+            id=self.rollout.progress.id,
+            started=self.rollout.progress.started,
+            state="complete",
+            turns=self.turns | {node.id: TurnRecord("", "offline") for node in unfinished},
+            completed=tuple(sorted(self.rollout.changes)),
+        )
+
+    def _is_stuck(self) -> bool:
+        """Return whether a node has been failing for too long."""
+        ages = [self.ages.get(record.id, 0.0) for record in self.turns.values() if record.state == "failing"]
+        if not ages:
+            return False
+        # Each node measures the ages itself. One that has seen the turn only briefly must not undo another's finding.
+        return self.rollout.progress.state == "stuck" or max(ages) >= STUCK_AFTER_SECONDS
+
+    def _awaiting_proof(self) -> set[str]:
+        """Return the unproved changes that keep the rollout open.
+
+        A removal that only offline nodes need does not, since it stays among the pending removals in any case.
+        """
+        needed_online = {name for node in self.nodes if node.is_online for name in self.rollout.pending(node)}
+        unproved = self.unproved - self.rollout.parked.keys()
+        return {name for name in unproved if name in needed_online or not self.rollout.is_removal(name)}
+
+    def _possible_provers(self, awaited: set[str], unfinished: Sequence[Node]) -> list[Node]:
+        """Return the nodes that could still prove an awaited change: its checkers, or else any that needs it."""
+        without_service = {name for name in awaited - self.services.keys() if not self.rollout.is_removal(name)}
+        provers = [node for node in unfinished if not self.rollout.pending(node).isdisjoint(without_service)]
+        for name in (awaited & self.services.keys()) - self.unchecked.keys():
+            provers += self._checkers(name)
+        return provers
+
+    def _is_checked_by_a_start(self, name: str) -> bool:
+        """Return whether a later start of its service will check an unchecked change.
+
+        No start checks a removal if the service runs already, on a node that has nothing to remove.
+        """
+        if not self.rollout.is_removal(name):
+            return True
+        return any(service.state != "running" for service in self.services.get(name, ()))
