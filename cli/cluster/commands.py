@@ -219,9 +219,13 @@ def online(wait: bool | None) -> int:
 @if_safe_option
 @wait_option
 def offline(if_safe: bool, wait: bool | None) -> int:
-    """Take all nodes offline, this node last.
+    """Stop the failover services where they run, and then take all nodes offline.
 
-    The daemons keep running. Prints each node's result. Exits with code 1 if the request failed for any node.
+    The services start again about 10 s after the quorum has returned. Paused services and the daemons keep running.
+    Without a quorum, or with a node of an older release, the services are not stopped first, and a warning says so.
+
+    Prints each node's result. Exits with code 1 if the request or the stop of a service failed on any node. It is safe
+    to repeat, on any node.
     """
     from msgspec.structs import replace
 
@@ -229,6 +233,7 @@ def offline(if_safe: bool, wait: bool | None) -> int:
         numbers = await _node_numbers(session)
         async with guarding(session, if_safe, "services", numbers), session.allowing_for_stops(*numbers):
             results = await session.dcm().cluster_offline()
+            session.warnings += [warning for result in results for warning in result.warnings or ()]
             if should_wait(wait):
                 await _wait_for_own_state(session, "offline")
                 results[-1] = replace(results[-1], state="offline")

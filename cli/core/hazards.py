@@ -213,7 +213,7 @@ async def _follow_stops(session: Session, stack: AsyncExitStack, node: str, fail
         async for event in events:
             if event.body["phase"] == "blocked":
                 failure = f"the stop of {event.body['name']} failed on {node} ({event.body['problem']})"
-                failures.append(f"{failure}, so {node} is fenced if that is possible, or else the service is blocked")
+                failures.append(f"{failure}, so the service is blocked unless {node} is fenced")
 
     events = await stack.enter_async_context(session.bus.subscribe("failover.service", node=node))
     stack.callback(asyncio.create_task(follow()).cancel)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import covey
 
+from ..interfaces.shutdown import SHUTDOWN_FEATURE
 from .model.messages import VERSION
 
 FINDINGS = {
@@ -47,7 +48,7 @@ def covey_component() -> covey.Component:
         options="covey.components.failover.component.options:Options",
         stop_timeout=10.0,
         on_demand="/failover/",
-        features=tuple(f"failover.{version}" for version in range(2, VERSION + 1)),
+        features=(*(f"failover.{version}" for version in range(2, VERSION + 1)), SHUTDOWN_FEATURE),
         findings=FINDINGS,
         in_use=("/failover/services/", "/failover/state/", "/failover/devices/"),
         sections=(

@@ -292,6 +292,7 @@ class NodeOutcome(Result, frozen=True):
     name: str
     state: str | None
     error: ErrorSummary | None
+    warnings: Maybe[list[str]] = msgspec.UNSET
 
 
 class NodeMethods(Protocol):

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 
 from ....bus.messages import Role
+from ....bus.rpc.driver import Background
 from ....bus.rpc.service import Request, verb
 from ....errors import CoveyError, NotFound, NotOnline, Refused
 from ...interfaces.nodes import DefinedCluster, ErrorSummary, ListedCluster, NodeOutcome, UndefinedCluster
-from ...interfaces.registry import call_registry
 from ..definitions import check_name_not_id
 from ..lifecycle.rpc_context import RpcContext
-from ..settings import STATUS_TIMEOUT_SECONDS
 from .bootstrap import bootstrap
+from .shutdown import Shutdown
 from .undefine import Undefiner
 
 
@@ -24,6 +24,7 @@ class ClusterHandlers:
         self._local_node = rpc.local_node
         self._daemon = rpc.daemon
         self._undefiner = undefiner
+        self._background = Background()
 
     @verb()
     def cluster_ls(self) -> list[ListedCluster]:
@@ -85,44 +86,20 @@ class ClusterHandlers:
 
     @verb(Role.OPERATOR)
     async def cluster_offline(self, request: Request) -> list[NodeOutcome]:
-        """Take every defined node offline. Returns a result per node.
+        """Stop the failover services where they run, and take every defined node offline. Returns a result per node.
 
-        Leaving needs a writable registry, so its servers go last, one at a time, then the primary, then this node.
+        The services start again when the quorum returns. The operation goes on if the caller gives up.
         """
         async with self._rpc.audited(request, "cluster_offline"):
-            replica = self._local_node.require_replica()
-            own_number, primary = replica.node.number, await self._primary_number()
-            others = [number for number in replica.servers.all if number not in (own_number, primary)]
-            servers = [*others, *([primary] if primary not in (0, own_number) else [])]
-            non_servers = [number for number in sorted(replica.nodes.nodes) if number not in (*servers, own_number)]
-            results = await asyncio.gather(*map(self._take_offline, non_servers))
-            for number in servers:
-                if number in replica.nodes.nodes:
-                    results.append(await self._take_offline(number))
-            return [*results, await self._take_offline(own_number, wait=False)]
-
-    async def _primary_number(self) -> int:
-        """Return the number of the primary registry server's node, or 0 if it is unknown."""
-        try:
-            return (await call_registry(self._local_node.bus, timeout=STATUS_TIMEOUT_SECONDS).status()).primary or 0
-        except CoveyError:
-            return 0
+            is_local = request.node == self._local_node.require_replica().node.number
+            shutdown = Shutdown(self._rpc, self._background).run(may_delegate=is_local)
+            outcomes: list[NodeOutcome] = await asyncio.shield(self._background.start(shutdown, "cluster offline"))
+            return outcomes
 
     async def _bring_online(self, number: int) -> NodeOutcome:
         name = self._local_node.require_replica().name_of(number)
         try:
             response = await self._rpc.forward(number, lambda dcm: dcm.node_online())
         except CoveyError as error:
-            return NodeOutcome(number, name, None, ErrorSummary.from_error(error))
-        return NodeOutcome(number, name, response.state, None)
-
-    async def _take_offline(self, number: int, wait: bool = True) -> NodeOutcome:
-        name = self._local_node.require_replica().name_of(number)
-        try:
-            response = await self._rpc.forward(number, lambda dcm: dcm.node_offline(wait=wait), waits_for_stop=wait)
-        except CoveyError as error:
-            if "cluster" in error.details:
-                # The node is in another cluster, so it is already offline in this one.
-                return NodeOutcome(number, name, f"in {error.details['cluster']}", None)
             return NodeOutcome(number, name, None, ErrorSummary.from_error(error))
         return NodeOutcome(number, name, response.state, None)

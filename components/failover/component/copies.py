@@ -54,7 +54,7 @@ def assess(replication: Replication) -> ServiceReplication:
     """Return how well a service is replicated. Only a primary can tell whether its replicas keep up."""
     roster, definition, is_synchronous = replication.roster, replication.definition, _is_synchronous(replication)
     max_lag = definition.max_lag if is_synchronous is False else None
-    if replication.state.stopped:
+    if replication.must_stop:
         return ServiceReplication(is_synchronous, max_lag, degraded=False, commits_wait=False)
     if roster is None or not replication.primary:
         return ServiceReplication(is_synchronous, max_lag, degraded=None, commits_wait=None)

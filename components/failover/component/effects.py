@@ -30,7 +30,7 @@ def predict(before: Situation, situation: Situation) -> Iterator[Prediction]:
     state = situation.state
     if state.active and not situation.defined:
         yield Prediction(state.owner, "stop", state.owner in situation.members, "it is removed")
-    elif not situation.defined or state.paused or state.stopped or state.blocked:
+    elif not situation.defined or state.paused or situation.stop_reason or state.blocked:
         return
     elif situation.held and (hazards := list(_predict_during_hold(_after_probes(before), _after_probes(situation)))):
         yield from hazards

@@ -13,6 +13,7 @@ import msgspec
 
 from ...interfaces.health import Severity
 from ...interfaces.hold import HELD, ServiceStep
+from ...interfaces.shutdown import SHUTDOWN
 from ..interface import Service, ServiceResource
 from ..model.messages import Hazard, SlowStart, Status, Wait
 from ..model.placement import ACTIVITY, Situation
@@ -91,13 +92,13 @@ def summary(situation: Situation) -> Summary:
     if state.paused:
         reason = f"it resumes when {state.paused_for} has restarted" if state.paused_for else "an operator paused it"
         return Summary("paused", state.owner if state.active else "", reason)
-    if situation.held:
+    if situation.held and not situation.shutting_down:
         return _summarize_held(situation)
     if not situation.defined and state.active:
         return _summarize_unconfirmed_stop(situation, "it was undefined")
     if situation.holder:
         return _summarize_holder(situation)
-    if state.stopped:
+    if situation.stop_reason:
         return _summarize_stopped(situation)
     if not situation.defined:
         return Summary("stopped", reason="it was undefined")
@@ -202,7 +203,7 @@ def _summarize_holder(situation: Situation) -> Summary:
         return Summary("failing", holder, f"it runs without an addition that has never worked ({status.unstarted})")
     if status.phase == "running" and state.active:
         return Summary("running", holder)
-    if status.phase == "stopping" or state.stopped:
+    if status.phase == "stopping" or situation.stop_reason:
         reason = f"it is being killed, because {status.killed}" if status.killed else status.stalled
         return Summary("stopping", holder, reason)
     return Summary("starting", holder, "; ".join(_start_details(holder, status)))
@@ -244,13 +245,16 @@ def _format_time(seconds: float) -> str:
 
 
 def _summarize_stopped(situation: Situation) -> Summary:
-    """An operator has stopped the service, but it is *stopped* only when the nodes have confirmed that."""
+    """The service must not run, but it is *stopped* only when the nodes have confirmed that."""
+    cause = situation.stop_reason
     if situation.state.active:
-        return _summarize_unconfirmed_stop(situation, "an operator stopped it")
+        return _summarize_unconfirmed_stop(situation, cause)
     for node in sorted(situation.members):
         if (status := situation.status(node)) and status.phase not in ("stopped", "probing"):
-            return Summary("stopping", node, f"an operator stopped it, and {node} {ACTIVITY[status.phase]}")
-    return Summary("stopped", reason="an operator stopped it")
+            return Summary("stopping", node, f"{cause}, and {node} {ACTIVITY[status.phase]}")
+    if cause == SHUTDOWN:
+        return Summary("waiting", reason=f"{cause}; it starts a few seconds after the quorum has returned")
+    return Summary("stopped", reason=cause)
 
 
 def row(situation: Situation, essential: Collection[str] | None = None, absent_servers: Sequence[str] = ()) -> Service:
@@ -270,7 +274,7 @@ def row(situation: Situation, essential: Collection[str] | None = None, absent_s
         resources=[ServiceResource(ref.cls, ref.key) for ref in definition.resources],
         lease_s=definition.ttl,
         stop_timeout_s=definition.stop_timeout,
-        enabled=not situation.state.stopped,
+        enabled=not situation.stop_reason,
         pending_restart=list(status.outdated) if status else [],
         stalled=_is_stalled(situation),
         moved=situation.recent_move,

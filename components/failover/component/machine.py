@@ -17,6 +17,7 @@ from typing import Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from ...interfaces.shutdown import SHUTDOWN
 from ..model.messages import ONLY_A_STOP, VERSION, Member, Mode, State, Status
 from ..model.placement import Situation
 
@@ -115,7 +116,7 @@ class ServiceMachine:
             return self._record_failed_stop(situation, status)
         if token is None and situation.holder == self._me:
             return Decision(None, "adopt")
-        if situation.held and not (state.paused or self.leaving):
+        if situation.held and not (state.paused or self.leaving or situation.shutting_down):
             return self._while_held(situation, status, token)
         if token is not None:
             return self._with_lock(now, situation, status, token, retiring)
@@ -155,7 +156,7 @@ class ServiceMachine:
     def _fence_waiver(self, situation: Situation, status: Status) -> str:
         """Return why this node should not be fenced for its failed stop, or ""."""
         state = situation.state
-        if state.stopped or not situation.defined:
+        if situation.stop_reason or not situation.defined:
             return ONLY_A_STOP
         if state.is_owned_by(self._me) and state.restart:
             return "an operator asked only for a restart"
@@ -197,13 +198,13 @@ class ServiceMachine:
             # A resource that was left running during a pause may still run, even if it can no longer be found.
             is_verified = not (state.unguarded and status.missing)
             if is_verified:
-                is_planned = state.unguarded or state.stopped or situation.held
+                is_planned = state.unguarded or situation.stop_reason or situation.held
                 failure = status.stop_cause or f"{self._me} was restarted"
                 return Decision("keep", "write", state.ended("" if is_planned else failure))
             if not situation.defined:  # Nothing would probe an undefined service again.
                 return Decision("keep", "write", state.blocking(self._me, status.missing, ()))
         if retiring:
-            is_done = self._is_stopped_by_order(status) and (situation.defined or not _has_replica(status))
+            is_done = self._is_stopped_by_order(status) and (situation.defined or not status.has_replica)
             return Decision("stop", "finish" if is_done else "wait")
         if is_chosen:
             return self._seek_lock(situation)
@@ -325,8 +326,8 @@ class ServiceMachine:
 
     def _cause_to_hand_over(self, now: float, situation: Situation, status: Status | None) -> Cause | None:
         state, definition = situation.state, situation.definition
-        if state.stopped:
-            return Cause("an operator stopped it")
+        if situation.stop_reason:
+            return Cause(situation.stop_reason)
         if self._me in situation.standby:
             return Cause(f"{self._me} is in standby")
         if definition.nodes and self._me not in definition.nodes:
@@ -381,11 +382,13 @@ class ServiceMachine:
         if not state.is_owned_by(self._me):
             return Decision("stop", "release")
         ended = replace(state.ended(self.cause.text if self.cause.is_failure else ""), fenced="")
+        if situation.stop_reason == SHUTDOWN and not situation.definition.failback:
+            ended = replace(ended, target=state.target or self._me)  # It returns here, if this node does in time.
         if replication is None:
             return Decision("stop", "write", ended)
-        # A successor records the final positions in its claim. After `failover stop`, only this node can.
+        # A successor records the final positions in its claim. Without a successor, only this node can.
         is_overdue = self._stopped_since is None or now >= self._stopped_since + FINAL_POSITIONS_SECONDS
-        if state.stopped and not replication.has_seen_stop and not is_overdue:
+        if situation.stop_reason and not replication.has_seen_stop and not is_overdue:
             return Decision("stop")
         return Decision("stop", "write", replace(ended, roster=replication.after_stop()))
 
@@ -402,7 +405,7 @@ def _update_roster(situation: Situation) -> State:
 def _is_best_copy_unknown(situation: Situation) -> bool:
     """Whether the copies have yet to be compared. A database that was found running is not stopped meanwhile."""
     replication = situation.replication
-    if replication is None or situation.state.stopped:
+    if replication is None or situation.stop_reason:
         return False
     return replication.roster is None and not (replication.comparison.nodes and situation.choice)
 
@@ -410,12 +413,6 @@ def _is_best_copy_unknown(situation: Situation) -> bool:
 def _has_primary(status: Status | None) -> bool:
     """Whether the node's instance was a primary when the guard last read it."""
     return status is not None and status.instance is not None and status.instance.role == "primary"
-
-
-def _has_replica(status: Status) -> bool:
-    """Whether an instance is yet to stop. One that has failed to is only logged, since it accepts no writes."""
-    instance = status.instance
-    return instance is not None and not instance.problem and (instance.role == "replica" or bool(instance.activity))
 
 
 def _is_being_edited(situation: Situation) -> bool:

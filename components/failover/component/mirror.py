@@ -14,6 +14,7 @@ from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, NodeStatus, main_address
 from ...interfaces.hold import HOLD_KEY, ROSTERS_KEY
 from ...interfaces.registry import Comparison, Operation, call_registry
+from ...interfaces.shutdown import SHUTDOWN_KEY
 from ..model.fencing import Target
 from ..model.messages import (
     DEVICES,
@@ -50,6 +51,9 @@ RESTART_OVERDUE_SECONDS = 120.0
 RECENT_MOVE_SECONDS = 600.0
 """How long a move after a failure is reported."""
 
+MARKERS = (HOLD_KEY, ROSTERS_KEY, SHUTDOWN_KEY)
+"""The keys outside `PREFIX` of which only the existence or the revision matters."""
+
 UNDEFINED = Definition(resources=())
 """Stands in for the definition of a service that is still being stopped."""
 
@@ -67,7 +71,7 @@ class Mirror:
         self._devices = covey.RegistryMirror[Device](DEVICES, Device)
         self._members = covey.RegistryMirror[Member](MEMBERS, Member)
         self._standby = covey.RegistryMirror[dict[str, Any]](STANDBY, dict)
-        self._markers = covey.RegistryMirror[Any]((HOLD_KEY, ROSTERS_KEY))
+        self._markers = covey.RegistryMirror[Any](MARKERS)
         self.definitions: dict[str, Definition] = {}
         self.states: dict[str, State] = {}
         self.devices: dict[str, Device] = {}
@@ -85,7 +89,7 @@ class Mirror:
 
     async def load(self) -> Mirror:
         """Read everything, linearizably."""
-        listed = await self._bus.registry.ls([PREFIX, HOLD_KEY, ROSTERS_KEY])
+        listed = await self._bus.registry.ls([PREFIX, *MARKERS])
         holders = await self._holders() if listed else {}
         self._apply(covey.RegistryBatch.of_entries(listed))
         self.holders = holders
@@ -118,7 +122,7 @@ class Mirror:
 
     async def follow(self, changed: Callable[[], None]) -> None:
         """Apply changes until cancelled."""
-        prefixes = [PREFIX, HOLD_KEY, ROSTERS_KEY, covey.lock_prefix(LOCKS).rstrip("/")]
+        prefixes = [PREFIX, *MARKERS, covey.lock_prefix(LOCKS).rstrip("/")]
         watch = self._bus.registry.watch(prefixes, poll=IDLE_POLL_SECONDS, timeout=2.0, retry=covey.RetryDelay(*RETRY))
         async for batch in watch.batches():
             if any(not change.key.startswith(PREFIX) for change in batch.changes):
@@ -156,6 +160,7 @@ class Mirror:
             addresses=self._addresses,
             generation=self.generation,
             recent_move=state.moved if abs(wall_time - state.moved_at) < RECENT_MOVE_SECONDS else "",
+            shutting_down=SHUTDOWN_KEY in self._markers.revisions,
         )
 
     def target(self, node: str) -> Target:

@@ -18,6 +18,7 @@ from ...interfaces.dcm import call_dcm
 from ...interfaces.hold import HELD, ServiceStep
 from ...interfaces.registry import call_registry
 from ...interfaces.resources import call_resources
+from ...interfaces.shutdown import Remainder
 from ..interface import (
     Dependent,
     DeviceProblem,
@@ -44,6 +45,7 @@ from .mirror import Mirror
 from .requirements import suggest_requirement
 from .restart_pauses import RestartPauses, check_restartable, is_owner_ready
 from .section import FailoverSection
+from .shutdown import find_remainders
 
 log = logging.getLogger(__name__)
 
@@ -106,6 +108,12 @@ class FailoverService:
                 predictions = list(predict(situation, without_nodes(situation, absent, standby)))
             effects += [Effect(situation.name, *each) for each in predictions]
         return effects
+
+    @covey.verb(covey.Role.COMPONENT)
+    async def remainders(self) -> list[Remainder]:
+        """Return where services may still be active, for `covey cluster offline`."""
+        mirror = await self._load()
+        return [each for name in _service_names(mirror) for each in find_remainders(mirror.situation(name))]
 
     @covey.verb()
     async def why(self, *, name: str) -> ExplainedService:

@@ -132,7 +132,7 @@ class FenceMachine:
         """Decide for a node outside the view, whose leases may not have expired yet."""
         if target.node in self._online or self.me not in self._online or not target.devices:
             return None
-        wanted = [each for each in target.owned if each.defined and not (each.state.stopped or each.held)]
+        wanted = [each for each in target.owned if each.defined and not (each.stop_reason or each.held)]
         stranded = [each for each in wanted if self.me in each.ranking]
         if any(each.state.paused_for for each in stranded):
             return target.attempt()  # A paused service is a `refusal`, so the devices only report their status.

@@ -429,6 +429,14 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     fence_problem: str = ""
     instance: Instance | None = None
 
+    @property
+    def has_replica(self) -> bool:
+        """Whether an instance is yet to stop. One that has failed to is only logged, since it accepts no writes."""
+        instance = self.instance
+        if instance is None or instance.problem:
+            return False
+        return instance.role == "replica" or bool(instance.activity)
+
 
 class Member(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a node publishes while it takes part in failover. `uid` is the daemon's user.

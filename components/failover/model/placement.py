@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from ...interfaces.shutdown import SHUTDOWN
 from .messages import ONLY_A_STOP, Definition, Member, Mode, Order, State, Status
 from .replication import Replication
 
@@ -31,7 +32,8 @@ class Situation:
     stop; it is None while that is unknown. `fenceable` are the nodes that have a fence device. `restart_overdue` means
     that a pause for a restart has lasted longer than a restart should. While the cluster is `held` after a restore, the
     definition and the state may be out of date, so they cause no start, stop or fencing. `addresses` and
-    `generation` are those of `Replication`. `recent_move` is the state's `moved`, unless that was long ago.
+    `generation` are those of `Replication`. `recent_move` is the state's `moved`, unless that was long ago. The cluster is
+    `shutting_down` from the beginning of `covey cluster offline` until shortly after its quorum has returned.
     """
 
     name: str
@@ -49,6 +51,14 @@ class Situation:
     addresses: dict[str, str] = field(default_factory=dict)
     generation: int = 0
     recent_move: str = ""
+    shutting_down: bool = False
+
+    @property
+    def stop_reason(self) -> str:
+        """Why the service must run on no node, or "". A shutdown spares a paused service."""
+        if self.state.stopped:
+            return "an operator stopped it"
+        return SHUTDOWN if self.shutting_down and not self.state.paused else ""
 
     @cached_property
     def replication(self) -> Replication | None:
@@ -61,7 +71,15 @@ class Situation:
         hosts = self.definition.nodes or self.members
         upgraded = all(member.version >= 4 for node, member in self.members.items() if node in hosts)
         return Replication(
-            self.definition, self.state, instances, self.addresses, self.holder, self.standby, self.generation, upgraded
+            self.definition,
+            self.state,
+            instances,
+            self.addresses,
+            self.holder,
+            self.standby,
+            self.generation,
+            upgraded,
+            is_shut_down=self.stop_reason == SHUTDOWN,
         )
 
     @property
@@ -130,6 +148,8 @@ class Situation:
             return "it is not listed in `nodes`"
         if node in self.standby:
             return "it is in standby"
+        if status is None and self.addresses and node not in self.addresses:
+            return "it is no longer a node of the cluster"
         if node in self.state.blocked:
             return f"a stop failed there ({self.state.blocked[node]})"
         if status is None:
@@ -161,7 +181,7 @@ class Situation:
     @property
     def choice(self) -> str:
         """The node that should take the free lock, or "". Where the service is already active, it is adopted."""
-        ranking = [] if self.state.stopped else self.ranking
+        ranking = [] if self.stop_reason else self.ranking
         found = [node for node in ranking if self._phase(node) == "found"]
         return self.state.owner if self.state.owner in found else next(iter(found or ranking), "")
 
@@ -191,7 +211,7 @@ class Situation:
             return "the service is paused"
         if self.held:
             return "the cluster is held"
-        if state.stopped:
+        if self.stop_reason:
             return ONLY_A_STOP
         if not state.escalate:
             return state.fence_waiver or "a node of an older release has ruled that out"
@@ -210,8 +230,8 @@ class Situation:
             return "it is paused"
         if self.held:
             return "the cluster is held"
-        if state.stopped:
-            return "an operator stopped it"
+        if self.stop_reason:
+            return self.stop_reason
         if state.blocked:
             return f"a stop failed on {', '.join(sorted(state.blocked))}"
         if self.formers:

@@ -45,7 +45,7 @@ class Replication:
 
     `instances` are the reports by node, and `addresses` has all nodes of the cluster. `holder` has the service's lock.
     A roster of another `generation` predates a restore. All nodes must make the same choice, so the fields of version
-    4 count only if all of them are `upgraded` to it.
+    4 count only if all of them are `upgraded` to it. The service `is_shut_down` with the rest of the cluster.
     """
 
     definition: Definition
@@ -56,6 +56,12 @@ class Replication:
     standby: Collection[str] = ()
     generation: int = 0
     upgraded: bool = True
+    is_shut_down: bool = False
+
+    @property
+    def must_stop(self) -> bool:
+        """Whether all instances are to stop: first the primary, and then the replicas."""
+        return self.state.stopped or self.is_shut_down
 
     @property
     def roster(self) -> Roster | None:
@@ -321,7 +327,9 @@ class Replication:
         return data_id in own.lagging or not self._is_wanted(node)
 
     def _is_wanted(self, node: str) -> bool:
-        return node in self.nodes and node not in self.standby
+        """A replica outlives its node's definition, but could never be promoted then."""
+        is_undefined = bool(self.addresses) and node not in self.addresses
+        return node in self.nodes and node not in self.standby and not is_undefined
 
     def _newcomers(self, roster: Roster) -> dict[str, str]:
         """Return the replicas that keep up with the primary, so that waiting for them costs little."""
@@ -342,11 +350,11 @@ class Replication:
         """Return what a node's guard needs to know, or None if its instance should be stopped."""
         roster = self.roster
         members = roster.members if roster else {}
-        if (self.state.stopped and not self.state.active) or not (node in members or self._is_needed(node)):
+        if (self.must_stop and not self.state.active) or not (node in members or self._is_needed(node)):
             return None
         if roster is None:
             return Assignment(self.comparison.origin, vacant=self.is_vacant)
-        if node == self.owner and (self.state.stopped or self.state.restart) and not self.state.paused:
+        if node == self.owner and (self.must_stop or self.state.restart) and not self.state.paused:
             return None  # A start as a replica would overwrite the record of the primary's shutdown.
         common = Assignment(roster.origin, roster.term, members.get(node, ""), roster.kept_before, self.is_vacant)
         if node != self.owner or node not in roster.synced:

@@ -1,0 +1,26 @@
+"""The record of a shutdown: the part of `covey cluster offline` in which failover stops its services."""
+
+from typing import Annotated
+
+from ...bus.rpc.results import Result, one_of
+
+SHUTDOWN_KEY = "/shutdown"
+"""While this key exists, failover stops its services where they run, and starts none. It has a short lease."""
+
+SHUTDOWN_FEATURE = "failover.shutdown"
+"""A node without this feature ignores the key."""
+
+SHUTDOWN = "the cluster was taken offline"
+
+
+class Remainder(Result, frozen=True):
+    """A service that may still be active on a node during a shutdown.
+
+    The node's guard is at work on a *stopping* one, and has yet to begin or to confirm that for a *pending* one. The
+    other states last: an operator has *paused* it, its stop has failed so that it is *blocked*, or the node is *silent*.
+    """
+
+    service: str
+    node: str
+    state: Annotated[str, one_of("stopping", "pending", "paused", "blocked", "silent")]
+    message: str
