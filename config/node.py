@@ -284,6 +284,7 @@ class NodeConfig(Settings, ConditionalDefaults):
     )
     _directory: Path = PrivateAttr(default_factory=Path.cwd)
     _file: Path | None = PrivateAttr(default=None)
+    _is_default_name: bool = PrivateAttr(default=False)
 
     @staticmethod
     def with_defaults(data: Any) -> Any:
@@ -294,6 +295,13 @@ class NodeConfig(Settings, ConditionalDefaults):
         """Record the file's location, for resolving relative paths and for reloading."""
         self._directory = (context or {}).get("folder", self._directory)
         self._file = (context or {}).get("file")
+        if written := (context or {}).get("written"):
+            self._is_default_name = "name" not in written.get("node", {})
+
+    @property
+    def is_default_name(self) -> bool:
+        """Whether the file gives no `node.name`, so that it is the host name."""
+        return self._is_default_name
 
     @property
     def file(self) -> Path | None:

@@ -54,8 +54,8 @@ def check_node_name(_values: Any, context: Mapping[str, Any]) -> Iterator[Proble
     with suppress(CoveyError, OSError):  # The directory may belong to another user.
         current = store.clusters().current
         defined = store.node(current) if current else None
-        if defined is not None and defined.name != node.name:
-            yield Problem(("node", "name"), "doctor.name", *ignored_name_warning(node.name, defined), "warning")
+        if defined and (warning := ignored_name_warning(node.name, context["config"].is_default_name, defined)):
+            yield Problem(("node", "name"), "doctor.name", *warning, "warning")
 
 
 def _check_agents(config: NodeConfig) -> Iterator[Problem]:

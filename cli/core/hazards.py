@@ -136,11 +136,12 @@ async def _has_services(session: Session, timeout: float) -> bool:
 
 @asynccontextmanager
 async def guarding(
-    session: Session, if_safe: bool, loss: Loss, nodes: Collection[int | str | None]
+    session: Session, if_safe: bool, loss: Loss, nodes: Collection[int | str | None], known: Sequence[str] = ()
 ) -> AsyncIterator[None]:
     """Announce the hazards of a block that takes something from nodes, given by number or name. None is the local one.
 
-    Afterwards, raise Failed if the stop of a service has failed on one of them meanwhile.
+    `known` are further hazards, which the caller has found.
+    Afterwards, raise Failed if the stop of a service has failed on one of the nodes meanwhile.
     """
     status = await session.dcm().cluster_status()
     wanted = {str(session.bus.node.number if node is None else node) for node in nodes}
@@ -156,7 +157,7 @@ async def guarding(
             hazards, effects = await _predict(session, status, loss, list(numbers))
         elif if_safe and not (is_local and status.node_state in IDLE_STATES):
             hazards = ["this node has no quorum, so the effects are unknown"]
-        await _announce_in(session, hazards, if_safe)
+        await _announce_in(session, [*known, *hazards], if_safe)
         failures: list[str] = []
         for name in numbers.keys() & {effect.node for effect in effects}:
             await _follow_stops(session, stack, name, failures)

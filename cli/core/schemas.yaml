@@ -25,6 +25,7 @@ answers:
   node.define: &definition {...: nodes:NodeDefinition, (created): bool}
   node.modify: *definition
   node.undefine: nodes:UndefinedNode
+  node.replace: nodes:ReplacedNode
   node.readmit: {name: text}
   node.forget: nodes:ForgottenCluster
   node.online: nodes:NodeState

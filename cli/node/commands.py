@@ -16,7 +16,7 @@ from ..core.command_types import CommandGroup
 from ..core.file_arguments import NamedPath
 from ..core.hazards import guarding, if_safe_option, returning
 from ..core.imports import permanent_imports
-from ..core.node_names import NODE, identify_node, node_number
+from ..core.node_names import NODE, node_number
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Table, fields_of, format_cell, print_note
 from ..core.session import Session, print_local_result, run_query
@@ -29,6 +29,7 @@ from ..core.waiting import (
     wait_option,
     yes_option,
 )
+from . import removal
 
 if TYPE_CHECKING:
     from ...bus.rpc.results import Result
@@ -44,7 +45,6 @@ if TYPE_CHECKING:
         NodeState,
         PreparedNode,
         TokenList,
-        UndefinedNode,
     )
     from .versions import ListedNode
 
@@ -60,6 +60,9 @@ command = CommandGroup(
     "host, run `init`, `start` and `covey cluster define`. To add a host, run `init`, `start` and "
     "`prepare` on it, then `define` on an existing member.",
 )
+
+for subcommand in (removal.undefine, removal.readmit, removal.replace):
+    command.add_command(subcommand)
 
 
 @command.subcommand(
@@ -361,43 +364,6 @@ def define(
     return run_query(request, _render_defined, timeout=30)
 
 
-@command.subcommand("readmit", examples=["covey node readmit n3"])
-@click.argument("name")
-def readmit(name: str) -> int:
-    """Allow an undefined node to enrol again with the cluster's secret.
-
-    Run this on any member. `covey node undefine` excludes a node's name, id and key from enrolment; this lifts that. A
-    running node with a `cluster:` section then enrols within seconds.
-    """
-    return run_query(lambda session: session.dcm().node_readmit(name=name), _render_fields)
-
-
-@command.subcommand("undefine", examples=["covey node undefine n3 --yes"])
-@click.argument("node", type=NODE)
-@if_safe_option
-@yes_option
-@ignored_wait_option
-def undefine(node: str, if_safe: bool, yes: bool) -> int:
-    """Remove a node from the cluster and erase its local data for this cluster.
-
-    An online node is first taken offline gracefully. An unreachable node erases its data when it reconnects. For a
-    registry server, run `covey registry undefine-server` first; the last one cannot be removed.
-    """
-    prompt = f"Remove node {node} from the cluster and erase its local data?"
-    confirm_subject(prompt, yes, lambda session: identify_node(session, node))
-
-    def render(data: UndefinedNode) -> list[Block]:
-        erased = "its local data was erased" if data.erased else "it will erase its local data when it reconnects"
-        return [f"{data.name} (node {data.number}) is undefined; {erased}"]
-
-    async def request(session: Session) -> UndefinedNode:
-        number = await node_number(session, node)
-        async with guarding(session, if_safe, "services", [number]), session.allowing_for_stops(number):
-            return await session.dcm().node_undefine(number=number)
-
-    return run_query(request, render, timeout=30)
-
-
 @command.subcommand(
     "modify", examples=["covey node modify n3 --name web3", "covey node modify 3 --address 10.0.0.13/24 --port 7400"]
 )
@@ -418,7 +384,7 @@ def modify(
     addresses must be unique. Online nodes are updated immediately, others when they next join.
 
     Failover and the cluster file know a node by its name. A rename is therefore refused while the node runs a service,
-    is in standby, or is in a `nodes` list.
+    has a replica, is in standby, or is in a `nodes` list.
     """
 
     async def request(session: Session) -> NodeDefinition:

@@ -31,6 +31,7 @@ from .membership.define_validation import DefineRequest as Wanted
 from .membership.define_validation import find_existing_definition
 from .membership.undefine import Undefiner
 from .move.driver import Mover
+from .network.resolver import resolve_endpoint
 from .node import lifecycle_events
 from .node.cluster_queries import read_global
 from .node.lifecycle_events import IDLE_STATES
@@ -135,7 +136,7 @@ class NodeHandlers:
         Without `replace`, raises IdentityClone with the detail `replaces` instead of erasing a node with the same id.
         """
         join_token = parse_token(token) if token else None
-        endpoint = await _resolve_endpoint(normalize_endpoint(address, self._local_node.port))
+        endpoint = await resolve_endpoint(normalize_endpoint(address, self._local_node.port))
         define_request = Wanted(endpoint, number, name, id, join_token, may_replace=replace)
         if if_absent:
             self._rpc.require_online("define a node")
@@ -156,6 +157,7 @@ class NodeHandlers:
             self._rpc.require_online("undefine a node")
             undefined = await self._undefiner.undefine(number)
             await self._watcher.catch_up()
+            await self._undefiner.end_silences(undefined)
             return undefined
 
     @verb(Role.OPERATOR)
@@ -242,15 +244,3 @@ class NodeHandlers:
             raise WrongCluster(
                 f"this node is in the cluster {replica.cluster.id}, the request is for {request.cluster}"
             )
-
-
-async def _resolve_endpoint(endpoint: str) -> str:
-    """Replace an endpoint's host name by its address, because links connect only to addresses."""
-    host, _, port = endpoint.rpartition(":")
-    try:
-        address_info = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), int(port))
-    except (OSError, UnicodeError) as error:
-        # UnicodeError means that the text is not a valid DNS name.
-        raise NotFound(f"cannot resolve the host {host!r}: {error}", "give the node's address instead") from error
-    address = str(address_info[0][4][0])
-    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"

@@ -17,7 +17,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from ..interfaces.nodes import DefinitionState
+from ..interfaces.nodes import FORMER_NAMES_PREFIX, DefinitionState
 from .definitions import NodeDefinition, to_builtins
 
 NODES_PREFIX = "/nodes/"
@@ -135,6 +135,7 @@ def define(
         # A node's index keys change only together with its entry, so comparing the entry covers them.
         freed_keys |= {key, *index_keys(old.definition)}
         then += _tombstone_operations(old.definition, replaced=True)
+        then.append(record_former_name(old.definition.name))
     compare += [{"key": key, "mod_revision": 0} for key in new_keys if key not in freed_keys]
     then += [{"op": "delete", "key": key} for key in sorted(freed_keys - set(new_keys))]
     then.append({"op": "put", "key": new_keys[0], "value": to_builtins(node)})
@@ -170,8 +171,14 @@ def modify(entry: NodeEntry, **changes: Any) -> Transaction:
             *({"op": "delete", "key": key} for key in sorted(before - after)),
             {"op": "put", "key": node_key(old.number), "value": to_builtins(node)},
             *({"op": "put", "key": key, "value": value} for key, value in sorted(index_items(node).items())),
+            *([record_former_name(old.name, old.number)] if node.name != old.name else []),
         ],
     }
+
+
+def record_former_name(name: str, number: int | None = None) -> dict[str, Any]:
+    """Return the write that lets settings go on using a name. `number` is the node that has another name now."""
+    return {"op": "put", "key": FORMER_NAMES_PREFIX + name, "value": {"number": number}}
 
 
 def _tombstone_operations(node: NodeDefinition, replaced: bool = False) -> list[dict[str, Any]]:

@@ -9,6 +9,9 @@ from ...errors import CoveyError
 from .health import Finding, NodeStatus
 from .registry import ServersResult
 
+FORMER_NAMES_PREFIX = "/index/former-name/"
+"""A key for each name that a node has lost. After a rename, its value has the node's `number`."""
+
 
 class ErrorSummary(Result, frozen=True):
     """An error that is part of a result."""
@@ -64,6 +67,23 @@ class UndefinedNode(Result, frozen=True):
     number: int
     name: str
     erased: bool
+
+
+class NodeUses(Result, frozen=True):
+    """What an undefine would leave behind. The `hazards` are services that may stay active outside the cluster."""
+
+    hazards: list[str]
+    warnings: list[str]
+
+
+class ReplacedNode(Result, frozen=True):
+    """A `node` that has the name of its `predecessor`, and so the `settings` and `fence_devices` that use the name."""
+
+    node: NodeDefinition
+    predecessor: NodeDefinition
+    settings: list[str]
+    fence_devices: list[str]
+    was_server: bool
 
 
 class ReadmittedNode(Result, frozen=True):
@@ -320,6 +340,12 @@ class NodeMethods(Protocol):
         self, *, to: str, force: bool = ..., wait: bool = ..., number: int | None = ...
     ) -> MoveSummary: ...
     async def node_moving(self) -> MoveProgress: ...
+
+    # membership/removal_handlers.py
+    async def node_uses(self, *, number: int) -> NodeUses: ...
+    async def node_replace(
+        self, *, number: int, address: str | None = ..., token: str | None = ...
+    ) -> ReplacedNode: ...
 
     # rpc/clusters.py
     async def cluster_ls(self) -> list[ListedCluster]: ...

@@ -17,7 +17,7 @@ class Remainder(Result, frozen=True):
     """A service that may still be active on a node during a shutdown.
 
     The node's guard is at work on a *stopping* one, and has yet to begin or to confirm that for a *pending* one. The
-    other states last: an operator has *paused* it, its stop has failed so that it is *blocked*, or the node is *silent*.
+    other states last: an operator has *paused* it, it is *blocked* by a failed stop, or the node is *silent*.
     """
 
     service: str

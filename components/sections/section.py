@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
@@ -19,6 +19,7 @@ from ..client.context import ComponentContext
 from ..client.features import require_feature
 from ..interfaces.cluster_file import Change, Effect, Origin
 from ..registry.client import read_prefix
+from .node_names import find_former_names, warn_of_former_names
 from .plan import BUILT_IN_SECTIONS, FUNCTION, GUARDS, SERVICE, ClusterFile, Plan, PlannedClass, Stored, changes_in
 from .service import OwnerService, commit_settings, revision_of
 
@@ -131,6 +132,16 @@ class SectionDraft:
         return any(
             names_resource(key, "", {name: each.get(name) for name in description["key"]}) for each in all_values
         )
+
+    async def former_node_names(self, bus: Client, nodes: Collection[str]) -> set[str]:
+        """Return the names in `nodes` and `per_node` of the entries that are not among `nodes`, but once were nodes.
+
+        Accept those, or the removal of a node blocks edits and rollbacks. The changed entries get a warning.
+        """
+        former = await find_former_names(bus, self._file, self.before, self.after, nodes)
+        changed = {name: self.after[name] for name in self.changed if name in self.after}
+        self._plan.warnings += warn_of_former_names(self._section, changed, former)
+        return former
 
     def require(self, key: str, mod_revision: int) -> None:
         """Commit only if a registry key still has this revision (0: absent). Otherwise the file is planned again."""

@@ -148,7 +148,10 @@ FINDINGS: dict[str, str] = {
     "`covey node verdict` on that node for the fix.",
     "doctor.enrolment": "A node with a `cluster:` section is waiting to enrol or to become a registry server. Check "
     "that every listed server runs with the same list and secret, that its name resolves, and that the firewall allows "
-    "UDP and TCP to the join port (node port + 1). An undefined node needs `covey node readmit`.",
+    "UDP and TCP to the join port (node port + 1). An undefined node needs `covey node readmit`, and a host that "
+    "takes the place of a dead one `covey node replace`.",
+    "doctor.former_name": "Settings name a node that was undefined or renamed. The name stands for no node, and a "
+    "later node of that name gets those settings. Remove it from them if none is to come.",
     "doctor.second_cluster": "Nodes with the same `cluster.name` and secret are in different clusters, which accept "
     "writes independently. Save what you need from one with `covey registry export`, and empty its nodes' state "
     "directories so that they enrol in the other.",

@@ -174,7 +174,8 @@ def _validate_tree(
         elif isinstance(result, Problem) and result.wrong_file:
             locator.add_problem(result)
             return None
-    values = with_defaults(plain(root))
+    context["written"] = plain(root)
+    values = with_defaults(context["written"])
     instance = None
     try:
         instance = model.model_validate_json(json.dumps(values), strict=True, context=context)

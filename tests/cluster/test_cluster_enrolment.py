@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import stat
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
+from covey.config.cluster import default_node_name
 from covey.testing import Cluster, Node
 from support.dcm.enrolling_nodes import configure, formed, generating_keys, secret_of, waits_for, wipe
+from support.failover.devices import Devices
 
 pytestmark = pytest.mark.cluster
 
@@ -91,12 +95,46 @@ def test_a_grown_cluster_survives_a_stale_list_a_lost_secret_and_a_rebuilt_serve
     text = rebuilt.file.read_text().replace("name: n4", "name: n3")
     rebuilt.file.write_text(text.replace(json.dumps(third.address), json.dumps(rebuilt.address)))
     rebuilt.start()
-    waits_for(rebuilt, "run `covey registry undefine-server n3`, `covey node undefine n3` and `covey node readmit n3`")
-    assert second.covey("registry", "undefine-server", "n3").code == 0
-    waits_for(rebuilt, "run `covey node undefine n3` and `covey node readmit n3`")
-    assert second.covey("node", "undefine", "n3", "--yes").code == 0
-    assert second.covey("node", "readmit", "n3").code == 0
+    waits_for(rebuilt, "run `covey node replace n3`")
+    second.wait("n3 to leave the view", lambda status: len(status["view"]["members"]) == 2)
+    assert second.covey("node", "replace", "n3", "-o", "json").data["was_server"]
     assert len(formed(rebuilt, "n1 n2 n3", "n1 n2 n3")["nodes"]) == 3
+
+
+def test_a_rebuilt_host_keeps_its_name_and_a_namesake_waits_for_a_name_that_settings_use(
+    nodes: ClusterFactory, tmp_path: Path
+) -> None:
+    cluster = nodes(3)
+    generating_keys(cluster)
+    configure(cluster, servers=1)
+    server, old, new = cluster
+    old.file.write_text(re.sub(r"name: n2,?", "", old.file.read_text()))
+    new.file.write_text(new.file.read_text().replace("name: n3", "name: web1"))
+    server.start()
+    old.start()
+    first_id = formed(server, f"n1 {default_node_name()}", "n1")["nodes"][1]["id"]
+    server.call("dcm", "node_modify", number=2, name="web1")
+    settings = {"covey": 1, "fencing": {"bmc": Devices(tmp_path).entry("bmc", ["web1"])}}
+    server.call("dcm", "cluster_apply", text=json.dumps(settings), timeout=60)
+
+    # The reinstalled host has a new id, and its file gives no name.
+    wipe(old)
+    old.start()
+    assert formed(old, "n1 web1", "n1")["nodes"][1]["id"] != first_id
+    assert "is online" in server.covey("node", "replace", "web1").err
+
+    old.kill()
+    new.start()
+    waits_for(new, "run `covey node replace web1`")
+    server.wait("the finding", lambda found: "waiting to replace web1" in str(found), ask=("dcm", "doctor"))
+    server.wait("web1 to leave the view", lambda status: status["view"]["members"] == [1])
+    replaced = server.covey("node", "replace", "web1", "--wait", "-o", "json").data
+    assert (replaced["node"]["number"], replaced["fence_devices"]) == (2, ["bmc"])
+
+    old.start()
+    waits_for(old, "it was undefined as web1")
+    assert list((old.state / "quarantine").iterdir())
+    assert len(formed(new, "n1 web1", "n1")["nodes"]) == 2
 
 
 def test_a_server_that_hears_no_member_bootstraps_and_doctor_reports_it(nodes: ClusterFactory) -> None:

@@ -36,6 +36,7 @@ TESTED_ELSEWHERE = {
     "cluster.resume": "cluster/test_cluster_declared.py",
     "resource.keep": "cluster/test_cluster_declared.py",
     "cluster.drift": "cluster/test_cluster_drift.py",
+    "node.replace": "cluster/test_cluster_enrolment.py",
     "node.readmit": "cluster/test_cluster_enrolment.py",
     **{f"cluster.secret.{verb}": "cluster/test_cluster_enrolment.py" for verb in ("new", "rotate", "retire")},
     "registry.locks": "cluster/test_cluster_locks.py",

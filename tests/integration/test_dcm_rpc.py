@@ -23,14 +23,14 @@ ROLES = {
     """,
     "operator": """
         cluster_apply cluster_diff cluster_dump cluster_resume cluster_rollback
-        cluster_offline cluster_online log_audit log_show network_measure node_offline node_online
+        cluster_offline cluster_online log_audit log_show network_measure node_offline node_online node_uses
     """,
     "admin": """
         address_define address_modify address_undefine cluster_define cluster_modify cluster_undefine network_define
         network_modify network_priority network_undefine node_define node_forget node_modify node_move node_prepare
         node_send node_tokens node_tokens_cancel node_undefine plugin_block plugin_unblock registry_define_server
         registry_offline registry_online registry_undefine_server reload subnet_define subnet_modify subnet_undefine
-        node_readmit registry_quota plugin_restart plugin_log_level support_report
+        node_readmit node_replace registry_quota plugin_restart plugin_log_level support_report
     """,
     "component": """
         network_try doctor_report health_brief

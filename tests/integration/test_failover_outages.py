@@ -14,7 +14,7 @@ from support.failover.flags import failover
 from support.failover.hosted_flags import start_flags
 from support.failover.ledger import ledger
 from support.failover.pumps import SERVICE, pumps, wait_for_state
-from support.nodes.hosted_commands import with_commands
+from support.nodes.hosted_commands import three_servers, with_commands
 
 __all__ = ["clock", "cluster", "ledger", "pumps", "start_flags"]  # fixtures
 
@@ -23,14 +23,6 @@ pytestmark = pytest.mark.slow
 
 def apply(node, text):
     return node.call("dcm", "cluster_apply", text=text, timeout=60)
-
-
-def three_servers(cluster, controller):
-    nodes = with_commands(cluster(3, controllers={controller: {}}))
-    for number in (2, 3):
-        nodes[1].call("dcm", "registry_define_server", number=number, timeout=60)
-        nodes[1].wait("a vote", lambda status, n=number: status["registry"]["servers"][n - 1]["state"] == "follower")
-    return nodes
 
 
 def refusal(node, *words):

@@ -38,6 +38,7 @@ from ...dcm.lifecycle.watcher import Watcher
 from ...dcm.membership.cluster_handlers import ClusterHandlers
 from ...dcm.membership.define_driver import DefineDriver
 from ...dcm.membership.modify_handlers import ModifyHandlers
+from ...dcm.membership.removal_handlers import RemovalHandlers
 from ...dcm.membership.server_handlers import ServerHandlers
 from ...dcm.membership.token_handlers import TrustHandlers
 from ...dcm.membership.undefine import Undefiner
@@ -148,6 +149,7 @@ async def main(context: DcmContext) -> None:
         LogHandlers(local_node),
         ModifyHandlers(rpc, watcher),
         ReadinessHandlers(rpc, plugins, host, enrolment.is_forming, controller_settings.pending_reason),
+        RemovalHandlers(rpc, definer, watcher),
         ServerHandlers(rpc),
         SponsorHandlers(rpc, enrolment, definer, watcher),
         TrustHandlers(rpc, definer, undefiner, enrolment),

@@ -22,6 +22,9 @@ class MemberFacts(msgspec.Struct, frozen=True):
     member's `cluster.servers` leads to the applicant, and `servers` is the number of entries. No entry leads to
     the nodes in `unlisted`. `registry_servers` are the actual servers, and `silent` are nodes that do not respond.
     `lists_itself` is the applicant's word that its own file lists it, which is only ever a reason to refuse it.
+
+    The next three are nodes. `renamed` once had the applicant's name. `reserved` has it now, is dead, and is named by
+    settings. An administrator has `granted` the applicant the place of that one.
     """
 
     nodes: Sequence[NodeDefinition]
@@ -33,10 +36,16 @@ class MemberFacts(msgspec.Struct, frozen=True):
     unlisted: Collection[int] = ()
     silent: Collection[int] = ()
     lists_itself: bool = False
+    renamed: int | None = None
+    reserved: NodeDefinition | None = None
+    granted: NodeDefinition | None = None
 
 
 def definition_to_replace(application: Application, facts: MemberFacts) -> NodeDefinition | None:
-    """Return the applicant's earlier definition, which its define will erase. Raises the reason for a refusal."""
+    """Return the definition that the applicant's define will erase. Raises the reason for a refusal.
+
+    A refusal that `covey node replace` can end has the detail `predecessor`, which is a definition id.
+    """
     if facts.excluded:
         raise Excluded(
             f"it was undefined as {facts.excluded}", f"run `covey node readmit {facts.excluded}` on a member"
@@ -44,14 +53,21 @@ def definition_to_replace(application: Application, facts: MemberFacts) -> NodeD
     if len(facts.nodes) == 1 and facts.servers > 1 and not facts.listed:
         # If the only server were wiped now, the others would bootstrap again and leave this node in a lost cluster.
         raise Busy("a second listed server must enrol first")
-    old = next((node for node in facts.nodes if _is_same_host(application, node, facts.listed)), None)
+    old = facts.granted or next((node for node in facts.nodes if _is_same_host(application, node, facts)), None)
     for node in facts.nodes:
         if node is not old:
-            _refuse_conflict(application, node, facts)
+            _refuse_conflict(application, node)
     if old is None and (predecessor := _find_predecessor(application, facts)):
         raise AlreadyDefined(
             f"it seems to replace the server {_describe_node(predecessor)}, but has another id and address",
-            f"{_replace_hint(predecessor, facts)}; otherwise {predecessor.name} must run and stay listed",
+            f"{_replace_hint(predecessor)}; otherwise {predecessor.name} must run and stay listed",
+            predecessor=predecessor.definition_id,
+        )
+    if old is None and facts.reserved is not None:
+        raise AlreadyDefined(
+            f"it has the name of {_describe_node(facts.reserved)}, which is offline and which settings name",
+            f"{_replace_hint(facts.reserved)}; otherwise give this host another `node.name`",
+            predecessor=facts.reserved.definition_id,
         )
     if old is not None and old.number in facts.online:
         raise IdentityClone(
@@ -62,13 +78,13 @@ def definition_to_replace(application: Application, facts: MemberFacts) -> NodeD
     return old
 
 
-def _is_same_host(application: Application, node: NodeDefinition, listed: bool) -> bool:
+def _is_same_host(application: Application, node: NodeDefinition, facts: MemberFacts) -> bool:
     """Return whether two of address, name and id match. Only a listed server may have changed its address."""
     # A define appends the node's number to a name that is taken.
     same_name = node.name in (application.name, f"{application.name}-{node.number}")
     if application.endpoint in node.endpoints():
-        return same_name or node.id == application.id
-    return listed and same_name and node.id == application.id
+        return same_name or node.number == facts.renamed or node.id == application.id
+    return facts.listed and same_name and node.id == application.id
 
 
 def _find_predecessor(application: Application, facts: MemberFacts) -> NodeDefinition | None:
@@ -90,26 +106,24 @@ def _find_predecessor(application: Application, facts: MemberFacts) -> NodeDefin
     return None
 
 
-def _replace_hint(node: NodeDefinition, facts: MemberFacts) -> str:
-    demote = f"`covey registry undefine-server {node.name}`, " if node.number in facts.registry_servers else ""
-    return (
-        f"if it replaces {node.name}, run {demote}`covey node undefine {node.name}` and "
-        f"`covey node readmit {node.name}`"
-    )
+def _replace_hint(node: NodeDefinition) -> str:
+    return f"if it replaces {node.name}, run `covey node replace {node.name}` on a member"
 
 
-def _refuse_conflict(application: Application, node: NodeDefinition, facts: MemberFacts) -> None:
+def _refuse_conflict(application: Application, node: NodeDefinition) -> None:
     """Raise if the applicant has the key, the id or an address of a node that it does not replace."""
-    replace_hint = _replace_hint(node, facts)
+    replace_hint = _replace_hint(node)
     same_key = bool(node.key) and node.key == application.key
     if same_key or node.id == application.id:
         raise IdentityClone(
             f"it has the {'key' if same_key else 'id'} of {_describe_node(node)}, so one of them is a clone",
             f"give it its own {'key' if same_key else 'id (`node: {identity: generated}`)'}; {replace_hint}",
+            predecessor=node.definition_id,
         )
     host = application.endpoint.rpartition(":")[0].strip("[]")
     if host in node.hosts():
-        raise AlreadyDefined(f"the address {host} belongs to {_describe_node(node)}", replace_hint)
+        message = f"the address {host} belongs to {_describe_node(node)}"
+        raise AlreadyDefined(message, replace_hint, predecessor=node.definition_id)
 
 
 def _describe_node(node: NodeDefinition) -> str:

@@ -15,18 +15,19 @@ from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....config.cluster import ClusterSection
 from ....errors import BadArguments, Busy, CoveyError, EnrolmentRefused, NotFound, Refused, SecretFileError
-from ...interfaces.nodes import ReadmittedNode
+from ...interfaces.nodes import FORMER_NAMES_PREFIX, ReadmittedNode
 from ...interfaces.registry import Operation, call_registry
 from ..definitions import NodeDefinition, endpoint
 from ..join_token import Token
 from ..lifecycle.rpc_context import RpcContext
 from ..lifecycle.watcher import Watcher
-from ..membership import exclusions
+from ..membership import exclusions, replacement
 from ..membership.define_driver import DefineDriver
 from ..membership.define_validation import DefineRequest as Wanted
 from ..network.resolver import lookup_host
 from ..node.cluster_queries import is_reachable, online_members, read_global, read_value
 from ..node.crash_points import reach_step
+from ..node_transactions import escape_key_part
 from ..settings import (
     MAX_CONCURRENT_ENROLMENTS,
     READ_TIMEOUT_SECONDS,
@@ -98,14 +99,17 @@ class SponsorHandlers:
 
     async def _admit(self, section: ClusterSection, application: Application, intent: Intent, token: Token) -> None:
         """Define the applicant. If its old definition is a registry server, remove that and have it apply again."""
-        old = policy.definition_to_replace(application, await self._gather_facts(section, application, intent))
+        facts = await self._gather_facts(section, application, intent)
+        old = await self._decide(application, facts)
         define_request = Wanted(
             application.endpoint,
             number=old.number if old else None,
+            name=facts.granted.name if facts.granted else None,
             id=application.id,
             token=token,
             enrolling=True,
             replaces=old.definition_id if old else "",
+            is_replacement=facts.granted is not None,
         )
         try:
             node, _ = await self._definer.define(define_request)
@@ -119,6 +123,18 @@ class SponsorHandlers:
             "enrolment", "node_define", "done", None, **details, replaced=old and old.definition_id
         )
         await self._watcher.catch_up()
+
+    async def _decide(self, application: Application, facts: policy.MemberFacts) -> NodeDefinition | None:
+        """Return the definition to erase, or raise. An applicant that waits for `covey node replace` is recorded."""
+        bus = self._local_node.bus
+        if facts.granted is not None:  # The node may have been back since the grant.
+            await replacement.require_replaceable(bus, facts.granted)
+        try:
+            return policy.definition_to_replace(application, facts)
+        except CoveyError as error:
+            if predecessor := error.details.get("predecessor"):
+                await replacement.record_waiting(bus, _as_successor(application, predecessor))
+            raise
 
     async def _gather_facts(
         self, section: ClusterSection, application: Application, intent: Intent
@@ -142,6 +158,9 @@ class SponsorHandlers:
         namesakes = {node.number for node in nodes if node.name == application.name}
         suspects = (namesakes | unlisted.intersection(config.servers.all)) - {own_number}
         silent = [number for number in suspects if number not in online or not await is_reachable(bus, number)]
+        namesake = next((node for node in nodes if node.number in namesakes.intersection(silent)), None)
+        former, _ = await read_value(bus, FORMER_NAMES_PREFIX + escape_key_part(application.name))
+        grants = await replacement.read_successors(bus, replacement.GRANTS_PREFIX)
         return policy.MemberFacts(
             nodes=nodes,
             online=online,
@@ -152,6 +171,9 @@ class SponsorHandlers:
             unlisted=unlisted,
             silent=silent,
             lists_itself=intent.server,
+            renamed=former["number"] if former else None,
+            reserved=namesake if namesake and await replacement.is_name_reserved(bus, namesake) else None,
+            granted=next((node for node in nodes if _as_successor(application, node.definition_id) in grants), None),
         )
 
     async def _remove_server(self, old: NodeDefinition) -> None:
@@ -177,3 +199,7 @@ class SponsorHandlers:
             for key in keys:
                 await call_registry(bus, timeout=WRITE_TIMEOUT_SECONDS).txn(then=(Operation("delete", key),))
             return ReadmittedNode(name)
+
+
+def _as_successor(application: Application, predecessor: str) -> replacement.Successor:
+    return replacement.Successor(predecessor, application.id, application.key, application.endpoint)

@@ -311,8 +311,10 @@ class Daemon:
         await self.local_node.load_target()
         await self.local_node.report_repairs()
         await self.local_node.configure_broker()
-        if self.local_node.replica is not None and self.local_node.replica.node.name != self.local_node.name:
-            log.warning("%s; %s", *ignored_name_warning(self.local_node.name, self.local_node.replica.node))
+        if self.local_node.replica is not None:
+            defined = self.local_node.replica.node
+            if warning := ignored_name_warning(self.local_node.name, self.local_node.is_default_name, defined):
+                log.warning("%s; %s", *warning)
         self._reach_step("j1")
         if self.local_node.replica is None:
             reason = self.local_node.problem or "its cluster data is missing"

@@ -22,7 +22,7 @@ from .stop_extensions import call_through_stop
 
 T = TypeVar("T")
 
-AUDITED_AT_START = ("define", "modify", "define_server")
+AUDITED_AT_START = ("define", "modify", "replace", "define_server")
 """Suffixes of operations that are also audited when they begin: they may commit even if this daemon crashes."""
 
 

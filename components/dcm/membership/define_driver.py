@@ -65,6 +65,7 @@ from . import define_participant, exclusions, preflight, preflight_probes
 from .admission import AdmissionContext
 from .define_validation import DefineRequest, RegistryState
 from .definition_resolver import DefinitionResolver
+from .replacement import is_name_reserved
 
 log = logging.getLogger(__name__)
 
@@ -178,7 +179,7 @@ class DefineDriver:
             elif isinstance(effect, coordinator.RecordBegin):
                 inputs.put_nowait(await self._record_begin(machine.transaction, effect))
             elif isinstance(effect, coordinator.ReadRegistry):
-                inputs.put_nowait(await self._read_registry(machine.request.address, effect))
+                inputs.put_nowait(await self._read_registry(machine.request, effect))
             elif isinstance(effect, coordinator.Write):
                 inputs.put_nowait(await self._write_entry(machine, effect))
             elif isinstance(effect, coordinator.RollBack):
@@ -198,9 +199,9 @@ class DefineDriver:
             raise CompareFailed("this define has already been started", "try again")
         return coordinator.BeginRecorded(result.revision)
 
-    async def _read_registry(self, address: str, effect: coordinator.ReadRegistry) -> RegistryState:
+    async def _read_registry(self, request: DefineRequest, effect: coordinator.ReadRegistry) -> RegistryState:
         """Read the registry state that decides a define, and run the preflight checks on the new node."""
-        bus, prepared = self._local_node.bus, effect.prepared
+        bus, prepared, address = self._local_node.bus, effect.prepared, request.address
         path_probes = preflight_probes.probe_new_node(bus, address, prepared)
         config, report = await asyncio.gather(
             read_global(bus, self._local_node.cluster_id), preflight_probes.node_report(path_probes)
@@ -211,11 +212,15 @@ class DefineDriver:
         token_use = (await read_value(bus, node_transactions.token_key(effect.token)))[0] if effect.token else None
         # An earlier attempt whose response was lost may have consumed the token already.
         used_by_this_define = isinstance(token_use, dict) and token_use.get("definition_id") == effect.definition_id
+        # The sponsor of an enrolment has already made this check.
+        takes_own_name = request.name is None and not request.enrolling
+        namesake = next((entry.definition for entry in config.entries if entry.definition.name == prepared.name), None)
         return RegistryState(
             config.entries,
             online,
             config.servers,
             token_used=token_use is not None and not used_by_this_define,
+            is_name_reserved=takes_own_name and namesake is not None and await is_name_reserved(bus, namesake),
             begun=node_transactions.definition_state(decision) in ("begun", "defined"),
             findings=preflight.run_preflight(
                 preflight.PreflightFacts(
@@ -235,6 +240,8 @@ class DefineDriver:
     ) -> coordinator.WriteFinished:
         """Write the node's entry. A resent attempt keeps its request id, so the registry applies it only once."""
         transaction = node_transactions.define(effect.node, effect.erase, effect.begin_revision, effect.token)
+        for old in effect.erase if machine.request.is_replacement else ():
+            transaction = exclusions.excluding_predecessor(transaction, old.definition, effect.node)
         with_exclusions = exclusions.unless_excluded if machine.request.enrolling else exclusions.with_readmission
         request_id = f"{machine.transaction}-{effect.attempt}"
         result = await run_transaction(
@@ -352,6 +359,7 @@ class DefineDriver:
             definition=definition,
             online=current and busy,
             id_problem=local_node.host.original_id_problem,
+            is_default_name=local_node.is_default_name,
         )
 
     def _feed(self, input: define_participant.Input | None = None) -> None:

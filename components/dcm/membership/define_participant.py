@@ -61,6 +61,13 @@ class NodeFacts(msgspec.Struct, frozen=True):
     online: bool = False
     id_problem: str = ""
     admission: AdmissionContext = AdmissionContext()
+    is_default_name: bool = False
+
+    def as_prepared(self, transaction: str) -> Prepared:
+        """Return the response to a `Prepare`, which is sent only if the id is known."""
+        assert self.id is not None
+        identity = (self.id, self.name, self.addresses, self.port, self.key, self.definition)
+        return Prepared(transaction, *identity, is_default_name=self.is_default_name)
 
 
 # --- inputs ---------------------------------------------------------------------------------------------------
@@ -305,9 +312,7 @@ class DefineParticipant:
             message.transaction, message.cluster, message.definition_id, message.resolvers, token, received.caller_key
         )
         define = _Define(pending, "storing")
-        define.prepared = Prepared(
-            message.transaction, facts.id, facts.name, facts.addresses, facts.port, facts.key, facts.definition
-        )
+        define.prepared = facts.as_prepared(message.transaction)
         define.waiting_requests.append(received.request_id)
         self.defines[message.transaction] = define
         return [StepReached("d3"), StorePending(pending)]
@@ -465,9 +470,7 @@ def _response_if_committed(message: Message, facts: NodeFacts) -> Message | None
     # Mode curve discloses nothing without a proof, and a `Prepare` for a finished define has no valid one.
     mode_open = not facts.admission.curve
     if mode_open and isinstance(message, Prepare) and message.definition_id == facts.definition.definition_id:
-        return Prepared(
-            message.transaction, facts.id, facts.name, facts.addresses, facts.port, facts.key, facts.definition
-        )
+        return facts.as_prepared(message.transaction)
     if isinstance(message, Commit) and message.replica.node.definition_id == facts.definition.definition_id:
         return Committed(message.transaction)
     return None

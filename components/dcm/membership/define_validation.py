@@ -22,7 +22,7 @@ class DefineRequest(msgspec.Struct, frozen=True):
     """A define request: the endpoint, the desired number and name, the expected id, and the join token.
 
     An `enrolling` node may erase only the definition with the id `replaces`, and must not be excluded. Without
-    `may_replace`, nothing is erased.
+    `may_replace`, nothing is erased. With `is_replacement`, an administrator has said that `replaces` is another host.
     """
 
     address: str
@@ -33,12 +33,14 @@ class DefineRequest(msgspec.Struct, frozen=True):
     enrolling: bool = False
     replaces: str = ""
     may_replace: bool = True
+    is_replacement: bool = False
 
 
 class RegistryState(msgspec.Struct, frozen=True):
     """The registry's contents and the preflight findings (d6).
 
     `token_used`: the token was already used in this cluster. `begun`: the define can still be committed.
+    `is_name_reserved`: the new node has the name of a dead one, which settings use.
     """
 
     nodes: tuple[NodeEntry, ...]
@@ -47,6 +49,7 @@ class RegistryState(msgspec.Struct, frozen=True):
     token_used: bool = False
     begun: bool = True
     findings: tuple[Finding, ...] = ()
+    is_name_reserved: bool = False
 
 
 class Decision(msgspec.Struct, frozen=True):
@@ -87,8 +90,8 @@ def validate_define(request: DefineRequest, prepared: Prepared, state: RegistryS
                 f"is online at {', '.join(old.endpoints())}",
                 "give one of the hosts its own identity: `node: {identity: generated}`",
             )
-        # No administrator confirms an enrolment, so it erases only what `enrolment/policy.py` chose.
-        if request.enrolling and old.definition_id != request.replaces:
+        # An enrolment erases only what `enrolment/policy.py` chose, and a replacement only the node that it names.
+        if (request.enrolling or request.is_replacement) and old.definition_id != request.replaces:
             raise IdentityClone(f"the id {prepared.id!r} belongs to {old.name} ({old.number})")
         if old.number in state.servers.all:
             raise Refused(
@@ -98,10 +101,17 @@ def validate_define(request: DefineRequest, prepared: Prepared, state: RegistryS
             )
     others = [entry.definition for entry in state.nodes if entry not in same_host]
     _check_trust(request, prepared, state, others)
+    if state.is_name_reserved and request.name is None and not same_host:
+        raise AlreadyDefined(
+            f"the node at {request.address} has the name of {prepared.name}, which is offline and which settings name",
+            f"if it replaces that node, run `covey node replace {prepared.name} {request.address}` with the same "
+            "token; otherwise give it another name with --name",
+        )
     number = _choose_number(request, others)
+    predecessor = same_host[0].definition if same_host else None
     node = NodeDefinition(
         number=number,
-        name=_choose_name(request, prepared, number, {other.name for other in others}),
+        name=_choose_name(request, prepared, predecessor, number, {other.name for other in others}),
         id=prepared.id,
         definition_id=definition_id,
         addresses=prepared.addresses,
@@ -189,11 +199,15 @@ def _choose_number(request: DefineRequest, others: list[NodeDefinition]) -> int:
     return request.number
 
 
-def _choose_name(request: DefineRequest, prepared: Prepared, number: int, taken: set[str]) -> str:
+def _choose_name(
+    request: DefineRequest, prepared: Prepared, predecessor: NodeDefinition | None, number: int, taken: set[str]
+) -> str:
     """Return the node's name. A requested one must be free; the host's own gets the number as a suffix if taken."""
     if request.name is not None:
         if check_name(request.name) in taken:
             raise AlreadyDefined(f"a node named {request.name} already exists")
         return request.name
+    if predecessor is not None and prepared.is_default_name:
+        return predecessor.name
     name = prepared.name or f"n{number}"
     return name if name not in taken else f"{name}-{number}"

@@ -6,8 +6,10 @@ public key. Each holds the name, by which `covey node readmit` finds them.
 
 from __future__ import annotations
 
+from typing import Any
+
 from ..definitions import NodeDefinition
-from ..node_transactions import NodeEntry, Transaction, escape_key_part, undefine
+from ..node_transactions import NodeEntry, Transaction, escape_key_part, record_former_name, undefine
 
 EXCLUDED_PREFIX = "/index/excluded/"
 
@@ -21,8 +23,14 @@ def exclusion_keys(name: str, id: str, key: str) -> list[str]:
 def undefine_and_exclude(entry: NodeEntry) -> Transaction:
     """Return the transaction of an administrator's undefine. A rollback excludes nothing."""
     node, base = entry.definition, undefine(entry)
-    puts = [{"op": "put", "key": key, "value": {"name": node.name}} for key in _keys_of(node)]
+    puts = [*_exclude(node, _keys_of(node)), record_former_name(node.name)]
     return {"compare": base["compare"], "then": [*base["then"], *puts]}
+
+
+def excluding_predecessor(define: Transaction, old: NodeDefinition, node: NodeDefinition) -> Transaction:
+    """Make a define keep out the host that it replaces, which may return. What the two have in common stays free."""
+    keys = [key for key in _keys_of(old) if key not in _keys_of(node)]
+    return {"compare": define["compare"], "then": [*define["then"], *_exclude(old, keys)]}
 
 
 def unless_excluded(define: Transaction, node: NodeDefinition) -> Transaction:
@@ -35,6 +43,10 @@ def with_readmission(define: Transaction, node: NodeDefinition) -> Transaction:
     """Make an administrator's define also readmit the node."""
     deletes = [{"op": "delete", "key": key} for key in _keys_of(node)]
     return {"compare": define["compare"], "then": [*define["then"], *deletes]}
+
+
+def _exclude(node: NodeDefinition, keys: list[str]) -> list[dict[str, Any]]:
+    return [{"op": "put", "key": key, "value": {"name": node.name}} for key in keys]
 
 
 def _keys_of(node: NodeDefinition) -> list[str]:

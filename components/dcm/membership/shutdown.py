@@ -159,7 +159,7 @@ class Shutdown:
     # --- nodes ------------------------------------------------------------------------------------------------
 
     async def _take_nodes_offline(self, status: ClusterStatus) -> list[NodeOutcome]:
-        """Leaving needs a writable registry, so its servers go last, one at a time, then the primary, then this node."""
+        """Leaving needs a writable registry, so its servers go last, one at a time, then the primary and this node."""
         replica = self._replica
         own_number, primary = replica.node.number, status.registry.primary
         servers = [number for number in replica.servers.all if number != own_number and number in replica.nodes.nodes]

@@ -24,9 +24,11 @@ from ....errors import (
     Refused,
     Unreachable,
 )
+from ...alerts.silences import SILENCES_PREFIX
 from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import DefinitionStatus, UndefinedCluster, UndefinedMember, UndefinedNode
 from ...interfaces.registry import call_registry
+from ...registry.client import read_prefix
 from ..compare_and_swap import MAX_WRITE_ATTEMPTS, compare_and_swap, submit_transaction
 from ..definitions import NodeDefinition, ServerList
 from ..endpoints import join_endpoints, other_join_endpoints
@@ -131,6 +133,16 @@ class Undefiner:
             ) from error
         finally:
             self._removing.remove(number)
+
+    async def end_silences(self, node: UndefinedNode) -> None:
+        """Delete the silences of an undefined node. They name its number, which the next new node gets."""
+        bus = self._local_node.bus
+        try:
+            for entry in await read_prefix(bus, SILENCES_PREFIX):
+                if entry.value.get("node") == node.number:
+                    await call_registry(bus).delete(key=entry.key)
+        except CoveyError as error:  # The undefine has succeeded, and `covey cluster status` shows the silences.
+            log.warning("cannot end the silences of the undefined node %s: %s", node.name, error)
 
     def check_not_mutual(self, caller: int) -> None:
         """Raise Busy if this node and `caller` are undefining each other and this one, the lower number, goes first."""

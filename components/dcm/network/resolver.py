@@ -6,10 +6,25 @@ the loop's executor it would delay disk writes and shutdown.
 
 from __future__ import annotations
 
+import asyncio
+
 from ....bus.threads import run_detached
 from ....config.host.host_addresses import resolve_host
+from ....errors import NotFound
 
 
 async def lookup_host(name: str) -> list[str]:
     """Return a host name's IP addresses; none if the lookup fails."""
     return await run_detached(lambda: resolve_host(name), "resolver")
+
+
+async def resolve_endpoint(endpoint: str) -> str:
+    """Replace an endpoint's host name by its address, because links connect only to addresses."""
+    host, _, port = endpoint.rpartition(":")
+    try:
+        address_info = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), int(port))
+    except (OSError, UnicodeError) as error:
+        # UnicodeError means that the text is not a valid DNS name.
+        raise NotFound(f"cannot resolve the host {host!r}: {error}", "give the node's address instead") from error
+    address = str(address_info[0][4][0])
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"

@@ -66,6 +66,7 @@ class LocalNode:
         self.audit_log = AuditLog(self.layout.audit_log)
         self.boot_log = BootLog(self.layout.boot_log)
         self.name = str(config.node.name)
+        self.is_default_name = bool(config.is_default_name)
         self.port = int(config.node.port)
         self.boot_id = ""
         self.moving = False

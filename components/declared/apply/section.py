@@ -26,6 +26,7 @@ from ...registry.client import NODES_PREFIX, read_prefix
 from ...resources.change_roles import requires_admin
 from ...resources.messages import SERVICE
 from ...resources.rpc.class_variants import ClassVariants
+from ...sections.node_names import find_former_names, warn_of_former_names
 from ...sections.plan import ClusterFile, Plan
 from ...sections.section import Section, SectionOwner, excuse_missing, unverified
 from ..model.declaration import (
@@ -122,7 +123,9 @@ class DeclarationSection(SectionOwner):
         nodes = {entry.value["name"]: entry.value["number"] for entry in await read_prefix(self._bus, NODES_PREFIX)}
         changed = [change.name for change in changes if change.after]
         may_break_order = changes and any("after" in entry for entry in after.values())
-        problems = await self._check(file, changed, after, nodes) if changed or may_break_order else []
+        former = await find_former_names(self._bus, file, stored.values, after, nodes)
+        plan.warnings += warn_of_former_names(SECTION, {name: after[name] for name in changed}, former)
+        problems = await self._check(file, changed, after, nodes, former) if changed or may_break_order else []
         plan.findings = await asyncio.to_thread(parsed.findings, [*resolved.problems, *review.problems, *problems])
         if any(finding.severity == "error" for finding in plan.findings):
             return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
@@ -168,7 +171,12 @@ class DeclarationSection(SectionOwner):
         return {SECTION: {name: without_approval(entry) for name, entry in entries.items()}} if entries else {}
 
     async def _check(
-        self, file: ClusterFile, changed: Sequence[str], after: Mapping[str, Any], nodes: Mapping[str, int]
+        self,
+        file: ClusterFile,
+        changed: Sequence[str],
+        after: Mapping[str, Any],
+        nodes: Mapping[str, int],
+        former_nodes: Collection[str],
     ) -> list[Problem]:
         if len(after) > MAX_DECLARATIONS:
             return [_problem((), f"there would be {len(after)} declarations; the limit is {MAX_DECLARATIONS}")]
@@ -204,7 +212,9 @@ class DeclarationSection(SectionOwner):
                     for description, numbers in await self._variants.fetch_variants(cls)
                 ]
         known = [*self._variants.table.variants(), *file.classes]
-        found = await asyncio.to_thread(list, _find_problems(declarations, changed, classes, known, list(nodes)))
+        found = await asyncio.to_thread(
+            list, _find_problems(declarations, changed, classes, known, [*nodes, *former_nodes])
+        )
         is_class_missing = any(problem.message.startswith(NO_CLASS) for problem in found)
         if is_class_missing and (failures := await self._variants.describe_failed_controllers()):
             found = [

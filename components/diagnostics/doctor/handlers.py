@@ -34,6 +34,7 @@ from ..link_loads import fetch_own_loads
 from . import checks, probes, systemd_unit, udp_paths
 from .black_holes import find_black_holes
 from .confirmation import confirm_failures
+from .node_names import check_node_names
 
 FUNCTION_PREFIX = "doctor."
 """Prefix of the functions by which plugin components contribute findings."""
@@ -94,6 +95,8 @@ class DoctorHandlers:
         online = [each.number for each in survey.health if each.state == "online" and survey.status.quorate]
         drift, unchecked_declarations = await self._drift([each.number for each in survey.health], online, brief)
         findings += drift
+        if survey.status.quorate and survey.status.node_state == "online" and not brief:
+            findings += await check_node_names(self._local_node.bus, self._local_node.nodes)
         findings += [
             Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
             for message in _describe_section_conflicts(self._host.graphs().offered_by)

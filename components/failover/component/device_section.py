@@ -106,7 +106,8 @@ class FencingSection(covey.Section):
         except covey.Refused as error:
             draft.error((), error.message, error.hint)
             return
-        problems = [each for name, device in changed.items() for each in _check_entry(name, device, list(mirror.nodes))]
+        node_names = [*mirror.nodes, *await draft.former_node_names(self._bus, mirror.nodes)]
+        problems = [each for name, device in changed.items() for each in _check_entry(name, device, node_names)]
         for problem in problems:
             draft.error(problem.path, problem.message, problem.hint)
         if draft.role < self.role:  # The check runs the program that the file names.

@@ -85,9 +85,10 @@ class FailoverSection(covey.Section):
             inspections = await inspect_nodes(self._bus, mirror, {name: definitions[name] for name in changed})
         await self._announce_effects(draft, mirror, inspections)
         fenceable = {node for device in (await draft.entries_of(FencingSection)).values() for node in device.nodes}
+        node_names = [*mirror.nodes, *await draft.former_node_names(self._bus, mirror.nodes)]
         for name in changed:
             definition = definitions[name]
-            _check_settings(draft, name, definition, list(mirror.nodes))
+            _check_settings(draft, name, definition, node_names)
             _check_nodes(draft, name, definition, mirror, inspections, fenceable)
             if name in mirror.definitions and mirror.definitions[name].replicated != definition.replicated:
                 message = "the replicated resource of a service cannot be added, removed or replaced"

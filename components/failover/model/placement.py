@@ -32,8 +32,8 @@ class Situation:
     stop; it is None while that is unknown. `fenceable` are the nodes that have a fence device. `restart_overdue` means
     that a pause for a restart has lasted longer than a restart should. While the cluster is `held` after a restore, the
     definition and the state may be out of date, so they cause no start, stop or fencing. `addresses` and
-    `generation` are those of `Replication`. `recent_move` is the state's `moved`, unless that was long ago. The cluster is
-    `shutting_down` from the beginning of `covey cluster offline` until shortly after its quorum has returned.
+    `generation` are those of `Replication`. `recent_move` is the state's `moved`, unless that was long ago.
+    The cluster is `shutting_down` from `covey cluster offline` until shortly after its quorum has returned.
     """
 
     name: str

@@ -17,7 +17,7 @@ PUMPS = """\
 import asyncio
 import covey
 
-running, journal, stuck, slow = set(), [], set(), set()
+running, journal, stuck, slow, slow_to_stop = set(), [], set(), set(), set()
 
 class Pumps(covey.Controller):
     def describe(self):
@@ -34,6 +34,8 @@ class Pumps(covey.Controller):
     async def run(self, resource, action, arguments):
         if self.node.name in slow and action == "Start":
             await asyncio.sleep(25)
+        if self.node.name in slow_to_stop and action == "Stop":
+            await asyncio.sleep(3)
         if self.node.name in stuck:
             raise covey.Failed("it is stuck")
         (running.add if action == "Start" else running.discard)(self.node.name)

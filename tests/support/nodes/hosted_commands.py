@@ -47,3 +47,12 @@ class CommandNode(HostedNode):
 
 def with_commands(cluster: HostedCluster) -> HostedCluster:
     return HostedCluster([CommandNode(node.number, node.state, node.bus, node.clock) for node in cluster])
+
+
+def three_servers(cluster, controller):
+    """Start three registry servers with the fixture `cluster`."""
+    nodes = with_commands(cluster(3, controllers={controller: {}}))
+    for number in (2, 3):
+        nodes[1].call("dcm", "registry_define_server", number=number, timeout=60)
+        nodes[1].wait("a vote", lambda status, n=number: status["registry"]["servers"][n - 1]["state"] == "follower")
+    return nodes

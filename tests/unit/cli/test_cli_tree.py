@@ -13,7 +13,7 @@ from support.command_tree import LEAVES, TREE
 ROOT = Path(__file__).resolve().parents[3]
 GROUPS = {
     "lab": "up down status kill stop start pause resume cut heal clone swap-disk run",
-    "node": "init start prepare define undefine readmit forget modify ls show online offline move verdict "
+    "node": "init start prepare define undefine readmit replace forget modify ls show online offline move verdict "
     "boot-log install restart",
     "cluster": "define undefine modify ls status online offline wait-for views balance apply dump "
     "history diff rollback check resume drift",

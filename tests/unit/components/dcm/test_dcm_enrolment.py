@@ -92,6 +92,11 @@ AT_THE_OLD_ADDRESS = {"endpoints": ("127.1.0.2:7400",)}
         ({}, {**TWO_SERVERS, "listed": True, "unlisted": {2}}, None),  # n2 runs, and can be removed afterwards
         ({}, {**TWO_SERVERS, "unlisted": {2}, "silent": {2}}, None),  # a client
         ({"name": "n2"}, {**TWO_SERVERS, "listed": True, "servers": 3}, None),  # all hosts have the same name
+        ({"name": "n2"}, {"silent": {2}, "reserved": node(2)}, AlreadyDefined),  # settings name the dead n2
+        ({"name": "n2"}, {"silent": {2}, "reserved": node(2), "granted": node(2)}, 2),
+        ({"name": "n2"}, {"online": {1, 2}, "granted": node(2)}, IdentityClone),  # n2 has returned
+        ({"endpoints": ("127.1.0.2:7400",)}, {"renamed": 2}, 2),  # n2 had the applicant's name before a rename
+        ({}, {"renamed": 2}, None),  # a former name alone does not make it the same host
     ],
 )
 def test_which_definition_an_applicant_may_replace(applicant: Any, facts: Any, outcome: Any) -> None:
@@ -112,9 +117,14 @@ def test_a_refusal_describes_a_node_that_has_lost_its_address() -> None:
 
 
 def test_the_hint_for_a_renamed_node_does_not_suggest_the_taken_name() -> None:
-    message, hint = ignored_name_warning("web", node(5, name="web-5"))
+    message, hint = ignored_name_warning("web", True, node(5, name="web-5"))
     assert "another node had the name 'web'" in message
     assert hint == "write name: web-5"
+
+
+def test_only_a_name_in_the_node_file_is_reported_as_ignored() -> None:
+    assert ignored_name_warning("host", True, node(5, name="web")) is None
+    assert "covey node modify 5 --name host" in ignored_name_warning("host", False, node(5, name="web"))[1]
 
 
 def probe_of(server: str, **status: str) -> ServerProbe:

@@ -1,0 +1,94 @@
+"""The registry records with which a new host gets the place of a dead node.
+
+A node's name stands for its place in the cluster: the settings that name it, its fence devices and its services. A
+host that seems to be the *successor* of a dead node, the *predecessor*, is not admitted beside it, because it would get
+another name and so the wrong settings. Nor does it take the place by itself, because the predecessor may only be cut
+off. So its enrolment waits, in three steps:
+
+1. The member that refuses the successor records that it is waiting.
+2. `covey node replace` checks that nothing can still run on the predecessor, and stores a grant for that one host.
+3. The successor applies again. The member repeats the check, and the ordinary define replaces the definition.
+
+Both records have leases, so neither outlasts its cause.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from ....bus.rpc.client import Client
+from ....errors import NodeOnline, Refused
+from ...interfaces.registry import call_registry
+from ...registry.client import read_prefix
+from ..definitions import NodeDefinition
+from ..node.cluster_queries import is_reachable, online_members
+from ..node.name_uses import FailoverUses, read_settings_by_name
+from ..node_transactions import escape_key_part
+from ..settings import ENROL_REFUSED_BACKOFF_SECONDS, WRITE_TIMEOUT_SECONDS
+
+WAITING_PREFIX = "/index/successor/waiting/"
+GRANTS_PREFIX = "/index/successor/granted/"
+
+WAITING_TTL_SECONDS = 6 * ENROL_REFUSED_BACKOFF_SECONDS
+"""A waiting host renews its record with each application."""
+
+GRANT_TTL_SECONDS = 60.0
+"""How long a successor has to use its grant, which includes the removal of the predecessor's registry server."""
+
+
+class Successor(msgspec.Struct, frozen=True):
+    """A host with this `id`, public `key` and `endpoint`, and the definition id of its `predecessor`."""
+
+    predecessor: str
+    id: str
+    key: str
+    endpoint: str
+
+
+async def record_waiting(bus: Client, successor: Successor) -> None:
+    """Store that a host is waiting. It waits for one node at a time."""
+    await _store(bus, WAITING_PREFIX + escape_key_part(successor.endpoint), successor, WAITING_TTL_SECONDS)
+
+
+async def record_grant(bus: Client, successor: Successor) -> None:
+    """Allow a host to replace its predecessor, and no other."""
+    await _store(bus, GRANTS_PREFIX + successor.predecessor, successor, GRANT_TTL_SECONDS)
+
+
+async def read_successors(bus: Client, prefix: str) -> list[Successor]:
+    """Return the records under one of the two prefixes. A predecessor may have been undefined since."""
+    return [entry.value_as(Successor) for entry in await read_prefix(bus, prefix)]
+
+
+async def _store(bus: Client, key: str, successor: Successor, ttl: float) -> None:
+    await call_registry(bus, timeout=WRITE_TIMEOUT_SECONDS).put(key=key, value=msgspec.to_builtins(successor), ttl=ttl)
+
+
+async def is_name_reserved(bus: Client, node: NodeDefinition) -> bool:
+    """Return whether a node is dead, and settings name it. A node that has just died is still in the view."""
+    is_alive = node.number in await online_members(bus) and await is_reachable(bus, node.number)
+    return not is_alive and node.name in await read_settings_by_name(bus)
+
+
+async def require_replaceable(bus: Client, node: NodeDefinition) -> None:
+    """Raise unless a node is offline, and no service can be active on it.
+
+    A successor would find such a service stopped on its own host, and confirm that in the predecessor's name.
+    """
+    name = node.name
+    if node.number in await online_members(bus):
+        hint = f"a host that has just failed leaves the view within seconds; otherwise run `covey node offline {name}`"
+        raise NodeOnline(f"{name} is online, so it cannot be replaced", hint)
+    failover = await FailoverUses.read(bus, name)
+    if services := failover.unconfirmed:
+        raise Refused(
+            f"{name} may only be cut off, and has not confirmed the stop of {', '.join(services)}",
+            f"wait for a takeover, or run `covey failover fence {name}`; if you are sure that the host is down, run "
+            f"`covey failover clear {services[0]} --force`",
+        )
+    if failover.is_being_fenced:
+        raise Refused(f"{name} is being fenced", "try again when that has ended")
+    if failover.locks:
+        raise Refused(
+            f"{name} still holds the lock of {', '.join(failover.locks)}", "try again when its lease has expired"
+        )

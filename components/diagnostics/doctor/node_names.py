@@ -1,0 +1,35 @@
+"""Finds the names that settings use although no node has them, and the hosts that wait for a dead node's name."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ....bus.rpc.client import Client
+from ....config.suggestions import format_some
+from ....errors import CoveyError
+from ...dcm.definitions import NodeDefinition
+from ...dcm.membership.replacement import WAITING_PREFIX, read_successors
+from ...dcm.node.name_uses import read_settings_by_name
+from ...interfaces.health import Finding
+
+
+async def check_node_names(bus: Client, nodes: Mapping[int, NodeDefinition]) -> list[Finding]:
+    """Return the findings. This needs a quorum."""
+    try:
+        settings = await read_settings_by_name(bus)
+        waiting = await read_successors(bus, WAITING_PREFIX)
+    except CoveyError as error:
+        message = f"the node names in the settings could not be checked: {error.message}"
+        return [Finding("doctor.former_name", "warning", None, message, "see `covey cluster dump`")]
+    findings = []
+    for name in sorted(settings.keys() - {node.name for node in nodes.values()}):
+        message = f"no node is named {name}, so it is ignored in {format_some(settings[name])}"
+        hint = "remove it there, unless a later node is to get that name and those settings"
+        findings.append(Finding("doctor.former_name", "warning", None, message, hint))
+    by_definition = {node.definition_id: node for node in nodes.values()}
+    for successor in waiting:
+        if node := by_definition.get(successor.predecessor):
+            message = f"the host at {successor.endpoint} is waiting to replace {node.name}"
+            hint = f"run `covey node replace {node.name}`, or give that host a name and an address of its own"
+            findings.append(Finding("doctor.enrolment", "warning", node.number, message, hint))
+    return findings

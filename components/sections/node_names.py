@@ -1,0 +1,59 @@
+"""The node names that settings use.
+
+Settings know a node by its name, in the keys `nodes` and `per_node` of an entry. A *former name* is one that a node of
+the cluster has had and none has now. Settings may go on using it, and it then stands for no node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from ...bus.rpc.client import Client
+from ...config.suggestions import format_some
+from ..interfaces.nodes import FORMER_NAMES_PREFIX
+from ..registry.client import read_prefix
+from .plan import ClusterFile
+
+NODE_FIELDS = ("nodes", "per_node")
+
+
+class Mention(NamedTuple):
+    """The name of a `node` in a `field` of an `entry`."""
+
+    entry: str
+    field: str
+    node: str
+
+
+def list_mentions(entries: Mapping[str, Any]) -> Iterator[Mention]:
+    """Yield the node names in the entries of a section, which may be a plugin's and have any form."""
+    for name, entry in entries.items():
+        for field in NODE_FIELDS:
+            nodes = entry.get(field) if isinstance(entry, dict) else None
+            if isinstance(nodes, (list, tuple, dict)):
+                yield from (Mention(name, field, node) for node in nodes if isinstance(node, str))
+
+
+async def find_former_names(
+    bus: Client, file: ClusterFile, before: Mapping[str, Any], after: Mapping[str, Any], nodes: Collection[str]
+) -> set[str]:
+    """Return the former names that a section will use. `nodes` are the current names."""
+    absent = {mention.node for mention in list_mentions(after)}.difference(nodes)
+    # Releases before 0.6.0 record no former names, but whatever they have stored was valid at the time.
+    if file.is_rollback or not absent:
+        return absent
+    stored = {mention.node for mention in list_mentions(before)}
+    recorded = {entry.key.removeprefix(FORMER_NAMES_PREFIX) for entry in await read_prefix(bus, FORMER_NAMES_PREFIX)}
+    return absent & (stored | recorded)
+
+
+def warn_of_former_names(section: str, entries: Mapping[str, Any], former: Collection[str]) -> list[str]:
+    """Return a warning for each former name in these entries."""
+    users: dict[str, set[str]] = {}
+    for mention in list_mentions(entries):
+        if mention.node in former:
+            users.setdefault(mention.node, set()).add(f"{section}/{mention.entry}")
+    return [
+        f"{node} is no longer a node, so it is ignored in {format_some(sorted(names))}" for node, names in users.items()
+    ]
