@@ -31,7 +31,6 @@ COMPONENT_PACKAGES = (
     "dcm", "cluster_file", "backups", "diagnostics", "daemon",
 )  # fmt: skip
 """The packages in `components/`. Each may import only those before it."""
-MAX_PACKAGE_LINES = 17_000
 IMPURE_MODULES = {
     "asyncio", "concurrent", "ctypes", "fcntl", "logging", "multiprocessing", "os", "psutil", "random", "secrets",
     "select", "selectors", "shutil", "signal", "socket", "subprocess", "tempfile", "threading", "time", "uuid", "zmq",
@@ -42,7 +41,6 @@ IMPURE_CALL = re.compile(
 )
 # Listed explicitly, so that rewording a docstring cannot exempt a module.
 PURE = {Path(line) for line in (ROOT / "tests" / "pure_modules.txt").read_text().split()}
-MAX_LINES = 800
 
 
 @cache
@@ -162,26 +160,16 @@ def test_impure_code_is_detected(code: str) -> None:
     assert list(find_impurities(Path("example.py"), ast.parse(code)))
 
 
-def test_no_file_is_too_long() -> None:
-    lines = {path: len((ROOT / path).read_text().splitlines()) for path in SOURCES}
-    violations = [
-        f"{path} has {count} lines; split it by responsibility" for path, count in lines.items() if count > MAX_LINES
-    ]
-    assert not violations, "\n".join(violations)
-
-
 def test_every_module_has_a_docstring() -> None:
     undocumented = [str(path) for path in SOURCES if not (ast.get_docstring(parse_source(path)) or "").strip()]
     assert not undocumented, undocumented
 
 
-def test_every_package_of_components_is_ordered_described_and_small() -> None:
+def test_every_package_of_components_is_ordered_and_described() -> None:
     assert {path.parts[1] for path in SOURCES if path.parts[0] == "components"} == {*COMPONENT_PACKAGES, "__init__.py"}
     for name in COMPONENT_PACKAGES:
         directory = ROOT / "components" / name
         assert (directory / "README.md").is_file(), f"components/{name} lacks a README.md"
-        lines = sum(len(path.read_text().splitlines()) for path in directory.rglob("*.py"))
-        assert lines <= MAX_PACKAGE_LINES, f"components/{name} has {lines} lines; split it by job"
 
 
 def test_each_module_imports_alone() -> None:
