@@ -119,7 +119,7 @@ class Registry:
         """Check that every node has exactly its index keys, and that no index key lacks its node."""
         listed = [entry.definition for entry in self.nodes()]
         expected = {key for definition in listed for key in node_transactions.index_keys(definition)}
-        other_indexes = ("/index/definition/", "/index/token/", "/index/excluded/")
+        other_indexes = ("/index/definition/", "/index/token/", "/index/excluded/", "/index/former-name/")
         assert {
             key for key in self.data if key.startswith(("/index/", "/addresses/")) and not key.startswith(other_indexes)
         } == expected
