@@ -40,7 +40,7 @@ from ..dcm.network.topology import CORE_SERVICES, Networks
 from ..dcm.node.state import new_id
 from ..dcm.plugins.declaration import COMPONENTS_GROUP
 from ..dcm.plugins.loading import read_declaration
-from ..declared.apply.section import check_declarations
+from ..declared.apply.local_check import check_declarations
 from ..failover.component.definition import ServiceEntry
 from ..interfaces.cluster_file import ContentSource
 from ..sections.plan import APPLICATIONS_SECTION, BUILT_IN_SECTIONS, FUNCTION, ClusterFile, PlannedClass

@@ -18,7 +18,7 @@ from covey.bus.messages import Role
 from covey.components.client import features
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.daemon.reload import ReloadHandlers
-from covey.components.declared.apply import rollout_plan, section
+from covey.components.declared.apply import cluster_check, rollout_plan, section
 from covey.components.registry.settings import MAX_OPERATIONS
 from covey.config.loading import yaml_tree
 from covey.controllers.runtime.executor import Executor
@@ -402,14 +402,16 @@ def test_declaring_a_resource_of_an_exec_class_says_where_to_list_it(cluster: St
 
 
 def test_the_section_is_refused_until_every_node_supports_it(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(section, "require_feature", lambda bus, _, subject: features.require_feature(bus, "x", subject))
+    monkeypatch.setattr(
+        cluster_check, "require_feature", lambda bus, _, subject: features.require_feature(bus, "x", subject)
+    )
     assert "n1 runs an older release" in refusal(node, account())[0][1]
 
 
 def test_until_every_node_supports_rollouts_an_apply_warns_and_refuses_their_keys(
     node: HostedNode, world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (section, rollout_plan):
+    for module in (cluster_check, rollout_plan):
         monkeypatch.setattr(module, "FEATURE", "future")
     assert "n1 runs an older release" in refusal(node, account(entry={"rollout": {}}))[0][1]
     assert apply(node, account())["warnings"][0].startswith("all nodes apply these declarations at once")
@@ -525,8 +527,8 @@ def test_only_a_difference_that_is_meant_to_stay_is_marked(node: HostedNode, wor
 
 
 def test_all_declarations_can_be_replaced_in_one_transaction(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert 2 * section.MAX_DECLARATIONS + 4 <= MAX_OPERATIONS
-    monkeypatch.setattr(section, "MAX_DECLARATIONS", 2)
+    assert 2 * cluster_check.MAX_DECLARATIONS + 4 <= MAX_OPERATIONS
+    monkeypatch.setattr(cluster_check, "MAX_DECLARATIONS", 2)
     apply(node, account("a") | account("b"))
     assert refusal(node, account("c"))[0][1] == "there would be 3 declarations; the limit is 2"
     assert apply(node, account("c") | account("d"), prune=True)["changed"]

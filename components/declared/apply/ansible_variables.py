@@ -28,27 +28,35 @@ def read_as_ansible(text: str, entries: dict[str, Any]) -> None:
     from ....config.loading.findings import Source
     from ....config.loading.yaml_tree import CLUSTER_FILE_LIMITS, parse, subtree
 
-    root = None
-    for name, entry in entries.items():
-        if not has_syntax(entry):
-            continue
-        root = root or parse(text.encode(), Source(""), None, CLUSTER_FILE_LIMITS)[0]
-        places: list[tuple[tuple[str, ...], dict[str, Any]]] = [(("values",), entry["values"])]
-        places += [(("per_node", node), values) for node, values in entry.get("per_node", {}).items()]
-        for path, values in places:
+    names = [name for name, entry in entries.items() if has_syntax(entry)]
+    if not names:
+        return
+    root, *_ = parse(text.encode(), Source(""), None, CLUSTER_FILE_LIMITS)
+    for name in names:
+        for node, values in _values_by_node(entries[name]).items():
             values.pop(KEY_ORDER, None)
-            if isinstance(values.get("Variables"), dict) and root:
-                written = subtree(root, (SECTION, name, *path, "Variables"))
+            if root and isinstance(values.get("Variables"), dict):
+                place = ("per_node", node) if node else ("values",)
+                written = subtree(root, (SECTION, name, *place, "Variables"))
                 values["Variables"] = _with_yaml_1_1_scalars(values["Variables"], written)
-        declaration = msgspec.convert(entry, Declaration)
-        for path, values in places:
-            variables = declaration.for_node(path[-1] if path[1:] else "").values.get("Variables")
-            if (
-                isinstance(variables, dict)
-                and "Variables" in values
-                and (order := _key_order(sorted(variables.items())))
-            ):
-                values[KEY_ORDER] = hashlib.sha256(msgspec.json.encode(order)).hexdigest()[:8]
+        _add_key_order(entries[name])
+
+
+def _values_by_node(entry: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    """Return the values of each node in `per_node`, and the common ones under ""."""
+    return {"": entry["values"], **entry.get("per_node", {})}
+
+
+def _add_key_order(entry: dict[str, Any]) -> None:
+    """Put a digest of the order of the keys beside each `Variables` that has a mapping with several keys."""
+    declaration = msgspec.convert(entry, Declaration)
+    for node, values in _values_by_node(entry).items():
+        variables = declaration.for_node(node).values.get("Variables")
+        if "Variables" not in values or not isinstance(variables, dict):
+            continue
+        # A template cannot see the order of the variables themselves, only that within their values.
+        if order := _key_order(sorted(variables.items())):
+            values[KEY_ORDER] = hashlib.sha256(msgspec.json.encode(order)).hexdigest()[:8]
 
 
 def has_syntax(entry: Mapping[str, Any]) -> bool:
@@ -59,8 +67,9 @@ def has_syntax(entry: Mapping[str, Any]) -> bool:
 def without_key_order(entry: Mapping[str, Any]) -> dict[str, Any]:
     """Return a declaration as its author has written it."""
     result: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(entry))
-    for values in (result["values"], *result.get("per_node", {}).values()) if has_syntax(entry) else ():
-        values.pop(KEY_ORDER, None)
+    if has_syntax(entry):
+        for values in _values_by_node(result).values():
+            values.pop(KEY_ORDER, None)
     return result
 
 
@@ -74,13 +83,15 @@ def _with_yaml_1_1_scalars(value: Any, written: Tree | None) -> Any:
         return {key: _with_yaml_1_1_scalars(item, child_of(written, key)) for key, item in value.items()}
     if isinstance(value, list):
         return [_with_yaml_1_1_scalars(item, child_of(written, index)) for index, item in enumerate(value)]
-    if isinstance(written, Scalar) and not written.quoted and not _JSON_EXPONENT.fullmatch(written.written):
-        with suppress(yaml.YAMLError, ValueError):
-            read = yaml.safe_load(written.written)
-            if isinstance(read, int | float) and math.isfinite(read):
-                return read
-            return written.written if isinstance(read, str) else value
-    return value
+    if not isinstance(written, Scalar) or written.quoted or _JSON_EXPONENT.fullmatch(written.written):
+        return value
+    with suppress(yaml.YAMLError, ValueError):
+        read = yaml.safe_load(written.written)
+        if isinstance(read, int | float) and math.isfinite(read):  # This includes the booleans.
+            return read
+        if isinstance(read, str):
+            return written.written
+    return value  # JSON has no dates and no infinity, so these stay as covey has read them.
 
 
 def _key_order(value: Any) -> list[list[str]]:

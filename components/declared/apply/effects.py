@@ -36,8 +36,10 @@ def action_effects(node: str, declaration: Declaration) -> Iterator[Effect]:
 
 
 def _effects_on(node: str, row: NodeChange, before: Declaration | None, after: Declaration) -> Iterator[Effect]:
+    """Yield the effects of changing one resource on one node."""
     yield from action_effects(node, after)
-    if _keeps_stopped(after, node) and not (before and _keeps_stopped(before, node)):
+    was_kept_stopped = before is not None and _keeps_stopped(before, node)
+    if _keeps_stopped(after, node) and not was_kept_stopped:
         unit = after.for_node(node).values.get("Name", row.key)
         yield Effect(f"{after.cls} {unit}", node, "stop", False, "if it runs, since ShouldRun is false")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -21,19 +21,38 @@ from ..model.removals import CONTROLLERS_PREFIX, Removal, Removals
 from ..store.removals import read_removals
 
 Classes = Mapping[str, Sequence[ClassDescription]]
+"""Every known version of each class."""
+
+Resource = tuple[str, str]
+"""A class, and a key as text."""
+
+
+class DeclaredKey(NamedTuple):
+    """The name of a resource's declaration, and the attributes of its key."""
+
+    name: str
+    key: dict[str, Any]
+
+
+class RemovalUpdate(NamedTuple):
+    """The pending removals before and after an apply."""
+
+    before: Removals
+    after: Removals
 
 
 def declared_resources(
     declarations: Mapping[str, Declaration], classes: Classes, node: str
-) -> dict[tuple[str, str], tuple[str, dict[str, Any]]]:
-    """Return the declaration's name and the key of each resource on a node, by its class and its key as text."""
-    return {
-        (declaration.cls, key_text(key)): (name, key)
-        for name, declaration in declarations.items()
-        if declaration.concerns(node)
-        for description in classes.get(declaration.cls, ())
-        if (key := declared_key(description, declaration.for_node(node).values))
-    }
+) -> dict[Resource, DeclaredKey]:
+    """Return the resources that some declarations have on a node. Those of unknown classes are left out."""
+    resources = {}
+    for name, declaration in declarations.items():
+        if not declaration.concerns(node):
+            continue
+        for description in classes.get(declaration.cls, ()):
+            if key := declared_key(description, declaration.for_node(node).values):
+                resources[declaration.cls, key_text(key)] = DeclaredKey(name, key)
+    return resources
 
 
 async def plan_removals(
@@ -45,69 +64,123 @@ async def plan_removals(
     classes: Classes,
     online: Collection[int],
     unfinished: Collection[str],
-) -> tuple[Removals, Removals]:
+) -> RemovalUpdate:
     """Add the confirmed removals to a plan, and cancel those of resources that it declares again.
 
     A rollback also cancels those that a rollout has left `unfinished`, if it takes their apply back.
-    Return the pending removals before and after the apply.
     """
     stored, revision = await read_removals(bus)
-    ended = {name: each for name, each in before.items() if _is_absence(each) and each != after.get(name)}
-    if not (file.undefine or ended or (stored.items and before != after)):
-        return stored, stored
-    nodes = {entry.value["number"]: entry.value for entry in await read_prefix(bus, NODES_PREFIX)}
-    definitions = {str(number): node["definition_id"] for number, node in nodes.items()}
-    relevant = {each.cls for each in stored.items} | {each.cls for each in ended.values()}
+    ended_absences = {name: each for name, each in before.items() if _is_absence(each) and each != after.get(name)}
+    may_add = bool(file.undefine or ended_absences)
+    may_cancel = bool(stored.items) and before != after
+    if not may_add and not may_cancel:
+        return RemovalUpdate(stored, stored)
+
+    relevant = {each.cls for each in stored.items}
+    relevant |= {each.cls for each in ended_absences.values()}
     relevant |= {cls for cls, _, _ in file.undefine}
     classes = {cls: descriptions for cls, descriptions in classes.items() if cls in relevant}
-    declared = {number: declared_resources(after, classes, node["name"]) for number, node in nodes.items()}
-    current = stored.without(lambda _, node: stored.definitions[str(node)] != definitions.get(str(node)))
-    kept = current.without(lambda item, node: item.resource in declared[node])
-    for cls, key in sorted({item.resource for item in current.items if item not in kept.items}):
-        plan.warnings.append(f"{cls} {key} is declared again, which cancels its pending removal")
-    if (version := file.rollback_to) is not None:
-        plan.warnings += kept.describe_taken_back(version, unfinished)
-        kept = kept.without(lambda item, _: item.is_taken_back(version, unfinished))
-
-    added: dict[tuple[str, tuple[str, str]], Removal] = {}
-    settings = (await read_stored(bus, CONTROLLERS_PREFIX)).revisions
-    for number, node in nodes.items() if file.undefine or ended else ():
-        earlier = declared_resources(before, classes, node["name"])
-        resources = {(cls, key) for cls, key, place in file.undefine if place == node["name"]}
-        if number not in online and not file.is_rollback:  # The node may never have seen `Type: absent`.
-            resources |= declared_resources(ended, classes, node["name"]).keys() - declared[number].keys()
-        for resource in sorted(resources):
-            if resource not in earlier or resource in declared[number]:
-                raise ChangedMeanwhile(f"the declaration of {' '.join(resource)} has changed; nothing was changed")
-            (name, values), description = earlier[resource], classes[resource[0]][0]
-            policy = before[name].rollout
-            removal = Removal(
-                name=name,
-                cls=description.name,
-                key=resource[1],
-                values=values,
-                token=plan.compare[GUARD_KEY],
-                nodes=[],
-                role=file.role,
-                settings=settings.get(description.controller, 0),
-                after=before[name].after,
-                on_change=before[name].triggers,
-                rollout=policy and msgspec.structs.replace(policy, check=()),  # The check needs the resource.
-                restores=file.is_rollback and can_undo(description),
-                follows=file.version,
-            )
-            added.setdefault((name, resource), removal).nodes.append(number)
-            if number not in online:
-                verb = "removes or gives back" if removal.restores else "removes"
-                plan.warnings.append(f"{node['name']} is offline, and {verb} {' '.join(resource)} when it returns")
+    definitions = [entry.value for entry in await read_prefix(bus, NODES_PREFIX)]
+    planner = _RemovalPlanner(file, plan, before, after, classes, definitions)
+    kept = planner.drop_cancelled(stored, unfinished)
+    added = []
+    if may_add:
+        settings = (await read_stored(bus, CONTROLLERS_PREFIX)).revisions
+        added = planner.list_new(ended_absences, online, settings)
     if added:
-        await _require_support(bus, [*kept.items, *added.values()])
-    if not added and kept == stored:
-        return stored, stored
-    result = Removals([*kept.items, *added.values()], definitions)
+        await _require_support(bus, [*kept.items, *added])
+    elif kept == stored:
+        return RemovalUpdate(stored, stored)
+    result = Removals([*kept.items, *added], planner.definition_ids)
     plan.compare[REMOVALS_KEY] = revision
     plan.put[REMOVALS_KEY] = msgspec.to_builtins(result)
-    return stored, result
+    return RemovalUpdate(stored, result)
+
+
+class _RemovalPlanner:
+    """Works out the removals of one apply, and adds the warnings about them to its plan."""
+
+    def __init__(
+        self,
+        file: ClusterFile,
+        plan: Plan,
+        before: Mapping[str, Declaration],
+        after: Mapping[str, Declaration],
+        classes: Classes,
+        definitions: Sequence[Mapping[str, Any]],
+    ) -> None:
+        self.definition_ids = {str(node["number"]): node["definition_id"] for node in definitions}
+        self._node_names: dict[int, str] = {node["number"]: node["name"] for node in definitions}
+        self._file = file
+        self._plan = plan
+        self._before = before
+        self._classes = classes
+        self._declared = {number: declared_resources(after, classes, name) for number, name in self._node_names.items()}
+        """The resources of each node after the apply."""
+
+    def drop_cancelled(self, stored: Removals, unfinished: Collection[str]) -> Removals:
+        """Return the stored removals that stay pending."""
+
+        def is_of_former_node(_: Removal, node: int) -> bool:
+            return stored.definitions[str(node)] != self.definition_ids.get(str(node))
+
+        current = stored.without(is_of_former_node)
+        kept = current.without(lambda item, node: item.resource in self._declared[node])
+        for cls, key in sorted({item.resource for item in current.items if item not in kept.items}):
+            self._plan.warnings.append(f"{cls} {key} is declared again, which cancels its pending removal")
+        version = self._file.rollback_to
+        if version is None:
+            return kept
+        self._plan.warnings += kept.describe_taken_back(version, unfinished)
+        return kept.without(lambda item, _: item.is_taken_back(version, unfinished))
+
+    def list_new(
+        self, ended_absences: Mapping[str, Declaration], online: Collection[int], settings: Mapping[str, int]
+    ) -> list[Removal]:
+        """Return the removals that the apply adds. `settings` has the revision of each controller's settings.
+
+        Raises ChangedMeanwhile if a confirmed one no longer fits the declarations.
+        """
+        added: dict[tuple[str, Resource], Removal] = {}
+        for number, node in self._node_names.items():
+            earlier = declared_resources(self._before, self._classes, node)
+            resources = {(cls, key) for cls, key, place in self._file.undefine if place == node}
+            if number not in online and not self._file.is_rollback:
+                # The node may never have seen a `Type: absent` that ends now, so it gets a removal in its place.
+                absent = declared_resources(ended_absences, self._classes, node)
+                resources |= absent.keys() - self._declared[number].keys()
+            for resource in sorted(resources):
+                subject = " ".join(resource)
+                if resource not in earlier or resource in self._declared[number]:
+                    raise ChangedMeanwhile(f"the declaration of {subject} has changed; nothing was changed")
+                removal = self._new_removal(resource, earlier[resource], settings)
+                added.setdefault((removal.name, resource), removal).nodes.append(number)
+                if number not in online:
+                    verb = "removes or gives back" if removal.restores else "removes"
+                    self._plan.warnings.append(f"{node} is offline, and {verb} {subject} when it returns")
+        return list(added.values())
+
+    def _new_removal(self, resource: Resource, declared: DeclaredKey, settings: Mapping[str, int]) -> Removal:
+        """Return the removal of a resource, as yet without nodes."""
+        cls, key = resource
+        description = self._classes[cls][0]
+        declaration = self._before[declared.name]
+        policy = declaration.rollout
+        return Removal(
+            name=declared.name,
+            cls=description.name,
+            key=key,
+            values=declared.key,
+            token=self._plan.compare[GUARD_KEY],
+            nodes=[],
+            role=self._file.role,
+            settings=settings.get(description.controller, 0),
+            after=declaration.after,
+            on_change=declaration.triggers,
+            rollout=policy and msgspec.structs.replace(policy, check=()),  # The check needs the resource.
+            restores=self._file.is_rollback and can_undo(description),
+            follows=self._file.version,
+        )
 
 
 def _is_absence(declaration: Declaration) -> bool:
@@ -115,6 +188,7 @@ def _is_absence(declaration: Declaration) -> bool:
 
 
 async def _require_support(bus: Client, items: Collection[Removal]) -> None:
+    """Raise Refused if there would be too many pending removals, and Unsupported if a node would ignore them."""
     if len(items) > MAX_DECLARATIONS:
         message = f"{len(items)} removals would be pending; the limit is {MAX_DECLARATIONS}"
         raise Refused(message, "nothing was changed; `covey cluster drift` lists the earlier ones")

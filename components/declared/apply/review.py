@@ -1,4 +1,8 @@
-"""Judges the entries of an apply by their classes: who may change them, what their numbers mean, and what stays."""
+"""Reviews the entries of an apply with their classes: who may change them, what their numbers mean, and what stays.
+
+A stored entry has an *approval* if an admin has applied it. The nodes act without a caller, so that is how they know
+that they may apply it. `model/units.py` explains why a plain number may need its unit spelled out.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +23,15 @@ from ...resources.change_roles import requires_admin
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan, Stored
 from ...sections.service import read_stored
-from ..model.declaration import FEATURE, FILE_CLASS, SECTION, Declaration, declared_key
+from ..model.declaration import FEATURE, FILE_CLASS, Declaration, declared_key
 from ..model.units import UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
+from .parsing import Entries, problem_at
 
 if TYPE_CHECKING:
     from ....config.loading.error_locator import Problem
 
 MAX_WARNINGS = 20
 """The warnings of a review that an apply prints."""
-
-Entries = Mapping[str, Mapping[str, Any]]
-"""Declarations as plain data, by name."""
 
 
 def without_approval(entry: Any) -> Any:
@@ -55,7 +57,8 @@ class Review:
         all_entries = [entry for entries in sections for entry in entries.values()]
         for name in {each["class"] for entry in all_entries for each in (entry, *entry.get("on_change", ()))}:
             classes[name] = [variant.description for variant in await variants.fetch_variants(name)]
-            classes[name] += [from_wire(file.classes[name].description)] if name in file.classes else []
+            if name in file.classes:
+                classes[name].append(from_wire(file.classes[name].description))
         review = cls(file, classes, await read_stored(bus, UNITS_PREFIX))
         for name, descriptions in classes.items():
             entries = [entry for entry in all_entries if entry["class"] == name]
@@ -77,9 +80,14 @@ class Review:
         for name, entry in wanted.items():
             explicit = self.spell_out_units(entry)
             before = self.spell_out_units(without_approval(stored[name])) if name in stored else None
-            self._check_numbers(name, entry, explicit, before)
-            revised[name] = stored[name] if explicit == before else explicit
-            if explicit != before or (self._requires_admin(entry) and "approval" not in stored[name]):
+            self._warn_about_octal_numbers(name, entry)
+            self._check_units(name, entry, explicit, before)
+            if explicit != before:
+                revised[name] = explicit
+                unapproved.append(name)
+                continue
+            revised[name] = stored[name]
+            if self._requires_admin(entry) and "approval" not in stored[name]:  # Its class has become stricter.
                 unapproved.append(name)
         if unapproved and self._file.role >= Role.ADMIN:
             await self._approve(bus, revised, unapproved, stored)
@@ -94,8 +102,9 @@ class Review:
             if self._units[cls] != self._stored_units.values.get(cls, {}):
                 plan.put[UNITS_PREFIX + cls] = self._units[cls]
                 plan.rely_on(self._stored_units, cls)
-        for change in (each for each in plan.changes if each.action == "update"):
-            self._warnings += self._staying(change.name, change.before, change.after, nodes)
+        for change in plan.changes:
+            if change.action == "update":
+                self._warnings += self._staying(change.name, change.before, change.after, nodes)
         plan.warnings += self._warnings[:MAX_WARNINGS]
         if more := len(self._warnings[MAX_WARNINGS:]):
             plan.warnings.append(f"there are {more} more warnings about declarations")
@@ -105,7 +114,7 @@ class Review:
         ]
 
     def _requires_admin(self, entry: Mapping[str, Any]) -> bool:
-        """The nodes run the actions of `on_change` without a caller, so their role is checked here."""
+        """Return whether an entry's class or one of its actions requires an admin. No node checks that later."""
         for trigger in entry.get("on_change", ()):
             actions = [description.action(trigger["action"]) for description in self.classes[trigger["class"]]]
             if any(action and action.role != "operator" for action in actions):
@@ -126,14 +135,22 @@ class Review:
                 self._warnings.append(f"this approves resources/{name}, which requires the role admin now")
             revised[name] = revised[name] | {"approval": "required" if self._requires_admin(revised[name]) else "given"}
 
-    def _check_numbers(
+    def _warn_about_octal_numbers(self, name: str, entry: Mapping[str, Any]) -> None:
+        if not self.classes[entry["class"]]:
+            return
+        description = self.classes[entry["class"]][0]
+        for values in _all_values(entry):
+            for attribute, value in values.items():
+                field = description.attribute(description.current_name(attribute))
+                self._warnings += [f"resources/{name}: {warning}" for warning in octal_warnings(value, field)]
+
+    def _check_units(
         self, name: str, entry: Mapping[str, Any], explicit: Mapping[str, Any], before: Mapping[str, Any] | None
     ) -> None:
-        """Report plain numbers whose unit has changed. Only those that were declared before have a known meaning."""
-        for description in self.classes[entry["class"]][:1]:
-            for attribute, value in (item for values in _all_values(entry) for item in values.items()):
-                for warning in octal_warnings(value, description.attribute(description.current_name(attribute))):
-                    self._warnings.append(f"resources/{name}: {warning}")
+        """Report the plain numbers whose unit has changed, which are those that `explicit` spells out.
+
+        A number that was declared `before` keeps its meaning. A new one could have either unit, so it is refused.
+        """
         if explicit == entry:
             return
         known = self._quantities(before) if before else {}
@@ -165,19 +182,18 @@ class Review:
         if old.cls != new.cls or not self.classes[old.cls]:
             return
         description = self.classes[old.cls][0]
-        dropped: dict[str, dict[str, str]] = {}
-        for node in (node for node in nodes if old.concerns(node) and new.concerns(node)):
-            earlier, later = old.for_node(node).values, new.for_node(node).values
-            declared = set(map(description.current_name, later))
-            replaced = {each.name for each in description.attributes if declared.intersection(each.replaced_by)}
-            gone = set(map(description.current_name, earlier)) - declared - replaced
+        dropped: dict[str, dict[str, str]] = {}  # By attribute, the key of the resource on each node.
+        for node in nodes:
+            if not (old.concerns(node) and new.concerns(node)):
+                continue
+            earlier = old.for_node(node).values
+            later = new.for_node(node).values
             is_removed = old.cls == FILE_CLASS and later.get("Type") == "absent"
-            if (
-                gone
-                and not is_removed
-                and (key := declared_key(description, later))
-                and key == declared_key(description, earlier)
-            ):
+            gone = _dropped_attributes(description, earlier, later)
+            if is_removed or not gone:
+                continue
+            key = declared_key(description, later)
+            if key and key == declared_key(description, earlier):  # With another key, it is another resource.
                 for attribute in gone:
                     dropped.setdefault(attribute, {})[node] = key_text(key)
         for attribute, places in sorted(dropped.items()):
@@ -192,9 +208,16 @@ class Review:
                 )
 
     def _report(self, path: tuple[str, ...], message: str, hint: str) -> None:
-        from ....config.loading.error_locator import Problem
+        self.problems.append(problem_at(path, message, hint))
 
-        self.problems.append(Problem((SECTION, *path), "refused", message, hint))
+
+def _dropped_attributes(
+    description: ClassDescription, earlier: Mapping[str, Any], later: Mapping[str, Any]
+) -> set[str]:
+    """Return the attributes that only the `earlier` values have, unless a `later` one takes their place."""
+    declared = set(map(description.current_name, later))
+    replaced = {each.name for each in description.attributes if declared.intersection(each.replaced_by)}
+    return set(map(description.current_name, earlier)) - declared - replaced
 
 
 def _has_plain_default(field: Field) -> bool:
@@ -202,6 +225,7 @@ def _has_plain_default(field: Field) -> bool:
 
 
 def _all_values(entry: Mapping[str, Any]) -> Iterable[Mapping[str, Any]]:
+    """Return an entry's common values, and those of each node in `per_node`."""
     return [entry["values"], *entry.get("per_node", {}).values()]
 
 

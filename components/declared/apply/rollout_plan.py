@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -17,9 +17,8 @@ from ...registry.client import read_prefix
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan, Stored
 from ..model.declaration import FEATURE, SECTION, Declaration, interpret, source_name
-from ..model.removals import Removals
 from ..rollouts.driver import next_rollout, read_cluster
-from ..rollouts.state import Rollout
+from ..rollouts.state import Node, Rollout
 from ..rollouts.status import describe_rollout
 from ..rollouts.stored import (
     CHANGES_KEY,
@@ -31,6 +30,7 @@ from ..rollouts.stored import (
     encode_rollout,
 )
 from .effects import action_effects
+from .removal_plan import RemovalUpdate
 
 
 async def plan_rollout(
@@ -40,14 +40,15 @@ async def plan_rollout(
     plan: Plan,
     before: dict[str, Declaration],
     after: dict[str, Declaration],
-    removals: tuple[Removals, Removals],
+    removals: RemovalUpdate,
 ) -> None:
-    """Replace the last rollout by one that leads to `after`, and from the first `removals` to the second.
+    """Replace the last rollout by one that leads to the declarations `after`, and carries out the removals.
 
     This comes last in planning, because each step of a running rollout makes the apply start over. Raises TooLarge.
     """
     changed = {name: declaration for name, declaration in after.items() if declaration != before.get(name)}
     replaced = {declaration.cls for name, declaration in before.items() if declaration != after.get(name)}
+    # A declaration can take a resource over only from one of the same class.
     identify = await _identifier(variants, replaced & {declaration.cls for declaration in changed.values()})
     obstacle = await _find_obstacle(bus) if changed else ""
     entries = await read_prefix(bus, CLUSTER_PREFIXES)
@@ -56,38 +57,68 @@ async def plan_rollout(
     if obstacle and not progress.is_open:  # An open rollout goes on, or its changes would reach all nodes at once.
         plan.warnings.append(f"all nodes apply these declarations at once: {obstacle}")
         return
-    present = Rollout(before | removals[0].tombstones(), decode_changes(stored.values.get(CHANGES_KEY)), progress)
-    cluster, omitted = read_cluster(entries, variants.table, present), set(plan.kept.get(SECTION, ()))
-    listed = None if file.prune else after.keys() - omitted
-    if file.is_rollback:  # A version has all declarations of its time, but a rollback means only those that it changes.
-        listed = set(changed)
-    wanted = after | removals[1].tombstones()
+    changes = decode_changes(stored.values.get(CHANGES_KEY))
+    present = Rollout(before | removals.before.tombstones(), changes, progress)
+    cluster = read_cluster(entries, variants.table, present)
+    wanted = after | removals.after.tombstones()
+    listed = _listed_names(file, plan, after, changed)
     rollout = await asyncio.to_thread(next_rollout, present, wanted, cluster, identify, listed)
     nodes = [member.node for member in cluster.members]
     if file.undefine and not all(node.is_upgraded for node in nodes):
         plan.warnings.append("until all nodes are upgraded, removals take no turns, and a file may not be given back")
     if not progress.is_open and not rollout.progress.is_open:
-        return
+        return  # No node needs a turn, so the status goes on showing the last rollout.
+
     arriving = {cls: planned.nodes for cls, planned in file.classes.items()}
     rollout.set_progress(replace(rollout.progress, arriving=arriving))
+    _write_rollout(plan, rollout)
+    plan.rely_on(stored, PROGRESS_KEY)
+    _add_repeated_actions(plan, rollout, nodes)
+    state = describe_rollout(present, cluster.members, 0).state
+    if state in FAILED_STATES:
+        carried_over = (rollout.changes.keys() & present.wanted.keys()) - changed.keys()
+        _warn_about_retries(plan, carried_over - rollout.parked.keys(), state)
+    if obstacle:
+        plan.warnings.append(f"a node of an older release applies these declarations at once: {obstacle}")
+
+
+def _listed_names(file: ClusterFile, plan: Plan, after: Collection[str], changed: Collection[str]) -> set[str] | None:
+    """Return the declarations that the user means with this apply, or None for all. Only these are retried."""
+    if file.is_rollback:  # A version has all declarations of its time, but a rollback means only those that it changes.
+        return set(changed)
+    if file.prune:
+        return None
+    return set(after).difference(plan.kept.get(SECTION, ()))
+
+
+def _write_rollout(plan: Plan, rollout: Rollout) -> None:
+    """Add the operations that store a rollout. Raises TooLarge."""
     values = encode_rollout(rollout)
     if (size := len(values.get(CHANGES_KEY, ""))) > MAX_CHANGES_BYTES:
         message = f"the versions that nodes keep during the rollout take {size} bytes; the limit is {MAX_CHANGES_BYTES}"
         raise TooLarge(message, "let the present rollout complete first, or apply the file in parts")
-    plan.rely_on(stored, PROGRESS_KEY)
     plan.put |= values
     if CHANGES_KEY not in values:
         plan.delete.append(CHANGES_KEY)
+
+
+def _add_repeated_actions(plan: Plan, rollout: Rollout, nodes: Sequence[Node]) -> None:
+    """Add the effects that no preview shows: a node that has tried another version runs `on_change` in any case."""
     for name, change in rollout.changes.items():
-        for node in (node for node in nodes if node.id in change.doubtful and not change.parked):
-            plan.effects += [each for each in action_effects(node.name, wanted[name]) if each not in plan.effects]
-    state = describe_rollout(present, cluster.members, 0).state
-    unchanged = (rollout.changes.keys() & present.wanted.keys()) - changed.keys() - rollout.parked.keys()
-    if state in FAILED_STATES and (retried := sorted(set(map(source_name, unchanged)))):
-        others = f" and {len(retried) - 1} more" if retried[1:] else ""
+        if change.parked:
+            continue
+        for node in nodes:
+            if node.id in change.doubtful:
+                effects = action_effects(node.name, rollout.wanted[name])
+                plan.effects += [each for each in effects if each not in plan.effects]
+
+
+def _warn_about_retries(plan: Plan, names: Collection[str], state: str) -> None:
+    """Warn that the apply retries unchanged declarations of a rollout that is halted or stuck."""
+    retried = sorted(set(map(source_name, names)))
+    if retried:
+        others = f" and {len(retried) - 1} more" if len(retried) > 1 else ""
         plan.warnings.append(f"this also retries resources/{retried[0]}{others} of the {state} rollout")
-    if obstacle:
-        plan.warnings.append(f"a node of an older release applies these declarations at once: {obstacle}")
 
 
 async def _find_obstacle(bus: Client) -> str:

@@ -50,38 +50,56 @@ def find_mistakes(
     """Check the changed declarations, and the order of all."""
     for name in changed:
         declaration = declarations[name]
-        units = [
-            (("on_change", index), each.key)
-            for index, each in enumerate(declaration.on_change)
-            if each.cls == UNIT_CLASS
-        ]
-        own = [(("values",), str(declaration.values.get("Name")))] if declaration.cls == UNIT_CLASS else []
-        for place, unit in ((place, unit) for place, unit in [*own, *units] if unit.endswith(OTHER_UNIT_SUFFIXES)):
-            message = f"{unit} is not a service, socket, mount or timer, which are the units that covey manages"
-            yield Mistake((name, *place), message, f"if you mean a service of that name, write {unit}.service")
-        for node in declaration.per_node:
-            if node not in nodes:
-                yield Mistake((name, "per_node", node), f"there is no node named '{node}'", _suggest(node, nodes))
-            elif not declaration.concerns(node):
-                yield Mistake((name, "per_node", node), f"{node} is not among this entry's `nodes`", "add it there")
-        for index, trigger in enumerate(declaration.on_change):
-            path = (name, "on_change", index)
-            if not classes.get(trigger.cls):
-                message, hint = f"no online node has a class '{trigger.cls}'", "see `covey resource classes`"
-                yield Mistake((*path, "class"), message, hint, f"the class '{trigger.cls}'")
-            elif trigger in declaration.on_change[:index]:
-                yield Mistake(path, f"{trigger} is listed twice")
-            try:
-                for description in classes.get(trigger.cls, ()):
-                    _check_trigger(trigger, description)
-            except CoveyError as error:
-                yield Mistake(path, error.message, error.hint.removeprefix("nothing was run"))
+        yield from _check_unit_names(name, declaration)
+        yield from _check_per_node(name, declaration, nodes)
+        yield from _check_on_change(name, declaration, classes)
     yield from _check_order(declarations, classes)
+
+
+def _check_unit_names(name: str, declaration: Declaration) -> Iterator[Mistake]:
+    """Report the systemd units of a declaration and its actions that are of a kind that covey does not manage."""
+    units: dict[tuple[str | int, ...], str] = {}
+    if declaration.cls == UNIT_CLASS:
+        units[name, "values"] = str(declaration.values.get("Name"))
+    for index, trigger in enumerate(declaration.on_change):
+        if trigger.cls == UNIT_CLASS:
+            units[name, "on_change", index] = trigger.key
+    for path, unit in units.items():
+        if unit.endswith(OTHER_UNIT_SUFFIXES):
+            message = f"{unit} is not a service, socket, mount or timer, which are the units that covey manages"
+            yield Mistake(path, message, f"if you mean a service of that name, write {unit}.service")
+
+
+def _check_per_node(name: str, declaration: Declaration, nodes: Sequence[str]) -> Iterator[Mistake]:
+    for node in declaration.per_node:
+        if node not in nodes:
+            yield Mistake((name, "per_node", node), f"there is no node named '{node}'", _suggest(node, nodes))
+        elif not declaration.concerns(node):
+            yield Mistake((name, "per_node", node), f"{node} is not among this entry's `nodes`", "add it there")
+
+
+def _check_on_change(
+    name: str, declaration: Declaration, classes: Mapping[str, Sequence[ClassDescription]]
+) -> Iterator[Mistake]:
+    """Report the actions that are repeated, or that some version of their class could not run."""
+    for index, trigger in enumerate(declaration.on_change):
+        path = (name, "on_change", index)
+        if not classes.get(trigger.cls):
+            message = f"no online node has a class '{trigger.cls}'"
+            yield Mistake((*path, "class"), message, "see `covey resource classes`", f"the class '{trigger.cls}'")
+        elif trigger in declaration.on_change[:index]:
+            yield Mistake(path, f"{trigger} is listed twice")
+        try:
+            for description in classes.get(trigger.cls, ()):
+                _check_trigger(trigger, description)
+        except CoveyError as error:
+            yield Mistake(path, error.message, error.hint.removeprefix("nothing was run"))
 
 
 def _check_order(
     declarations: Mapping[str, Declaration], classes: Mapping[str, Sequence[ClassDescription]]
 ) -> Iterator[Mistake]:
+    """Report the names in `after` that are not declared, and a cycle."""
     for name, declaration in declarations.items():
         for index, other in enumerate(declaration.after):
             if other not in declarations:
@@ -90,7 +108,9 @@ def _check_order(
                 yield Mistake((name, "after", index), message, hint, f"the declaration '{other}'")
     depends = {cls: {other for each in variants for other in each.depends} for cls, variants in classes.items()}
     if cycle := find_cycle(declarations, depends):
-        name = next((name for name in cycle if set(declarations[name].after) & set(cycle)), cycle[0])
+        # The error is shown at an `after` that is part of the cycle, since that is what the user can change.
+        with_after = [name for name in cycle if set(declarations[name].after) & set(cycle)]
+        name = with_after[0] if with_after else cycle[0]
         message = f"these declarations wait for each other: {' -> '.join([*cycle, cycle[0]])}"
         yield Mistake((name, "after"), message, "a declaration also follows those of the classes in its `depends`")
 

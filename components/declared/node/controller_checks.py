@@ -13,10 +13,9 @@ from ....bus.rpc.client import Client
 from ....controllers.runtime.interface import call_controller
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.key_notation import UNIT_CLASS, key_text
-from ....controllers.schema.queries import AssignedResource
 from ....errors import CoveyError, Failed, Gone
 from ...interfaces.resources import DeclaredChange
-from ..model.declaration import Declaration, Target, interpret, split_by_node
+from ..model.declaration import Declaration, Target, interpret
 from .reports import MAX_NODE_DIFF_LINES
 
 TIMEOUT_SECONDS = 10.0
@@ -54,18 +53,6 @@ async def is_unremovable(bus: Client, description: ClassDescription | None) -> b
     return False
 
 
-async def find_rejections(
-    bus: Client, description: ClassDescription, declarations: Mapping[str, Declaration]
-) -> list[tuple[str, str]]:
-    """Return names with a validator's messages. A controller that does not respond rejects nothing yet."""
-    with suppress(CoveyError):
-        candidates = await asyncio.to_thread(list_candidates, description, declarations)
-        controller = call_controller(bus, service=f"controller.{description.controller}", timeout=TIMEOUT_SECONDS)
-        messages = await controller.validate(cls=description.name, items=[item for _, item in candidates])
-        return [(name, message) for (name, _), message in zip(candidates, messages, strict=True)]
-    return []
-
-
 async def preview_template(bus: Client, cls: ClassDescription, name: str, declaration: Declaration) -> DeclaredChange:
     """Return a row with the diff from this host's file to what a template renders, or with why that fails."""
     controller = call_controller(bus, service=f"controller.{cls.controller}", timeout=TIMEOUT_SECONDS)
@@ -84,17 +71,3 @@ async def preview_template(bus: Client, cls: ClassDescription, name: str, declar
 def _unset(cls: ClassDescription) -> dict[str, Any]:
     """The controller remembers what was last set, such as `Type: absent`, which must not mix with a target's values."""
     return {attribute.name: None for attribute in cls.attributes if attribute.writable and attribute.optional}
-
-
-def list_candidates(
-    description: ClassDescription, declarations: Mapping[str, Declaration]
-) -> list[tuple[str, AssignedResource]]:
-    """Return what a validator gets for some declarations, each with the declaration's name."""
-    candidates = []
-    for name, declaration in declarations.items():
-        # The common values alone may be incomplete if there are overrides, so they count only on a listed node.
-        for part in split_by_node(declaration, ()).values():
-            with suppress(CoveyError):
-                target = interpret(description, part.values)
-                candidates.append((name, AssignedResource(target.key, target.values)))
-    return candidates

@@ -34,7 +34,7 @@ from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored, revision_of
 from ..model.declaration import FEATURE, SECTION
-from .content_values import TOO_LARGE, Resolved, list_places, resolve_contents, warn_about_secrets
+from .content_values import TOO_LARGE, Place, Resolved, list_places, resolve_contents, warn_about_secrets
 
 DATA_PREFIX = CONTENT_PREFIX + "data/"
 """The bytes of each reference, in base64. Only components can write here."""
@@ -82,11 +82,17 @@ class ContentStore:
         for data in contents:
             if len(data) > MAX_CONTENT_BYTES:
                 raise TooLarge(f"a content {TOO_LARGE}")
-            self._unstage([reference := content_reference(data)])
+            reference = content_reference(data)
+            self._unstage([reference])  # A content that is staged again becomes the newest.
             self._staged[reference] = data
             self._staged_bytes += max(len(data), MIN_STAGED_BYTES)
             while self._staged_bytes > 2 * MAX_STAGED_BYTES:
-                self._unstage([next(iter(self._staged))])
+                oldest = next(iter(self._staged))
+                self._unstage([oldest])
+        self._postpone_expiry()
+
+    def _postpone_expiry(self) -> None:
+        """Keep all staged contents for another `STAGING_SECONDS`."""
         if self._expiry is not None:
             self._expiry.cancel()
         self._expiry = asyncio.get_running_loop().call_later(STAGING_SECONDS, self._unstage, list(self._staged))
@@ -94,22 +100,15 @@ class ContentStore:
     async def missing(self, references: Sequence[str]) -> list[str]:
         """Return the references that are neither stored nor staged, and keep the staged ones for longer."""
         stored = await self._read_sizes()
-        self.stage(())
+        self._postpone_expiry()
         return [reference for reference in references if reference not in stored and reference not in self._staged]
 
     async def resolve(
         self, file: ClusterFile, entries: Mapping[str, Any], stored: Mapping[str, Any]
     ) -> tuple[Resolved, Plan]:
         """Give a file's entries references, and return the part of the plan that makes their contents available."""
-        classes: dict[str, ClassDescription] = {}
-        needed = {entry["class"] for name, entry in entries.items() if entry != stored.get(name)}
-        if needed - {*file.classes, *self._variants.table.variants()}:
-            await self._variants.wait_for_reports()
-        for cls in needed:
-            if planned := file.classes.get(cls):
-                classes[cls] = from_wire(planned.description)
-            elif cls in self._variants.table.variants() and (variants := await self._variants.fetch_variants(cls)):
-                classes[cls] = variants[0][0]
+        changed_classes = {entry["class"] for name, entry in entries.items() if entry != stored.get(name)}
+        classes = await self._describe_classes(file, changed_classes)
         resolved = await asyncio.to_thread(resolve_contents, entries, classes, file.sources, stored)
         if not resolved.places:
             return resolved, Plan()
@@ -130,6 +129,18 @@ class ContentStore:
         resolved.problems += warn_about_secrets(resolved, file.sources)
         return resolved, plan
 
+    async def _describe_classes(self, file: ClusterFile, names: set[str]) -> dict[str, ClassDescription]:
+        """Return one description of each of these classes that the file's controller settings or some node has."""
+        if names - {*file.classes, *self._variants.table.variants()}:
+            await self._variants.wait_for_reports()
+        classes = {}
+        for cls in names:
+            if planned := file.classes.get(cls):
+                classes[cls] = from_wire(planned.description)
+            elif cls in self._variants.table.variants() and (variants := await self._variants.fetch_variants(cls)):
+                classes[cls] = variants[0].description
+        return classes
+
     async def commit(self, references: Sequence[str]) -> None:
         """Write staged contents, each in a transaction of its own. Raises CoveyError, such as QuotaExceeded."""
         try:
@@ -140,6 +151,7 @@ class ContentStore:
             raise QuotaExceeded(message, error.hint, **error.details) from None
 
     def _split_writes(self, references: Sequence[str]) -> Iterator[list[str]]:
+        """Yield the references in batches that may be written at once."""
         batch: list[str] = []
         batch_bytes = 0
         for reference in references:
@@ -160,13 +172,11 @@ class ContentStore:
         for change in shown:
             if change.section != SECTION or change.action == "delete":
                 continue
-            before, after = {change.name: change.before}, {change.name: change.after}
-            places = [place for place in list_places(before) if place.value != place.find_in(after)]
-            places += [place for place in list_places(after) if place.value != place.find_in(before)]
-            places = [place for place in places if is_content_reference(place.value) and place.value in sizes]
+            places = [place for place in _changed_references(change) if place.value in sizes]
             needed = sum(sizes[place.value] for place in places)
             fits = needed <= remaining
-            remaining -= needed if fits else 0
+            if fits:
+                remaining -= needed
             for place in places:
                 text = await self._read_text(place.value) if fits else None
                 summary = f"{place.value} ({sizes[place.value]} bytes)"
@@ -204,6 +214,7 @@ class ContentStore:
                 self._prefetched.pop(reference, None)
 
     def _on_read_done(self, reference: str, read: asyncio.Task[bytes]) -> None:
+        """Forget a failed read at once. Keep a result for a while, in case its caller has timed out and tries again."""
         if read.cancelled() or read.exception():
             self._reads.pop(reference, None)
         else:
@@ -230,6 +241,15 @@ class ContentStore:
         for reference in references:
             if (data := self._staged.pop(reference, None)) is not None:
                 self._staged_bytes -= max(len(data), MIN_STAGED_BYTES)
+
+
+def _changed_references(change: Change) -> list[Place]:
+    """Return the places, before and after a change, that have a reference which the other side does not have."""
+    before = {change.name: change.before}
+    after = {change.name: change.after}
+    places = [place for place in list_places(before) if place.value != place.find_in(after)]
+    places += [place for place in list_places(after) if place.value != place.find_in(before)]
+    return [place for place in places if is_content_reference(place.value)]
 
 
 async def read_content(bus: Client, reference: str) -> bytes:

@@ -1,4 +1,8 @@
-"""Turns the text and the sources in the entries of a cluster file into references to contents. Pure: no I/O."""
+"""Turns the text and the sources in the entries of a cluster file into references to contents. Pure: no I/O.
+
+A *content* is the bytes of a value of `type: content`, such as a file's. A declaration has only its *reference*,
+`sha256:HEX`. A cluster file gives it as text, as a reference, or as a *source*: a file that the client has read.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +46,10 @@ class Place(NamedTuple):
     @property
     def source(self) -> str | None:
         """The path, if the value has the form `{source: PATH}`."""
-        is_source = isinstance(self.value, dict) and list(self.value) == ["source"]
-        return self.value["source"] if is_source and isinstance(self.value["source"], str) else None
+        if not isinstance(self.value, dict) or list(self.value) != ["source"]:
+            return None
+        path = self.value["source"]
+        return path if isinstance(path, str) else None
 
     def find_in(self, entries: Mapping[str, Any]) -> Any:
         """Return the value at the same place of other entries, or None."""
@@ -65,10 +71,13 @@ def list_places(entries: Mapping[str, Any]) -> Iterator[Place]:
 
 
 def _holders(entry: Any) -> dict[str, dict[str, Any]]:
+    """Return the mappings in which an entry has attributes: by node from `per_node`, and `values` under ""."""
     if not isinstance(entry, dict):
         return {}
-    per_node = entry["per_node"] if isinstance(entry.get("per_node"), dict) else {}
-    return {node: values for node, values in ({"": entry.get("values")} | per_node).items() if isinstance(values, dict)}
+    holders = {"": entry.get("values")}
+    if isinstance(entry.get("per_node"), dict):
+        holders |= entry["per_node"]
+    return {node: values for node, values in holders.items() if isinstance(values, dict)}
 
 
 def attribute_type(description: ClassDescription | None, name: str) -> str:
@@ -103,21 +112,25 @@ def resolve_contents(
         if place.value is None or type_name not in ("content", ""):
             continue
         given = _read_value(place, sources)
-        if not type_name and (given.problem or given.reference != place.find_in(stored)):
+        is_stored_content = not given.problem and given.reference == place.find_in(stored)
+        if not type_name and not is_stored_content:
             continue
         if given.problem:
             result.problems.append(place.problem(f"{place.attribute}: {given.problem}"))
-        elif isinstance(place.value, str) and place.value != given.reference:
+            # A valid placeholder keeps the check of the values from reporting the same problem again.
+            place.holder[place.attribute] = given.reference or content_reference(b"")
+            continue
+        is_inline_text = isinstance(place.value, str) and place.value != given.reference
+        if is_inline_text:
             result.texts[given.reference] = place.value.encode()
-        # A valid placeholder keeps the check of the values from reporting the same problem again.
         place.holder[place.attribute] = given.reference or content_reference(b"")
-        if not given.problem:
-            result.places.append(place)
+        result.places.append(place)
     result.places = [place for place in result.places if result.entries[place.name] != stored.get(place.name)]
     return result
 
 
 def _read_value(place: Place, sources: Mapping[str, ContentSource]) -> ContentSource:
+    """Return the reference of the content at a place, or the problem with it."""
     if place.source is not None:
         return sources.get(place.source, ContentSource(problem="only `covey cluster apply` reads a source"))
     if not isinstance(place.value, str):
@@ -141,7 +154,7 @@ def warn_about_secrets(resolved: Resolved, sources: Mapping[str, ContentSource])
             reason = "it holds a private key"
         elif any(has_reference(list(holder.values())) for holder in holders):
             continue  # The entry takes its secrets from files on the nodes, which explains a strict mode.
-        elif any(_MODE_PATTERN.fullmatch(mode) and not int(mode, 8) & _READABLE_BY_OTHERS for mode in modes):
+        elif any(map(_is_private_mode, modes)):
             reason = "its Mode suggests a secret"
         elif place.value in private:
             reason = "its source is not readable by other users"
@@ -149,3 +162,8 @@ def warn_about_secrets(resolved: Resolved, sources: Mapping[str, ContentSource])
             continue
         message = f"every local user of every node can read the {place.attribute} of {place.name}, but {reason}"
         yield place.problem(message, "keep a secret in a file on each node, and write {file: PATH}", "warning")
+
+
+def _is_private_mode(mode: str) -> bool:
+    """Return whether a text is an octal mode that does not let other users read."""
+    return bool(_MODE_PATTERN.fullmatch(mode)) and not int(mode, 8) & _READABLE_BY_OTHERS

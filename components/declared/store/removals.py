@@ -39,24 +39,32 @@ async def give_up_removal(bus: Client, cls: str, key: str, of_node: int | None) 
     """Drop the pending removal of a resource, on one node or on all. Raises ResourceNotFound."""
 
     def is_meant(item: Removal, node: int) -> bool:
-        is_named = item.cls == cls and names_resource(key, resource_id(node, item.values), item.values)
-        return (is_named or item.resource == (cls, key)) and of_node in (None, node)
+        if item.cls != cls or of_node not in (None, node):
+            return False
+        return item.key == key or names_resource(key, resource_id(node, item.values), item.values)
 
     stored, _ = await read_removals(bus)
-    if not (nodes := sorted({node for item in stored.items for node in item.nodes if is_meant(item, node)})):
+    nodes = sorted({node for item in stored.items for node in item.nodes if is_meant(item, node)})
+    if not nodes:
         raise ResourceNotFound(f"no removal of {cls} '{key}' is pending", "`covey cluster drift` lists those that are")
     await drop_removals(bus, is_meant)
     return KeptResource(cls, key, nodes)
 
 
 async def take_back_removals(bus: Client, version: int, plan: bool) -> list[str]:
-    """Cancel the removals that a rollback takes back although it changes no declaration. Return the warnings."""
-    if not (stored := (await read_removals(bus))[0]).items:
+    """Cancel the removals that a rollback takes back although it changes no declaration.
+
+    Return the warnings about them. With `plan`, nothing is cancelled.
+    """
+    stored, _ = await read_removals(bus)
+    if not stored.items:
         return []
     unfinished = set((await call_resources(bus).rollout_status()).unfinished or ())
     warnings = stored.describe_taken_back(version, unfinished)
-    if warnings and not plan:
-        await drop_removals(bus, lambda item, _: item.is_taken_back(version, unfinished))
-        if unfinished <= {item.name for item in stored.items if item.is_taken_back(version, unfinished)}:
-            await call_resources(bus).rollout_retry()  # This ends the halt, since nothing is left to try.
+    if plan or not warnings:
+        return warnings
+    await drop_removals(bus, lambda item, _: item.is_taken_back(version, unfinished))
+    taken_back = {item.name for item in stored.items if item.is_taken_back(version, unfinished)}
+    if unfinished <= taken_back:
+        await call_resources(bus).rollout_retry()  # This ends the halt, since nothing is left to try.
     return warnings

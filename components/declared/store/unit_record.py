@@ -26,18 +26,24 @@ class UnitRecord:
     ) -> Units:
         """Return the units of these values. Raises CoveyError.
 
-        An older release has recorded none. With `complete`, they are taken from the oldest version of the class.
+        An older release has recorded none. With `complete`, the missing ones are recorded now.
         """
-        cls, key = description.name, UNITS_PREFIX + description.name
+        cls = description.name
         needed = units_in_use([description], all_values).keys()
         while not needed <= self._known.setdefault(cls, {}).keys():
             stored = await read_stored(self._bus, UNITS_PREFIX)
             self._known[cls] = stored.values.get(cls, {})
             if needed <= self._known[cls].keys() or not complete:
                 break
-            await self._variants.wait_for_reports()
-            variants = [variant.description for variant in await self._variants.fetch_variants(cls)]
-            units = units_in_use([*variants, description], all_values) | self._known[cls]
-            compare = (Comparison(key, stored.revisions.get(cls, 0)),)
-            await call_registry(self._bus).txn(compare=compare, then=(Operation("put", key, units),))
+            await self._record_missing(description, all_values, stored.revisions.get(cls, 0))
         return self._known[cls]
+
+    async def _record_missing(
+        self, description: ClassDescription, all_values: Sequence[Mapping[str, Any]], revision: int
+    ) -> None:
+        """Add the units of the oldest version of the class to its record, unless another node has been faster."""
+        await self._variants.wait_for_reports()
+        versions = [variant.description for variant in await self._variants.fetch_variants(description.name)]
+        units = units_in_use([*versions, description], all_values) | self._known[description.name]
+        key = UNITS_PREFIX + description.name
+        await call_registry(self._bus).txn(compare=(Comparison(key, revision),), then=(Operation("put", key, units),))

@@ -1,0 +1,119 @@
+"""Checks the section against the running cluster: its limits, its releases, its classes and their validators."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....controllers.schema.classes import from_wire
+from ....errors import Refused
+from ...client.features import require_feature
+from ...resources.change_roles import requires_admin
+from ...resources.rpc.class_variants import ClassVariants
+from ...sections.plan import ClusterFile
+from ...sections.section import excuse_missing
+from ..model.declaration import CHECKS_FEATURE, FEATURE, MAX_DECLARATIONS, MAX_SECTION_BYTES, SECTION
+from .ansible_variables import has_syntax
+from .parsing import Entries, as_declarations, problem_at
+from .resource_checks import NO_CLASS, ClassVersion, find_problems
+from .validation import classes_to_know
+from .validators import run_validator
+
+if TYPE_CHECKING:
+    from ....config.loading.error_locator import Problem
+
+_Classes = Mapping[str, Sequence[ClassVersion]]
+
+
+class ClusterCheck:
+    """The check of one file. `entries` are all declarations after the apply, of which it has `changed` some."""
+
+    def __init__(
+        self, bus: Client, variants: ClassVariants, file: ClusterFile, entries: Entries, changed: Sequence[str]
+    ) -> None:
+        self._bus = bus
+        self._variants = variants
+        self._file = file
+        self._entries = entries
+        self._declarations = as_declarations(entries)
+        self._changed = changed
+
+    async def run(self, nodes: Mapping[str, int], former_nodes: Collection[str]) -> list[Problem]:
+        """Return the errors and warnings. `nodes` has the numbers by name. `former_nodes` may be named too."""
+        if refusal := self._check_limits() or await self._check_features():
+            return [refusal]
+        classes = await self._fetch_classes(nodes)
+        known = [*self._variants.table.variants(), *self._file.classes]
+        found = find_problems(self._declarations, self._changed, classes, known, [*nodes, *former_nodes])
+        problems = await self._explain_missing_classes(await asyncio.to_thread(list, found))
+        for cls in sorted(classes):
+            if not any(problem.severity == "error" for problem in problems):
+                problems += await self._validate(cls, classes[cls])
+        return problems
+
+    def _check_limits(self) -> Problem | None:
+        if (count := len(self._entries)) > MAX_DECLARATIONS:
+            return problem_at((), f"there would be {count} declarations; the limit is {MAX_DECLARATIONS}")
+        if (size := len(msgspec.json.encode(self._entries))) > MAX_SECTION_BYTES:
+            return problem_at((), f"the declarations would take {size} bytes; the limit is {MAX_SECTION_BYTES}")
+        return None
+
+    async def _check_features(self) -> Problem | None:
+        """Refuse what a node of an older release would ignore."""
+        for feature, subject, path in self._needed_features():
+            try:
+                await require_feature(self._bus, feature, subject)
+            except Refused as error:
+                return problem_at(path, error.message, error.hint)
+        return None
+
+    def _needed_features(self) -> Iterator[tuple[str, str, Sequence[str]]]:
+        """Yield each feature that the file needs, what needs it, and the path of the first such entry."""
+        yield SECTION, f"the section `{SECTION}`", ()
+        if names := [name for name in self._changed if self._declarations[name].needs_rollouts]:
+            yield FEATURE, "using `rollout`, `per_node`, `after` or `on_change`", names[:1]
+        if names := [name for name in self._changed if has_syntax(self._entries[name])]:
+            yield CHECKS_FEATURE, "`Syntax`", names[:1]
+
+    async def _fetch_classes(self, nodes: Mapping[str, int]) -> _Classes:
+        """Return the classes that the check needs, as they will be once the file's controller settings apply."""
+        names = {number: name for name, number in nodes.items()}
+        classes = {}
+        for cls in classes_to_know(self._declarations, self._changed):
+            if planned := self._file.classes.get(cls):
+                classes[cls] = [ClassVersion(from_wire(planned.description), set(nodes))]
+            elif cls in self._variants.table.variants():
+                classes[cls] = [
+                    ClassVersion(description, {names[number] for number in numbers if number in names})
+                    for description, numbers in await self._variants.fetch_variants(cls)
+                ]
+        return classes
+
+    async def _explain_missing_classes(self, problems: list[Problem]) -> list[Problem]:
+        """Add to each error about a missing class what may have caused it: failed or untried controllers."""
+        if not any(problem.message.startswith(NO_CLASS) for problem in problems):
+            return problems
+        failures = await self._variants.describe_failed_controllers()
+        explained = []
+        for problem in problems:
+            if problem.message.startswith(NO_CLASS):
+                if failures:
+                    problem = problem._replace(hint=f"{failures}\nif it is another class, {problem.hint}")
+                problem = excuse_missing(self._file, problem)
+            explained.append(problem)
+        return explained
+
+    async def _validate(self, cls: str, versions: Sequence[ClassVersion]) -> list[Problem]:
+        """Have the changed declarations of a class checked by its controller's validator."""
+        if not versions or cls in self._file.classes:  # A running controller lacks the settings of this file.
+            return []
+        # A validator runs as the daemon's user, so it gets only what the caller could also define.
+        if self._file.role < Role.ADMIN and any(requires_admin(each.description) for each in versions):
+            return []
+        changed = {name: self._declarations[name] for name in self._changed if self._declarations[name].cls == cls}
+        return await run_validator(self._bus, versions[0].description, changed)

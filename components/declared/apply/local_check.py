@@ -1,0 +1,69 @@
+"""Checks the section without a cluster, for `covey cluster check`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING
+
+from ....controllers.schema.classes import ClassDescription, from_wire
+from ....controllers.schema.queries import AssignedResource
+from ....controllers.schema.values import octal_warnings
+from ...sections.plan import ClusterFile
+from ...sections.section import unverified
+from ..model.declaration import SECTION, Declaration
+from ..store.content_values import list_places, resolve_contents, warn_about_secrets
+from .parsing import Entries, as_declarations, parse_section
+from .resource_checks import ClassVersion, find_problems
+from .validators import as_problems, list_candidates
+
+if TYPE_CHECKING:
+    from ....config.loading.error_locator import Problem
+    from ....config.loading.findings import Finding
+
+Validate = Callable[[ClassDescription, list[AssignedResource], Mapping[str, bytes]], list[str]]
+"""Returns a validator's message for each resource, given the contents by reference."""
+
+
+def check_declarations(file: ClusterFile, contents: Mapping[str, bytes], validate: Validate) -> list[Finding]:
+    """Validate the section with the classes in `file.classes`. The nodes that it names are taken to exist."""
+    parsed, entries = parse_section(file)
+    descriptions = {cls: from_wire(planned.description) for cls, planned in file.classes.items()}
+    resolved = resolve_contents(entries, descriptions, file.sources, {})
+    declarations = as_declarations(resolved.entries)
+    problems = [
+        *resolved.problems,
+        *warn_about_secrets(resolved, file.sources),
+        *_check_against_classes(declarations, descriptions),
+        *_warn_about_octal_numbers(entries, descriptions),
+    ]
+    # The second part of a path is the name of its declaration.
+    invalid = {each.path[1] for each in problems if each.severity == "error" and len(each.path) > 1}
+    for cls, description in descriptions.items():
+        valid = {name: each for name, each in declarations.items() if each.cls == cls and name not in invalid}
+        if candidates := list_candidates(description, valid):
+            messages = validate(description, [each.resource for each in candidates], {**contents, **resolved.texts})
+            problems += as_problems(candidates, messages, declarations)
+    return parsed.findings(problems)
+
+
+def _check_against_classes(
+    declarations: Mapping[str, Declaration], descriptions: Mapping[str, ClassDescription]
+) -> Iterator[Problem]:
+    """Check all declarations. A class that is not installed here is only a warning, since the cluster may have it."""
+    nodes = {node for each in declarations.values() for node in (*each.nodes, *each.per_node)} - {"all"}
+    classes = {cls: [ClassVersion(description, nodes)] for cls, description in descriptions.items()}
+    unknown = {(SECTION, name, "class"): each.cls for name, each in declarations.items() if each.cls not in classes}
+    names = list(declarations)
+    for problem in find_problems(declarations, names, classes, list(classes), sorted(nodes), is_local=True):
+        if problem.path in unknown:
+            yield unverified(problem.path, f"the class '{unknown[problem.path]}'", problem.hint)
+        else:
+            yield problem
+
+
+def _warn_about_octal_numbers(entries: Entries, descriptions: Mapping[str, ClassDescription]) -> Iterator[Problem]:
+    for place in list_places(entries):
+        if description := descriptions.get(place.cls):
+            field = description.attribute(description.current_name(place.attribute))
+            for warning in octal_warnings(place.value, field):
+                yield place.problem(warning, severity="warning")

@@ -1,0 +1,211 @@
+"""Asks each node what an apply would make it do, and merges the responses into the rows of the plan.
+
+A *row* is about one resource. Its action is `define`, `set`, `skip`, `release` or `unknown`, as in `NodeChange`, or
+`missing` for a resource that `on_change` names and that does not exist.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from ....bus.messages import Role
+from ....bus.rpc.client import Client
+from ....bus.rpc.interface import Interface
+from ....errors import CoveyError, NoVerb, Timeout
+from ...interfaces.cluster_file import NODE_IS_OFFLINE, Change, NodeChange
+from ...interfaces.resources import DeclaredChange
+from ...resources.messages import SERVICE
+from ...sections.plan import ClusterFile
+from ..model.declaration import FILE_CLASS, SECTION, Declaration
+from ..store.content_store import ContentStore
+from .parsing import as_declarations
+from .removal_plan import Classes, declared_resources
+
+PREVIEW_TIMEOUT_SECONDS = 10.0
+"""How long a node may take to tell what it would change."""
+
+MAX_RENDERED_DIFFS = 20
+"""The templates of each node for which a plan shows the difference."""
+
+_Declarations = dict[str, Declaration]
+
+
+class _PeerMethods(Protocol):
+    async def declared_preview(
+        self, *, before: dict[str, Declaration], after: dict[str, Declaration]
+    ) -> list[DeclaredChange]: ...
+    async def declared_diffs(self, *, after: dict[str, Declaration], contents: list[bytes]) -> list[DeclaredChange]: ...
+    async def declared_start_over(self) -> None: ...
+
+
+call_peer = Interface(SERVICE, _PeerMethods)
+"""Calls this package on another node."""
+
+
+class NodePreview:
+    """The preview of one apply, which makes `changes` and leaves the declarations `after`."""
+
+    def __init__(
+        self,
+        bus: Client,
+        contents: ContentStore,
+        file: ClusterFile,
+        changes: Sequence[Change],
+        after: Mapping[str, Declaration],
+        classes: Classes,
+    ) -> None:
+        self.warnings: list[str] = []
+        self._bus = bus
+        self._contents = contents
+        self._file = file
+        self._changed = {change.name for change in changes}
+        self._replaced = as_declarations({change.name: change.before for change in changes if change.before})
+        """The previous versions of the declarations that the apply changes or drops."""
+        self._after = after
+        self._classes = classes
+
+    async def run(self, nodes: Mapping[str, int], online: Collection[int]) -> list[NodeChange]:
+        """Return the rows of all nodes, with equal ones merged, and fill `warnings`."""
+        requests = [self._rows_of(node, number, number in online) for node, number in nodes.items()]
+        rows_by_node = dict(zip(nodes, await asyncio.gather(*requests), strict=True))
+        for node, rows in rows_by_node.items():
+            self._warn_about_failed_definitions(node, rows)
+        merged = _merge_rows(rows_by_node)
+        if self._file.is_rollback:
+            self._warn_about_adopted_files(merged)
+        return merged
+
+    async def _rows_of(self, node: str, number: int, is_online: bool) -> list[DeclaredChange]:
+        """Return the rows of one node, or rows that say why it cannot be asked."""
+        old = _concerning(node, self._replaced)
+        new = _concerning(node, self._after)
+        if not old and not new:
+            return []
+        if not is_online:
+            return self._with_changed_controllers({}, self._offline_rows(node, old, new))
+        try:
+            peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+            rows = await peer.declared_preview(before=old, after=new)
+            if self._file.role >= Role.ADMIN:  # Only an admin may see what is on a host.
+                rows = await self._with_diffs(node, number, new, rows)
+        except CoveyError as error:
+            return self._unknown_rows(old | new, f"the node did not respond: {error.message}")
+        return self._with_changed_controllers(new, rows)
+
+    def _unknown_rows(self, declarations: _Declarations, note: str) -> list[DeclaredChange]:
+        """Return a row `unknown` for each of the declarations that the apply changes."""
+        return [_unknown_row(name, each, note) for name, each in declarations.items() if name in self._changed]
+
+    def _offline_rows(self, node: str, old: _Declarations, new: _Declarations) -> list[DeclaredChange]:
+        """Return the rows of a node that cannot be asked. The declarations tell which resources it releases."""
+        earlier = declared_resources(old, self._classes, node)
+        later = declared_resources(new, self._classes, node) if earlier else {}
+        rows = [
+            DeclaredChange(earlier[cls, key].name, cls, key, "release", "", is_adopted=True)
+            for cls, key in sorted(earlier.keys() - later.keys())
+        ]
+        rows += self._unknown_rows(new, NODE_IS_OFFLINE)
+        unidentified = old.keys() - {each.name for each in earlier.values()}
+        rows += [_unknown_row(name, old[name], "no online node has its class") for name in sorted(unidentified)]
+        return rows
+
+    def _with_changed_controllers(self, new: _Declarations, rows: list[DeclaredChange]) -> list[DeclaredChange]:
+        """Correct a node's rows for the classes whose controllers this file changes. They describe the old settings."""
+        changed_classes = (*self._file.classes, *self._file.removed_classes)
+        unpredictable = {name: each for name, each in new.items() if each.cls in self._file.classes}
+        corrected = []
+        for row in rows:
+            if row.action == "release" and row.cls in changed_classes:
+                # With the new settings, the same key may name another resource, such as one on another server.
+                corrected.append(replace(row, note="the settings of its controller change too"))
+            elif row.action == "release" or row.name not in unpredictable:
+                corrected.append(row)
+        note = "this file changes its controller, and the node applies it after the next discovery"
+        return corrected + [_unknown_row(name, each, note) for name, each in unpredictable.items()]
+
+    async def _with_diffs(
+        self, node: str, number: int, declarations: _Declarations, rows: list[DeclaredChange]
+    ) -> list[DeclaredChange]:
+        """Add to a node's rows what its templates would change.
+
+        This takes a second request, which carries the templates, since the node lacks one that is not stored yet.
+        """
+        differing = [row.name for row in rows if row.action in ("define", "set", "skip", "unknown")]
+        # A change that only drops `Variables` or `Syntax` has no row yet, since no declared value differs.
+        rowless = sorted(self._changed - {row.name for row in rows})
+        templates = _templates_among([*differing, *rowless], declarations, node)
+        rendered = await self._render(number, dict(list(templates.items())[:MAX_RENDERED_DIFFS]))
+        completed = [_with_diff(row, rendered.get(row.name)) for row in rows]
+        return completed + [rendered[name] for name in rowless if name in rendered]
+
+    async def _render(self, number: int, templates: _Declarations) -> dict[str, DeclaredChange]:
+        """Return a row for each template that would change its file on a node, or that would fail there."""
+        if not templates:
+            return {}
+        with suppress(NoVerb, Timeout):  # An older or a slow node's rows stay as they are.
+            contents = [await self._contents.read(each.values["Template"]) for each in templates.values()]
+            peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+            rows = await peer.declared_diffs(after=templates, contents=contents)
+            return {row.name: row for row in rows if row.diffs or row.note}
+        return {}
+
+    def _warn_about_failed_definitions(self, node: str, rows: Sequence[DeclaredChange]) -> None:
+        """Warn about each resource that a failed change has defined, and that the apply leaves behind."""
+        for row in rows:
+            if row.is_failed and (row.cls, row.key, node) not in self._file.undefine:
+                resource = f"{row.cls} {row.key}"
+                self.warnings.append(
+                    f"the failed resources/{row.name} has defined {resource} on {node}, which stays in effect "
+                    f"unless you use --undefine, or run `covey resource undefine {resource} --node {node}`"
+                )
+
+    def _warn_about_adopted_files(self, rows: Sequence[NodeChange]) -> None:
+        """Warn about each file that a rollback releases without giving its original back."""
+        for row in rows:
+            is_given_back = (row.cls, row.key, row.nodes[0]) in self._file.undefine
+            if row.is_adopted and row.cls == FILE_CLASS and not is_given_back:
+                self.warnings.append(
+                    f"File {row.key} stays as it is; with --undefine, covey gives back what it has found"
+                )
+
+
+def _merge_rows(rows_by_node: Mapping[str, Sequence[DeclaredChange]]) -> list[NodeChange]:
+    """Return each distinct row once, with the nodes that have it, in the order of the declarations' names."""
+    merged: dict[tuple[str, ...], NodeChange] = {}
+    for node, rows in rows_by_node.items():
+        for row in rows:
+            identity = (row.name, row.action, row.cls, row.key, row.note, repr(row.diffs), repr(row.is_adopted))
+            if identity not in merged:
+                merged[identity] = NodeChange(
+                    SECTION, row.name, [], row.cls, row.key, row.action, row.note, row.diffs, row.is_adopted
+                )
+            merged[identity].nodes.append(node)
+    return [merged[identity] for identity in sorted(merged)]
+
+
+def _concerning(node: str, declarations: Mapping[str, Declaration]) -> _Declarations:
+    return {name: each for name, each in declarations.items() if each.concerns(node)}
+
+
+def _unknown_row(name: str, declaration: Declaration, note: str) -> DeclaredChange:
+    return DeclaredChange(name, declaration.cls, "", "unknown", note)
+
+
+def _templates_among(names: Sequence[str], declarations: _Declarations, node: str) -> _Declarations:
+    """Return those of the named declarations that have a template on a node, with that node's own values."""
+    own = {name: declarations[name].for_node(node) for name in names if name in declarations}
+    return {name: each for name, each in own.items() if each.cls == FILE_CLASS and each.values.get("Template")}
+
+
+def _with_diff(row: DeclaredChange, rendered: DeclaredChange | None) -> DeclaredChange:
+    """Return a row with what the rendering of its template has shown."""
+    if rendered is None or row.action == "release":
+        return row
+    if row.action == "unknown":  # The node did not have the template yet.
+        return rendered
+    return replace(row, note=rendered.note or row.note, diffs=rendered.diffs)

@@ -1,0 +1,51 @@
+"""Reads the section `resources` of a cluster file, and places problems in it.
+
+The parser is imported only when it is needed, because most nodes never plan a file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ...sections.plan import ClusterFile
+from ..model.declaration import SECTION, Declaration
+from .ansible_variables import read_as_ansible
+
+if TYPE_CHECKING:
+    from ....config.cluster_file import Sections
+    from ....config.loading.error_locator import Problem
+
+Entries = Mapping[str, Any]
+"""Declarations as plain data, by name. A file and the registry have them in this form."""
+
+
+def parse_section(file: ClusterFile) -> tuple[Sections, dict[str, Any]]:
+    """Return the parsed section, and its valid entries."""
+    from ....config.cluster_file import Sections
+    from ....config.declared_resources import DeclarationEntry
+
+    parsed = Sections(file.text, file.name, {SECTION: DeclarationEntry})
+    models = parsed.entries[SECTION]
+    entries = {name: model.model_dump(by_alias=True, exclude_defaults=True) for name, model in models.items()}
+    read_as_ansible(file.text, entries)
+    return parsed, entries
+
+
+def as_declarations(entries: Entries) -> dict[str, Declaration]:
+    """Convert valid entries into declarations."""
+    return msgspec.convert(entries, dict[str, Declaration])
+
+
+def problem_at(path: Sequence[Any], message: str, hint: str = "") -> Problem:
+    """Return an error at a path within the section."""
+    from ....config.loading.error_locator import Problem
+
+    return Problem((SECTION, *path), "refused", message, hint)
+
+
+def warning_at(path: Sequence[Any], message: str) -> Problem:
+    """Return a warning at a path within the section."""
+    return problem_at(path, message)._replace(severity="warning")
