@@ -12,6 +12,8 @@ from typing import Annotated, Any
 
 import msgspec
 
+from ..errors import ConnectionLost, CoveyError, WrongCluster
+
 PROTOCOL = 2
 """First byte of every header. Messages of other versions are counted and dropped."""
 
@@ -144,6 +146,20 @@ class NodeInfo(msgspec.Struct, frozen=True):
     cluster_name: str = ""
     boot_id: str = ""
 
+    def describe_cluster(self) -> str:
+        """Return the cluster's name and id, for a message."""
+        return f"{self.cluster_name} ({self.cluster_id})" if self.cluster_id else "no cluster"
+
+
+def suspension_error(bound_to: str, node: NodeInfo, has_left: bool) -> CoveyError:
+    """Return the error for a client that is bound to a cluster in which its broker is not."""
+    if not has_left:
+        return ConnectionLost("the broker does not know the node's cluster yet", "retry when the daemon has started")
+    return WrongCluster(
+        f"this connection is bound to the cluster {bound_to}, but the node is in {node.describe_cluster()}",
+        "it works again when the node returns",
+    )
+
 
 class Peer(msgspec.Struct, frozen=True):
     """Another node: its broker's addresses (`host:port`, preferred first) and its public key in hex.
@@ -187,6 +203,7 @@ class Hello(msgspec.Struct, frozen=True):
     With `cancellable`, the client is sent `CANCEL` when a caller gives up. `accepts` lists the optional control
     messages that the sender understands. `draining` lists shared services that are no longer in `services`, but whose
     waiting requests the client still takes if no other worker can. `uncompressed` declines compressed bodies.
+    `cluster` binds the client to the cluster with that id.
     """
 
     name: str = ""
@@ -202,6 +219,7 @@ class Hello(msgspec.Struct, frozen=True):
     accepts: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     draining: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     uncompressed: bool | msgspec.UnsetType = msgspec.UNSET
+    cluster: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class Welcome(msgspec.Struct, frozen=True):
@@ -324,8 +342,9 @@ above what was sent are ignored.
 """
 
 WORKERS_FEATURE = "workers"
-FEATURES = (CANCEL, WORKERS_FEATURE, "uncompressed")
-"""What this broker announces in a `Welcome`: it knows `CANCEL`, `Hello.workers` and `Hello.uncompressed`."""
+BINDING_FEATURE = "cluster"
+FEATURES = (CANCEL, WORKERS_FEATURE, "uncompressed", BINDING_FEATURE)
+"""What this broker announces in a `Welcome`: it knows `CANCEL`, and these fields of `Hello`."""
 
 # The topics of the events that every broker publishes about itself.
 CLIENT_TOPIC = "bus.party"

@@ -111,13 +111,14 @@ class LocalClient(Endpoint):
 
     `pending` holds its requests in flight by id. `source` is its current wire name and `sources` all it has had.
     `published` and `served` record whether it ever did so. A `read_only` client has given up its user's role.
-    `backlogs` is its last answer to `BACKLOG`.
+    `backlogs` is its last answer to `BACKLOG`. `cluster_id` is the cluster that it is bound to, if any.
     """
 
     __slots__ = (
         "backlogs",
         "cancellable",
         "channel",
+        "cluster_id",
         "follows_nodes",
         "is_draining",
         "name",
@@ -141,6 +142,7 @@ class LocalClient(Endpoint):
         self.backlogs: dict[str, tuple[int, int, bool]] | None = None
         self.name = name
         self.channel = b""
+        self.cluster_id = ""
         self.role = role
         self.read_only = self.cancellable = self.is_draining = False
         self.uid = uid
@@ -153,6 +155,10 @@ class LocalClient(Endpoint):
         self.services: tuple[str, ...] = ()
         self.shared: tuple[str, ...] = ()
         self.pending: dict[int, Pending] = {}
+
+    def is_suspended_on(self, node: NodeInfo) -> bool:
+        """Return whether the client is bound to a cluster in which the node is not."""
+        return self.cluster_id not in ("", node.cluster_id)
 
 
 class InboundPeer(Endpoint):

@@ -10,7 +10,6 @@ import asyncio
 import logging
 import math
 import os
-import socket as sockets
 import time
 import warnings
 import weakref
@@ -64,8 +63,10 @@ from ..transport.ipc import IpcConnection
 from ..transport.priorities import USER_LABEL, is_for_user
 from ..transport.trust import RateLimit
 from .batching import Outbox
+from .binding import ClusterBinding
 from .execution import executions, remaining_seconds
 from .inbox import Inbox
+from .local_endpoint import find_endpoint
 from .pending_calls import PendingCalls
 from .registrar import Registrar
 from .request_dispatch import RequestDispatcher
@@ -77,7 +78,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-DEFAULT_STATE = "/var/lib/covey"
 DEFAULT_TIMEOUT_SECONDS = 10.0
 CALL_OPTIONS = frozenset({"node", "timeout", "request_id", "cause", "cluster", "about"})
 HELLO_TIMEOUT_SECONDS = 10.0
@@ -134,6 +134,8 @@ class Client:
         """Set whenever the broker reports this client's name and node. The waiter clears it."""
         self.on_rejected: Callable[[CoveyError], object] | None = None
         """Called instead of logging when the broker rejects a published event."""
+        self.binding = ClusterBinding()
+        """The cluster that this client is bound to, if any. Replace it before `open`."""
         self._endpoint = endpoint
         self._requested_name = name
         self._is_component = component
@@ -157,7 +159,7 @@ class Client:
     # --- lifecycle ------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Connect and wait for the broker's welcome; raises NoDaemon, NameTaken, Denied."""
+        """Connect and wait for the broker's welcome; raises NoDaemon, NameTaken, Denied, WrongCluster."""
         self._loop = asyncio.get_running_loop()
         self._outbox = Outbox(self._open_transport(), self._sequences)
         self._inbox = Inbox(self._consume, self._outbox.connection.read_ahead)
@@ -174,12 +176,16 @@ class Client:
                 while True:
                     try:
                         await self._register()
-                        return
+                        break
                     except NameTaken:
                         if not self._is_component:
                             raise
                         # The broker is about to notice that this component's previous process is gone.
                         await asyncio.sleep(0.05)
+                if self.binding.wanted is not None:
+                    self.binding.bind(self._features)
+                    await self._register()
+                    self.binding.check_not_left()
         except TimeoutError:
             await self.close()
             hint = "it may be stopped, overloaded or short of open files: run `covey doctor`"
@@ -275,7 +281,7 @@ class Client:
                 call_id,
                 cause or current_cause.get(),
                 request_id,
-                cluster,
+                cluster or self.binding.cluster_id,
                 budget,
             )
             return await future
@@ -328,7 +334,10 @@ class Client:
         topic = f"{service}.{verb}.{about}" if about else f"{service}.{verb}"
         try:
             item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
-            self._outbox.add(REQUEST, self._destination(service, node), topic, item, 0, cause or current_cause.get())
+            destination = self._destination(service, node)
+            self._outbox.add(
+                REQUEST, destination, topic, item, 0, cause or current_cause.get(), "", self.binding.cluster_id
+            )
         except CoveyError as error:
             error.failed_call = topic
             raise
@@ -369,6 +378,7 @@ class Client:
         publisher, and of a disconnected one unless a newer event exists.
         """
         self._check_process()
+        self.binding.check_not_left()
         is_name = isinstance(node, str) and node != ANY_NODE and len(node) <= MAX_NAME_LENGTH
         if not (node is None or type(node) is int or is_name):
             raise UsageError(f"a subscription needs a node name or number, not {node!r}", "see `covey node ls`")
@@ -390,6 +400,7 @@ class Client:
                         return
                     except CoveyError:
                         self._check_process()
+                        self.binding.check_not_left()
                         if remaining_seconds() <= 0:  # The caller of a blocking handler may have cancelled it.
                             raise Timeout(f"'{service}' did not appear before this handler's caller gave up") from None
                         await asyncio.sleep(0.02)
@@ -429,6 +440,7 @@ class Client:
         requests for `node="any"` are also balanced across nodes. When the context ends, accepted requests have `drain`
         seconds to finish: by default 30 if the service is shared, and otherwise none.
         """
+        self.binding.check_not_left()
         if name in self._dispatcher.services:
             raise NameTaken(f"this connection already serves '{name}'", "use one connection for each worker")
         if drain is None:
@@ -474,6 +486,8 @@ class Client:
                 "not connected to the local broker",
                 "retry when the daemon is running; the client reconnects automatically",
             )
+        if self.binding.is_suspended:
+            raise self.binding.error()
         if quota is not None and not self._is_component and not quota.allow(time.monotonic(), ""):
             message = f"rate limit exceeded: more than {quota.rate:g} messages a second"
             raise Overloaded(message, "send only changes, or combine messages")
@@ -512,6 +526,7 @@ class Client:
             cancellable=bool(self._dispatcher.services) or msgspec.UNSET,
             draining=self._registrar.draining() or msgspec.UNSET,
             accepts=(TALLY, BACKLOG),
+            cluster=self.binding.cluster_id or msgspec.UNSET,
         )
         if self.wants_read_only:
             hello = msgspec.structs.replace(hello, read_only=True)
@@ -538,7 +553,7 @@ class Client:
         while self._after_drain:
             self._after_drain.pop(0)()
         self._outbox.flush()
-        if self._is_registered:
+        if self._is_registered and not self._is_reregistering:
             self._last_message_at = self._loop.time()
 
     # --- receiving ------------------------------------------------------------------------------------------
@@ -631,7 +646,8 @@ class Client:
             self._dispatcher.cluster_id = welcome.node.cluster_id
             self.welcomed.set()
             self._subscriptions.configure(welcome.node.number, welcome.node.cluster_id)
-            if self._is_reregistering:
+            self._follow_cluster(welcome)
+            if self._is_reregistering and not (welcome.unsolicited or self.binding.is_suspended):
                 self._is_reregistering = False
                 self._subscriptions.resubscribe(self._loop.time() - self._last_message_at + RESUBSCRIBE_MARGIN_SECONDS)
                 self._outbox.republish_retained()
@@ -653,6 +669,16 @@ class Client:
             self._reregister()
         elif not self._pending_hellos:
             self._calls.fail_all("the broker refused the reconnection")
+
+    def _follow_cluster(self, welcome: Welcome) -> None:
+        """End a bound client's subscriptions when the node leaves its cluster, and register again when it returns."""
+        was_suspended = self.binding.is_suspended
+        self.binding.follow(welcome.node, has_changed=bool(welcome.unsolicited))
+        if self.binding.has_left:
+            self._subscriptions.reject_all(self.binding.error())
+        elif was_suspended and welcome.unsolicited and not self.binding.is_suspended:
+            self._is_reregistering = True
+            self._send_hello()
 
     def _reregister(self) -> None:
         """Register with a broker that does not know this client."""
@@ -738,32 +764,6 @@ async def opened(client: ClientT) -> AsyncIterator[ClientT]:
         yield client
     finally:
         await client.close()
-
-
-def find_endpoint(state: str | os.PathLike[str] | None) -> str:
-    """Return the bus endpoint of a state folder; raises NoDaemon if nothing listens on it."""
-    run_directory = Path(state or os.environ.get("COVEY_STATE") or DEFAULT_STATE).absolute() / "run"
-    path = run_directory / "bus.sock"
-    hint = (
-        "start it with `covey node start FILE`, a lab with `covey lab up`; or name another state folder: --state or "
-        "COVEY_STATE, such as covey-lab/n1 for a lab"
-    )
-    with sockets.socket(sockets.AF_UNIX) as probe:
-        probe.setblocking(False)
-        try:
-            probe.connect(str(path))
-        except BlockingIOError:
-            pass  # A broker is listening, but its backlog is full.
-        except PermissionError:
-            hint = "have the owner run `chmod o+x` on it and on its parent folders"
-            raise NoDaemon(f"the state folder {run_directory.parent} is not accessible to this user", hint) from None
-        except OSError as error:
-            reason = error.strerror or str(error)
-            nested_sockets = sorted(run_directory.parent.glob("*/run/bus.sock"))
-            if nested_sockets:
-                hint = f"a subfolder is a node's state folder: --state {nested_sockets[0].parents[1]}"
-            raise NoDaemon(f"no daemon is listening on {path}: {reason}", hint) from None
-    return f"ipc://{path}"
 
 
 async def describe(

@@ -572,6 +572,13 @@ class Subscriptions:
         self._by_spec.clear()
         self._subscriber_cache.clear()
 
+    def reject_all(self, error: CoveyError) -> None:
+        """End all subscriptions with an error, also those that wait for their confirmation."""
+        for subscription in (*self._iterate(), *self._unresolved):
+            subscription.confirm(error)
+        self._unconfirmed.clear()
+        self.close(error)
+
     def handle_confirmation(self, confirmation: Subscribed) -> None:
         """Start to count a subscription's losses from the broker's tally, and confirm it."""
         spec = Subscribe(confirmation.topic, confirmation.node)

@@ -110,7 +110,7 @@ class Exchange:
         self.services: dict[str, LocalClient] = {}  # For a shared service, one of its workers.
         self.clock: Callable[[], float] = lambda: 0.0
         """Returns the monotonic time, for the inputs that do not carry it."""
-        self.locator = Locator(self.send_own, self._send_located, self._reject, self.set_capacities)
+        self.locator = Locator(self.send_own, self._send_located, self.reject, self.set_capacities)
         self.pools: Pools = Pools(self, self.locator.is_surveying)
         self._find_client = find_client
         self.node_numbers: dict[str, int] = {}  # By node name.
@@ -365,7 +365,7 @@ class Exchange:
             if window is not None and not admit_request(window, role, header, len(frame) + len(body)):
                 raise Overloaded(f"'{self.labels.address(destination)}' is overloaded", "try again later")
         except CoveyError as error:
-            return self._reject(origin, source, header, error)
+            return self.reject(origin, source, header, error)
         if ids:
             self._track(origin, target, source, header, ids, now)
         return [Output(target.connection, REQUEST, frame, body, header.topic)]
@@ -424,7 +424,7 @@ class Exchange:
         try:
             return self._balance(origin, service, header, request.body, now)
         except Malformed as error:
-            return self._reject(origin, origin.source, header, error)
+            return self.reject(origin, origin.source, header, error)
 
     def send_own(self, header: Header, body: bytes, now: float, role: Role = Role.LOOK) -> list[Output]:
         """Send a request of this broker to another one. The locator gets the response."""
@@ -465,7 +465,7 @@ class Exchange:
         if error.details.get("busy"):  # Declining an offer is normal traffic, and not counted as a loss.
             header = job.header
             return self.make_error(job.origin, header.ids, job.source, header.topic, header.causes, error)
-        return self._reject(job.origin, job.source, job.header, error)
+        return self.reject(job.origin, job.source, job.header, error)
 
     def cancel(self, source: str, number: int) -> list[Output]:
         """Drop a call that is still waiting, or tell its provider that the caller has given up."""
@@ -668,7 +668,8 @@ class Exchange:
 
     # --- helpers --------------------------------------------------------------------------------------------
 
-    def _reject(self, origin: Endpoint, source: str, header: Header, error: CoveyError) -> list[Output]:
+    def reject(self, origin: Endpoint, source: str, header: Header, error: CoveyError) -> list[Output]:
+        """Answer each request of a message with an error. One-way requests are only counted."""
         ids, causes = header.ids, header.causes
         if header.abouts:
             if len(causes) > 1:

@@ -183,6 +183,11 @@ class RetainedEvents:
         for key in [key for key in self.events if key[0] == node and not has_subscribers(node, key[2])]:
             self._drop(key)
 
+    def drop_source(self, name: str) -> None:
+        """Drop the events of a local source."""
+        for key in [key for key in self.events if key[0] == 0 and key[1].rpartition("@")[0] == name]:
+            self._drop(key)
+
     def save(self) -> bytes:
         """Serialize the newest events, except those of components."""
         saved: SavedEvents = []

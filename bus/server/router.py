@@ -63,6 +63,7 @@ from ..peers.endpoints import (
     node_of,
 )
 from ..transport.traffic import service_of
+from . import suspension
 from .fanout import MAX_PEER_SUBSCRIPTIONS, MAX_SUBSCRIPTIONS, Fanout
 from .grants import Grants
 from .locator import SEARCH_SECONDS
@@ -153,6 +154,7 @@ class Router:
         if hello.uncompressed:
             self.uncompressed_clients.add(key)
         if client is not None:
+            client.cluster_id = hello.cluster or ""
             # The welcome comes last: it tells a draining worker that it has been sent all of its requests.
             return self._set_services(client, hello) + self._make_welcome(client)
         name = hello.name
@@ -162,12 +164,15 @@ class Router:
         client = self.clients[key] = LocalClient(Connection("local", key), name, role, uid, pid, self.node.number)
         client.channel, client.accepts = channel, hello.accepts or ()
         client.read_only = bool(hello.read_only)
+        client.cluster_id = hello.cluster or ""
         self.exchange.register_client(client)
         outputs += self._make_welcome(client) + self._set_services(client, hello)
         event = {"party": name, "state": "joined", "reason": "", "pid": pid}
         return outputs + self.publish_own(CLIENT_TOPIC, event)
 
     def _set_services(self, client: LocalClient, hello: Hello) -> list[Output]:
+        if client.is_suspended_on(self.node):
+            hello = Hello()
         return self.exchange.set_services(client, hello, self.exchange.clock()) + self._announce_capacities()
 
     def _announce_capacities(self) -> list[Output]:
@@ -246,6 +251,9 @@ class Router:
         self.node = node
         self.fanout.retained.rename(node.number)
         for client in self.clients.values():
+            if client.is_suspended_on(node):
+                self.fanout.remove_subscriber(client)
+                outputs += suspension.suspend(client, self.exchange, self.fanout.retained)
             client.source = f"{client.name}@{node.number}"
             self.exchange.register_client(client)
             outputs += self._make_welcome(client, unsolicited=True)
@@ -289,6 +297,8 @@ class Router:
         if not codec.is_valid_header(header):
             count_malformed(self.counters, "header")
             return []
+        if client.cluster_id and client.is_suspended_on(self.node) and suspension.is_withheld(header):
+            return suspension.refuse(client, self.exchange, header)
         kind = header.kind
         if kind is REQUEST:
             return self.exchange.request(client, client.source, client.role, client.uid, header, body, now)
@@ -299,6 +309,9 @@ class Router:
             return outputs
         if kind is EVENT:
             return self._publish(client, header, body)
+        return self._handle_client_control(client, header, body)
+
+    def _handle_client_control(self, client: LocalClient, header: Header, body: Any) -> list[Output]:
         if header.topic == READ:
             return self._handle_ack(client, header)
         if header.topic in (SUBSCRIBE, UNSUBSCRIBE):
@@ -312,7 +325,7 @@ class Router:
                 client.backlogs = _backlogs_decoder.decode(body[:MAX_BACKLOGS_BYTES])
             return []
         if header.topic == GOODBYE:
-            return self.remove_client(key, "goodbye")
+            return self.remove_client(client.connection.key, "goodbye")
         self.counters["unexpected"] += 1
         return []
 

@@ -167,9 +167,12 @@ async def guarding(
 
 
 async def _take_turn(session: Session, stack: AsyncExitStack, *, can_release: bool) -> None:
-    from ...components.client.connection import connect
+    from ...bus.rpc.client import opened
+    from ...bus.rpc.local_endpoint import find_endpoint
+    from ...components.client.connection import Connection
 
-    bus = await stack.enter_async_context(connect(session.settings.state_directory))
+    # `covey.connect` would warn of the move that this command may be about to make.
+    bus = await stack.enter_async_context(opened(Connection(find_endpoint(session.settings.state_directory))))
     lock = bus.lock(LOCK_NAME, ttl=LOCK_TTL_SECONDS, value=bus.node.name)
     session.timeout_message = f"another command holds the lock {LOCK_NAME}; nothing was changed"
     await lock.acquire()

@@ -272,9 +272,8 @@ async def connect_to_node(state_directory: Any, **options: Any) -> AsyncIterator
 def _check_cluster(bus: Client, expected: str | None) -> None:
     node_info = bus.node
     if expected is not None and expected not in (node_info.cluster_id, node_info.cluster_name):
-        actual = f"{node_info.cluster_name} ({node_info.cluster_id})" if node_info.cluster_id else "no cluster"
         raise WrongCluster(
-            f"expected cluster {expected}, but this node is in {actual}",
+            f"expected cluster {expected}, but this node is in {node_info.describe_cluster()}",
             "no request was sent; check --cluster and --state",
         )
 

@@ -8,7 +8,8 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from typing import TypeVar
 
-from ...bus.rpc.client import Client, find_endpoint
+from ...bus.rpc.client import Client
+from ...bus.rpc.local_endpoint import find_endpoint
 from ...errors import Refused, Timeout
 from ..core.options import Settings
 from ..core.polling import POLL_PREFIX, polling

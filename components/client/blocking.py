@@ -18,9 +18,10 @@ from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from ...bus.messages import NodeInfo
-from ...bus.rpc.client import find_endpoint
+from ...bus.rpc.binding import ClusterBinding
 from ...bus.rpc.handler_threads import HandlerThreads
 from ...bus.rpc.interface import BlockingCaller
+from ...bus.rpc.local_endpoint import find_endpoint
 from ...bus.rpc.service import Offloaded, Service, Sharing, check_concurrency
 from ...bus.rpc.subscription import Event, Subscription
 from ...errors import ConnectionLost, CoveyError
@@ -267,7 +268,8 @@ class _Session:
         if self.opened[0].is_inherited and not self.is_closed:
             with _process.reconnect_lock:
                 if self.opened[0].is_inherited:
-                    self.opened = _open(self.opened[1].state_directory, "")
+                    inherited = self.opened[1]
+                    self.opened = _open(inherited.state_directory, "", inherited.binding.cluster_id or None)
         return self.opened
 
 
@@ -417,9 +419,10 @@ class SyncConnection(BlockingCaller):
         loop.close()
 
 
-def _open(state: str | os.PathLike[str] | None, name: str) -> tuple[LoopThread, Connection]:
+def _open(state: str | os.PathLike[str] | None, name: str, cluster: str | None) -> tuple[LoopThread, Connection]:
     """Start a thread, and open a client on it. The client stays open while the returned loop is referred to."""
     bus = Connection(find_endpoint(state), name)
+    bus.binding = ClusterBinding(cluster, warns_of_moves=True)
     check_hosted_node(bus, None)
     loop = LoopThread()
     try:
@@ -442,9 +445,11 @@ async def _close_dropped(loop: LoopThread, bus: Connection) -> None:
         loop.stop()
 
 
-def connect_sync(state: str | os.PathLike[str] | None = None, *, name: str = "") -> SyncConnection:
+def connect_sync(
+    state: str | os.PathLike[str] | None = None, *, name: str = "", cluster: str | None = None
+) -> SyncConnection:
     """Connect like `covey.connect`, but with blocking methods; raises NoDaemon.
 
     The connection stays open until `close`, the end of its `with` block, or until it is garbage-collected.
     """
-    return SyncConnection(*_open(state, name))
+    return SyncConnection(*_open(state, name, cluster))

@@ -10,7 +10,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from ...bus.rpc.client import Client, find_endpoint, opened
+from ...bus.rpc.binding import ClusterBinding
+from ...bus.rpc.client import Client, opened
+from ...bus.rpc.local_endpoint import find_endpoint
 from ...errors import ConnectionLost, UsageError
 from ..groups.client import Group, GroupEvents
 from ..registry.api import Registry
@@ -117,14 +119,18 @@ def check_hosted_node(connection: Connection, loop: asyncio.AbstractEventLoop | 
 
 @asynccontextmanager
 async def connect(
-    state: str | os.PathLike[str] | None = None, *, name: str = "", read_only: bool = False
+    state: str | os.PathLike[str] | None = None, *, name: str = "", read_only: bool = False, cluster: str | None = None
 ) -> AsyncIterator[Connection]:
     """Connect to the daemon of a state folder (default: $COVEY_STATE or /var/lib/covey); raises NoDaemon.
 
     `name` is the client's name on the bus. By default the broker assigns one. With `read_only`, the connection has
     the read-only role whatever the user's; a daemon of release 0.1.0 raises Refused.
+
+    `cluster` is a name or an id. The connection then works only while the node is in that cluster, and otherwise raises
+    WrongCluster. Without it, the connection follows the node into another cluster, and logs a warning.
     """
     connection = Connection(find_endpoint(state), name, read_only=read_only)
+    connection.binding = ClusterBinding(cluster, warns_of_moves=True)
     check_hosted_node(connection, asyncio.get_running_loop())
     async with opened(connection):
         yield connection

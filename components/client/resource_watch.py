@@ -64,6 +64,7 @@ class _NodeWatch:
             else:
                 changes = [change for event in response.events for change in self._apply(event)]
         except CoveyError as error:
+            self._bus.binding.check_not_left()
             log.debug("cannot watch %s on node %d: %s", self._cls, self._node, error)
             try:
                 return self.replace(await self._list())  # These are the stored rows, marked as unreadable.
@@ -192,6 +193,7 @@ class ResourceWatch(PollingIterator):
             except (UsageError, Denied, ResourceNotFound, UnknownNode):
                 raise
             except CoveyError as error:
+                self._bus.binding.check_not_left()
                 log.debug("cannot watch %s: %s", self._cls, error)
                 await retry.wait()
 

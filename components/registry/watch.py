@@ -166,6 +166,7 @@ class RegistryWatch(PollingIterator):
             except (UsageError, Denied):
                 raise
             except CoveyError as error:
+                self._bus.binding.check_not_left()
                 log.debug("cannot watch %s: %s", self._prefix, error)
                 if isinstance(error, Timeout):
                     self._allow_for_delay(now() - due_at)

@@ -7,7 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from covey.errors import CoveyError
+from covey import connect_sync
+from covey.errors import CoveyError, WrongCluster
 from covey.testing import Cluster, Node
 from support.nodes.fake_components import SERVE, put_component, source
 
@@ -149,3 +150,23 @@ def test_a_plugin_component_keeps_its_process_and_data_through_a_move(nodes: Clu
     third.wait("the component", lambda seen: seen == ["A"], ask=("diary", "get"))
     assert third.covey("node", "move", "--to", "B").code == 0
     third.wait("the component", lambda seen: seen == ["A", "B"], ask=("diary", "get"))
+
+
+def test_a_bound_program_outlives_a_restart_but_does_not_follow_a_move(nodes: ClusterFactory) -> None:
+    _, second, third = two_clusters(nodes(3))
+    with connect_sync(third.state, cluster="A") as bus, bus.serve("echo", {"hello": lambda: "hello"}):
+        news = bus.subscribe("news")
+        assert third.stop() == 0
+        third.start()
+        third.wait("the service to return", lambda result: result == "hello", ask=("echo", "hello"))
+        third.wait_online()
+        bus.registry.put("/app/where", "A")
+        bus.publish("news", "of A")
+        assert news.get(timeout=30).body == "of A"
+
+        third.call("dcm", "node_move", to="B", timeout=60.0)
+        with pytest.raises(WrongCluster):
+            bus.registry.put("/app/where", "A")
+        with pytest.raises(WrongCluster):
+            news.get(timeout=30)
+        assert second.call("registry", "ls", prefix="/app/")["items"] == []

@@ -13,7 +13,8 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from covey.bus.rpc.client import connect, find_endpoint
+from covey.bus.rpc.client import connect
+from covey.bus.rpc.local_endpoint import find_endpoint
 from covey.bus.server import local_sockets
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker

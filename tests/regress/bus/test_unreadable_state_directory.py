@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from covey import errors
-from covey.bus.rpc.client import find_endpoint
+from covey.bus.rpc.local_endpoint import find_endpoint
 
 
 def test_an_inaccessible_directory_is_reported_with_a_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

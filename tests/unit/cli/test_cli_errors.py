@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from covey import errors
 from covey.bus.messages import NodeInfo
-from covey.bus.rpc.client import find_endpoint
+from covey.bus.rpc.local_endpoint import find_endpoint
 from covey.cli.diagnostics.explain import _first_sentence
 from support.status import cluster_status
 

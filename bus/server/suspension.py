@@ -1,0 +1,41 @@
+"""Keeps a client that is bound to a cluster from exchanging anything while the node is not in that cluster.
+
+The broker changes its identity after the components have stopped in one cluster, and before they start in the next. It
+suspends its bound clients in the same step, so no message passes between such a client and the other cluster.
+"""
+
+from __future__ import annotations
+
+from ...errors import ConnectionLost
+from ..messages import SUBSCRIBE, Header, Hello, Kind, suspension_error
+from ..peers.endpoints import LocalClient, Output
+from .requests import Exchange
+from .retained import RetainedEvents
+
+
+def suspend(client: LocalClient, exchange: Exchange, retained: RetainedEvents) -> list[Output]:
+    """End a client's calls, and withdraw its services and its retained events. It restores those when it resumes."""
+    retained.drop_source(client.name)
+    error = ConnectionLost(
+        "the node left the cluster before the response arrived",
+        "the request may have taken effect in that cluster; check before retrying",
+    )
+    calls = [(pending.source, call_id) for call_id, pending in client.pending.items()]
+    return exchange.fail(calls, lambda _: error) + exchange.set_services(client, Hello(), exchange.clock())
+
+
+def is_withheld(header: Header) -> bool:
+    """Return whether a suspended client must not send this message. It may finish the requests that it has accepted."""
+    return header.kind in (Kind.REQUEST, Kind.EVENT) or (header.kind is Kind.CONTROL and header.topic == SUBSCRIBE)
+
+
+def refuse(client: LocalClient, exchange: Exchange, header: Header) -> list[Output]:
+    """Reject a request, an event or a subscription of a suspended client."""
+    error = suspension_error(client.cluster_id, exchange.node, has_left=bool(exchange.node.cluster_id))
+    if header.kind is Kind.REQUEST:
+        return exchange.reject(client, client.source, header, error)
+    if header.kind is Kind.EVENT:
+        exchange.counters["publish_refused"] += header.count
+        return exchange.make_error(client, (), client.source, "event", header.causes[:1], error)
+    exchange.counters["subscribe_refused"] += 1
+    return []  # The client ends its subscriptions when it learns of the move, and otherwise renews them.
