@@ -237,10 +237,11 @@ class Exchange:
         self.pools.handle_failed_sends(connection, None, reached)
         if (node := node_of(key)) is not None:
             self.pools.set_capacities(node, {})
+        details = {} if node is None else {"node": node}
         outputs = self.fail(
             self._select(lambda pending: pending.target == connection),
             lambda pending: Unreachable(
-                f"{self.labels.address(pending.destination)} cannot be reached: {reason}", hint
+                f"{self.labels.address(pending.destination)} cannot be reached: {reason}", hint, **details
             ),
         )
         return outputs + self.pools.dispatch_all(self.clock())

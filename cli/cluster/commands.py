@@ -90,9 +90,11 @@ def render_status(status: ClusterStatus) -> list[Block]:
     names = status.node_names()
     members = ", ".join(names.get(number, str(number)) for number in status.view.members) or "none"
     view = f"{'.'.join(map(str, status.view.id))}, members {members}" if status.view.id else "none yet"
-    states = [node.health or node.state for node in status.nodes]
-    rows = [(node.number, node.name, node.health or node.state, node.addresses, node.id) for node in status.nodes]
+    states = [node.describe_state() for node in status.nodes]
+    rows = [(node.number, node.name, node.describe_state(), node.addresses, node.id) for node in status.nodes]
     others = "".join(f", {states.count(state)} {state}" for state in ("down", "unknown") if state in states)
+    if elsewhere := len(status.nodes) - len(status.resident_nodes()):
+        others += f", {elsewhere} in another cluster"
     summary = [
         ("quorate", status.quorate),
         ("nodes", f"{states.count('online')} of {len(states)} online{others}"),
@@ -193,7 +195,8 @@ def modify(name: str) -> int:
 def online(wait: bool | None) -> int:
     """Bring all defined nodes online.
 
-    Prints each node's result. Exits with code 1 if the request failed for any node.
+    Prints each node's result. A node that is in another cluster stays there. Exits with code 1 if the request failed
+    for any other node.
     """
     from msgspec.structs import replace
 
@@ -204,13 +207,13 @@ def online(wait: bool | None) -> int:
         results = await session.dcm().cluster_online()
         if not should_wait(wait):
             return results
-        requested = {result.number for result in results if result.error is None}
+        requested = {result.number for result in results if not (result.error or result.other_cluster)}
 
         def are_online(nodes: list[NodeStatus]) -> bool:
             return requested <= {node.number for node in nodes if node.state == "online"}
 
         await poll_until(session, session.dcm().node_ls, describe, are_online, "the nodes to be online")
-        return [result if result.error else replace(result, state="online") for result in results]
+        return [replace(result, state="online") if result.number in requested else result for result in results]
 
     return run_query(request, _render_node_results, timeout=60, code=_node_results_exit_code)
 
@@ -386,7 +389,7 @@ def _satisfies(status: ClusterStatus, predicate: str) -> bool:
     if not status.quorate:
         return False
     if name == "online":
-        return bool(status.nodes) and all(node.state == "online" for node in status.nodes)
+        return bool(status.nodes) and all(node.state == "online" for node in status.resident_nodes())
     if name == "members":
         return len(status.view.members) == int(count)
     if name == "servers":
@@ -425,6 +428,8 @@ def wait_for(predicate: str) -> int:
     members=N  the view has exactly N members (requires a quorum)
     servers=N  exactly N registry servers vote and work (requires a quorum)
 
+    `ready` and `online` do not wait for nodes that are in another cluster.
+
     A node is ready when the registry is writable, its registry server (if any) votes, its plugins run with the
     cluster's settings, its resources are stored, it knows the classes of all nodes, and it has probed every failover
     service. A node with a failed controller or component is not ready, unless that plugin is blocked or disabled.
@@ -441,8 +446,7 @@ def wait_for(predicate: str) -> int:
         if not data.nodes and (reason := _enrolment_obstacle(data)):
             return f"this node is {reason}"
         nodes = (
-            ", ".join(f"{node.name} {node.health or node.state}" for node in data.nodes)
-            or "this node is not in a cluster"
+            ", ".join(f"{node.name} {node.describe_state()}" for node in data.nodes) or "this node is not in a cluster"
         )
         return f"{nodes}; registry {data.registry.phase}; {'' if data.quorate else 'not '}quorate"
 

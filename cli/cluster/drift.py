@@ -24,7 +24,8 @@ def command() -> int:
     registry servers, and each node with the cluster's controller settings and declared resources. Also reports a node
     file that has changed since it was loaded, or with which the node could not start again.
 
-    Exits with code 3 if anything differs or is unknown, as for a node that does not respond.
+    Exits with code 3 if anything differs or is unknown, as for a node that does not respond. A node that is in
+    another cluster is left out.
     """
     return run_query(
         lambda session: session.dcm().cluster_drift(),
@@ -41,6 +42,8 @@ def _render(data: Drift) -> Iterator[Block]:
         yield f"{row.state}: {row.node_name}: {row.message}"
         if row.hint:
             yield f"    = {row.hint}"
+    for name, cluster in (data.other_clusters or {}).items():
+        yield f"not compared: {name} is in the cluster {cluster}"
     counts = Counter(row.state for row in data.differences)
     if counts:
         yield f"{counts['differs']} different, {counts['unknown']} unknown"

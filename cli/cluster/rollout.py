@@ -235,6 +235,8 @@ async def wait_until_converged(session: Session) -> ClusterStatus:
     from .overview import fetch_hold
 
     async def check_node(node: NodeStatus) -> list[str]:
+        if node.other_cluster:
+            return []
         if node.state == "offline":
             with suppress(CoveyError):  # Only the node itself knows that it is about to enter the view.
                 if (await session.dcm(node=node.number, timeout=PROBE_TIMEOUT_SECONDS).node_show()).state != "offline":

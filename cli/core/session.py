@@ -63,6 +63,9 @@ IDENTITY_FAILURE_CODES = frozenset({WrongCluster.code, LocalDamaged.code, KeyCha
 IDENTITY_CHECK_TIMEOUT_SECONDS = 0.2
 """Timeout for fetching the identity check result while reporting an error."""
 
+NODE_LOOKUP_TIMEOUT_SECONDS = 1.0
+"""Timeout for fetching the state of an unreachable node while reporting an error."""
+
 RECONNECT_DELAY_SECONDS = 0.2
 """The time between attempts to reach a daemon that is still starting."""
 
@@ -197,6 +200,21 @@ class Session:
         if verdict.code in IDENTITY_FAILURE_CODES:
             raise from_wire(verdict.code, verdict.reason, verdict.fix or "") from None
 
+    async def raise_if_in_other_cluster(self, error: Unreachable) -> None:
+        """Raise the error with a better explanation, if the node that cannot be reached is in another cluster."""
+        from ...components.interfaces.dcm import call_dcm
+
+        if "node" not in error.details:
+            return
+        try:
+            node = await call_dcm(self.bus, timeout=NODE_LOOKUP_TIMEOUT_SECONDS).node_show(number=error.details["node"])
+        except CoveyError:
+            return
+        if node.other_cluster:
+            hint = f"use a node of that cluster, or run `covey node move --to {self.bus.node.cluster_name}` on it"
+            message = f"node {node.name} is in the cluster {node.other_cluster}"
+            raise Unreachable(message, hint, **error.details, cluster=node.other_cluster) from None
+
     def envelope(self, schema: str) -> Envelope:
         """Return the output envelope for this session."""
         node_info = self.bus.node
@@ -300,6 +318,9 @@ def run_in_session(
                     return await work(session)
             except TimeoutError:
                 raise Timeout(session.timeout_message, TIMEOUT_HINT) from None
+            except Unreachable as error:
+                await session.raise_if_in_other_cluster(error)
+                raise
 
     try:
         return asyncio.run(run())

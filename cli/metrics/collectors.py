@@ -210,6 +210,8 @@ class _Scrape:
     async def _collect_membership(self, samples: Samples) -> None:
         for node in self._status.nodes:
             samples.add("covey_node_online", node.state == "online", node.name)
+            if node.other_cluster:
+                samples.add("covey_node_in_other_cluster", 1, node.name, node.other_cluster)
 
     async def _collect_node_health(self, samples: Samples) -> None:
         for node in await self._dcm.node_assess():

@@ -67,6 +67,7 @@ NODE_METRICS = (
 
 CLUSTER_METRICS = (
     _metric("node_online", "name", "Whether a node is online."),
+    _metric("node_in_other_cluster", "name other_cluster", "1 for a node that is in another of its clusters."),
     _metric("node_down", "name", "Whether a node is down, as opposed to online or taken offline on purpose."),
     _metric("registry_primary", "name", "Whether a registry server is the primary."),
     _metric("registry_voters", "", "Registry servers that have a vote."),

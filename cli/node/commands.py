@@ -242,8 +242,10 @@ def ls() -> int:
     offline          defined, but not currently a member
     down             not a member, and not on purpose
     unknown          this node has no quorum, so it cannot tell
+    in cluster NAME  defined here, but currently in another cluster
 
-    In JSON, the last two are in `health`, and `state` is that of the last agreed view.
+    In JSON, `down` and `unknown` are in `health`, NAME is in `other_cluster`, and `state` is that of the last agreed
+    view.
     """
     from .versions import add_versions
 
@@ -260,7 +262,7 @@ def ls() -> int:
 
     def render(nodes: list[ListedNode]) -> list[Block]:
         rows = [
-            (node.number, node.name, node.health or node.state, node.addresses, node.id, node.version) for node in nodes
+            (node.number, node.name, node.describe_state(), node.addresses, node.id, node.version) for node in nodes
         ]
         return [Table(("number", "name", "state", "addresses", "id", "version"), rows, "this node is not in a cluster")]
 
@@ -280,7 +282,8 @@ def _render_fields(result: Result) -> list[Block]:
 def show(node: str | None) -> int:
     """Show a node's number, name, id, boot id, state and addresses.
 
-    NODE defaults to the local node. `health` appears if a node is down or its state is unknown; see `covey node ls`.
+    NODE defaults to the local node. `health` appears if a node is down or its state is unknown, and `other_cluster` if
+    it is in another cluster; see `covey node ls`.
     """
 
     async def request(session: Session) -> NodeDetails:
@@ -410,7 +413,7 @@ def _render_defined(node: DefinedNode) -> list[Block]:
 @command.subcommand("move", examples=["covey node move --to night", "covey node move n3 --to night"])
 @click.argument("node", type=NODE, required=False)
 @click.option("--to", required=True, metavar="CLUSTER", help="Name or id of the target cluster.")
-@click.option("--force", is_flag=True, help="Move even if the source cluster loses quorum.")
+@click.option("--force", is_flag=True, help="Move even if the source loses quorum, or cannot be told of the stops.")
 @click.option("--wait/--no-wait", default=True, help="Wait for the move to finish (default: wait).")
 @if_safe_option
 def move(node: str | None, to: str, force: bool, wait: bool, if_safe: bool) -> int:
@@ -418,6 +421,9 @@ def move(node: str | None, to: str, force: bool, wait: bool, if_safe: bool) -> i
 
     NODE defaults to the local node. It leaves gracefully and joins the target, and moves back if it is not online there
     within 30 s. If the daemon crashes during the move, it restarts in one of the two clusters.
+
+    It first hands its failover services over. It stays where it is if one is paused on it, or if a stop fails. What
+    remains on the host, such as declared files, is printed as a warning.
 
     For the local node, the command waits and prints the duration of each step. For a remote node, it returns once the
     move has started.
@@ -428,14 +434,15 @@ def move(node: str | None, to: str, force: bool, wait: bool, if_safe: bool) -> i
         is_remote = number not in (None, session.bus.node.number)
         async with guarding(session, if_safe, "node" if force or if_safe else "services", [number]):
             started = await session.dcm().node_move(to=to, force=force, wait=False, number=number)
+            session.warnings += started.left or ()
             if is_remote:
                 print_note(f"move started; check the result with `covey node ls` on a node of {to}")
-            return started if is_remote or not wait else await _wait_for_move(session)
+            return started if is_remote or not wait else await _wait_for_move(session, started)
 
     return run_query(request, _render_move, timeout=90)
 
 
-async def _wait_for_move(session: Session) -> MoveSummary:
+async def _wait_for_move(session: Session, started: MoveSummary) -> MoveSummary:
     from ...components.interfaces.nodes import MoveSummary
 
     def describe(move: MoveProgress) -> str:
@@ -448,7 +455,7 @@ async def _wait_for_move(session: Session) -> MoveSummary:
         )
     if moved.error:
         raise from_wire(moved.error.code, moved.error.message, moved.error.hint)
-    return MoveSummary(moved.source, moved.to, moved.ms, moved.steps)
+    return MoveSummary(moved.source, moved.to, moved.ms, moved.steps, started.left)
 
 
 def _render_move(move: MoveSummary) -> list[Block]:

@@ -17,7 +17,7 @@ from ..tap.latency import latency_rows
 REQUEST_TIMEOUT_SECONDS = 5.0
 """The timeout of each request, unless --timeout is given."""
 
-NODE_FIELDS = ("number", "name", "state", "health")
+NODE_FIELDS = ("number", "name", "state", "health", "other_cluster")
 
 LISTING_TOPICS = ("resources.classes", "resources.ls", "registry.ls")
 """The requests that listing the resources causes. Programs make them too, so they are not hidden as a whole."""

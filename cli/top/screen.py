@@ -17,7 +17,7 @@ from ...errors import CoveyError
 from ..bus.links import LOAD_COLUMNS, load_rows
 from ..core.output import STYLES, format_cell, one_line, truncate
 from .sampling import Sample, SampleSource
-from .tables import REQUEST_COLUMNS, request_rows, routine_notes
+from .tables import REQUEST_COLUMNS, describe_node_state, request_rows, routine_notes
 
 HIGHLIGHT = "bold yellow"
 
@@ -148,7 +148,7 @@ class Top(App[None]):
             )
         )
         nodes = sample["nodes"]
-        states = [row.get("health", row["state"]) for row in nodes]
+        states = [describe_node_state(row) for row in nodes]
         rows = [
             (row["number"], row["name"], Text(state, STYLES.get(state, "")))
             for row, state in zip(nodes, states, strict=True)

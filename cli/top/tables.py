@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
+from ...components.interfaces.health import describe_state
 from ..bus.links import load_table
 from ..core.output import Block, Fields, Table, one_line
 from .sampling import Sample
@@ -12,9 +14,14 @@ MAX_LINKS = 8
 """Links in a printed sample. The faulty and the busiest ones come first."""
 
 
+def describe_node_state(row: Mapping[str, Any]) -> str:
+    """Return the state of one of a sample's nodes for a person."""
+    return describe_state(row["state"], row.get("health", ""), row.get("other_cluster", ""))
+
+
 def render_sample(sample: Sample) -> list[Block]:
     """Render a sample as text blocks."""
-    nodes = [(row["number"], one_line(row["name"]), row.get("health", row["state"])) for row in sample["nodes"]]
+    nodes = [(row["number"], one_line(row["name"]), describe_node_state(row)) for row in sample["nodes"]]
     changes = [
         (one_line(row["class"]), _format_values(row["key"]), _format_changes(row))
         for row in sample["resources"]

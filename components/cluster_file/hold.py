@@ -141,7 +141,11 @@ class HoldHandlers:
 
     async def _warn_of_absent_nodes(self) -> list[str]:
         nodes = (await call_dcm(self._bus).cluster_status()).nodes
-        absent = ", ".join(node.name for node in nodes if node.state != "online")
+        absent = ", ".join(
+            f"{node.name} ({node.describe_state()})" if node.other_cluster else node.name
+            for node in nodes
+            if node.state != "online"
+        )
         if not absent:
             return []
         return [

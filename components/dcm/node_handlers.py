@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from msgspec.structs import asdict
 
@@ -148,6 +149,8 @@ class NodeHandlers:
             self._rpc.require_online("define a node")
             node, findings = await self._definer.define(define_request)
             await self._watcher.catch_up()
+            with suppress(CoveyError):  # A node that is in another cluster stays there, and must not seem to be down.
+                await self._status.other_clusters.renew_departure(node.number)
             return DefinedNode(**asdict(node), findings=findings, created=True)
 
     @verb(Role.ADMIN)

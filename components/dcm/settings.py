@@ -134,7 +134,15 @@ MAX_CACHED_OUTCOMES = 64
 MAX_PENDING_DEFINES = 8
 """Defines of one node that may be in doubt at a time, each to another cluster."""
 
-JOIN_TOPICS = ("dcm.enrol", "dcm.join_message", "dcm.verdict", "dcm.whereabouts", "dcm.called", "dcm.definition_gone")
+JOIN_TOPICS = (
+    "dcm.enrol",
+    "dcm.join_message",
+    "dcm.verdict",
+    "dcm.whereabouts",
+    "dcm.called",
+    "dcm.definition_gone",
+    "dcm.moved_away",
+)
 """Methods open to any key on the join port. Each authorizes its caller itself."""
 
 MAX_COMMIT_BYTES = 3000

@@ -77,15 +77,16 @@ async def wait_until_ready(
 async def find_obstacles(
     bus: Client, status: ClusterStatus, numbers: Collection[int] | None = None, timeout: float = CALL_TIMEOUT_SECONDS
 ) -> list[Obstacle]:
-    """Return why the nodes with these numbers (default: all) are not ready. `status` is the local cluster status.
+    """Return why the nodes with these numbers are not ready. `status` is the local cluster status.
 
+    The default is all nodes, except those that are in another cluster.
     Each stage relies on the previous one, so the list ends with the first stage that has something to wait for.
     """
     own_name = bus.node.name or "this node"
     if not status.nodes:
         return [Obstacle(own_name, status.reason or "it is not in a cluster")]
-    nodes = [node for node in status.nodes if numbers is None or node.number in numbers]
-    if absent := [Obstacle(node.name, node.health or node.state) for node in nodes if node.state != "online"]:
+    nodes = status.resident_nodes() if numbers is None else [node for node in status.nodes if node.number in numbers]
+    if absent := [Obstacle(node.name, node.describe_state()) for node in nodes if node.state != "online"]:
         return absent
     survey = _Survey(bus, nodes, timeout)
     obstacles: list[Obstacle] = []
@@ -127,9 +128,8 @@ class _Survey:
     async def find_new_nodes(self, _: NodeStatus) -> list[Obstacle]:
         """A node that was defined during this pass has not been checked."""
         status = await call_dcm(self._bus, timeout=self._timeout).cluster_status()
-        return [
-            Obstacle(node.name, "it has just been defined") for node in status.nodes if node.number not in self._names
-        ]
+        new = [node for node in status.resident_nodes() if node.number not in self._names]
+        return [Obstacle(node.name, "it has just been defined, or has returned") for node in new]
 
     def _view_problems(self, number: int, status: ClusterStatus) -> Iterator[str]:
         registry = status.registry

@@ -189,12 +189,16 @@ class NodeCorrection(Result, frozen=True):
 
 
 class Drift(Result, frozen=True):
-    """The comparison of all `nodes`. One that does not respond counts as a difference."""
+    """The comparison of all `nodes`. One that does not respond counts as a difference.
+
+    `other_clusters` has the cluster of each node that is in another one, by the node's name. Those are not compared.
+    """
 
     clean: bool
     nodes: int
     differences: list[NodeDifference]
     corrected: list[NodeCorrection]
+    other_clusters: Maybe[dict[str, str]] = UNSET
 
 
 class SettingsStatus(Result, frozen=True):

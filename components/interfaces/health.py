@@ -27,7 +27,10 @@ class Finding(Result, frozen=True):
 
 
 class NodeStatus(Result, frozen=True):
-    """A defined node. `health` is present where `state` would mislead: the node is down, or there is no quorum."""
+    """A defined node. `health` is present where `state` would mislead: the node is down, or there is no quorum.
+
+    `other_cluster` is present if the node is offline here because it is in the cluster of that name.
+    """
 
     number: int
     name: str
@@ -38,6 +41,16 @@ class NodeStatus(Result, frozen=True):
     port: int
     definition_id: str
     health: Maybe[Annotated[str, one_of("down", "unknown")]] = UNSET
+    other_cluster: Maybe[str] = UNSET
+
+    def describe_state(self) -> str:
+        """Return the state for a person."""
+        return describe_state(self.state, self.health or "", self.other_cluster or "")
+
+
+def describe_state(state: str, health: str = "", other_cluster: str = "") -> str:
+    """Return the most specific of these fields of a `NodeStatus`."""
+    return f"in cluster {other_cluster}" if other_cluster else health or state
 
 
 def main_address(addresses: Sequence[str]) -> str:
@@ -53,6 +66,7 @@ class NodeAssessment(Result, frozen=True):
     name: str
     state: Annotated[str, one_of("online", "offline", "down")] | None
     reason: str
+    other_cluster: Maybe[str] = UNSET
 
 
 class ViewSummary(Result, frozen=True):
@@ -78,6 +92,10 @@ class ClusterStatus(Result, frozen=True):
     def node_names(self) -> dict[int, str]:
         """Return the name of each node by its number."""
         return {node.number: node.name for node in self.nodes}
+
+    def resident_nodes(self) -> list[NodeStatus]:
+        """Return the nodes that are not in another cluster, which are those that can be expected online."""
+        return [node for node in self.nodes if not node.other_cluster]
 
     def voters(self) -> dict[str, bool]:
         """Return whether each voting registry server works and has caught up, by the name of its node."""
@@ -189,6 +207,8 @@ class HealthMethods(Protocol):
     async def cluster_status(self) -> ClusterStatus: ...
     async def node_ls(self) -> list[NodeStatus]: ...
     async def node_assess(self, *, maintain: bool = ...) -> list[NodeAssessment]: ...
+    async def node_other_cluster(self, *, number: int, wait: float = ...) -> str: ...
+    async def moved_away(self, *, cluster_id: str, definition_id: str) -> None: ...
 
     # doctor.py
     async def health(self) -> Health: ...

@@ -216,12 +216,13 @@ class MoveStep(Result, frozen=True):
 
 
 class MoveSummary(Result, frozen=True):
-    """A move between the clusters of these names, as far as it has got."""
+    """A move between the clusters of these names, as far as it has got. `left` says what stays on the host."""
 
     source: str | None = msgspec.field(name="from")
     to: str | None
     ms: Number
     steps: list[MoveStep]
+    left: Maybe[list[str]] = msgspec.UNSET
 
 
 class MoveProgress(Result, frozen=True):
@@ -306,13 +307,14 @@ class ForgottenCluster(ClusterDefinition, frozen=True):
 
 
 class NodeOutcome(Result, frozen=True):
-    """A node's state after a request to all nodes, or the error."""
+    """A node's state after a request to all nodes, or the error. One that is in an `other_cluster` is left there."""
 
     number: int
     name: str
     state: str | None
     error: ErrorSummary | None
     warnings: Maybe[list[str]] = msgspec.UNSET
+    other_cluster: Maybe[str] = msgspec.UNSET
 
 
 class NodeMethods(Protocol):

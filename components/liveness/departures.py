@@ -17,23 +17,39 @@ DEPARTURES_PREFIX = "/departures/"
 WRITE_TIMEOUT_SECONDS = 2.0
 """The longest that recording a departure delays it."""
 
+UNKNOWN_CLUSTER = "(unknown)"
+"""Stands for the cluster to which a node of an older release has moved, until that node has been asked."""
+
 Kind = Literal["offline", "moved", "stopped"]
 """An operator took the node offline, it moved to another cluster, or its daemon was stopped."""
 
 
 class Departure(msgspec.Struct, frozen=True):
-    """A graceful departure of the boot `boot_id`, at the Unix time `at`."""
+    """A graceful departure of the boot `boot_id`, at the Unix time `at`.
+
+    `boot_id` is empty if another node has recorded it. `cluster` names the cluster to which the node has moved.
+    """
 
     kind: Kind
     definition_id: str
     boot_id: str
     at: float
+    cluster: str = ""
+
+    @property
+    def other_cluster(self) -> str:
+        """The cluster in which the node is instead, or "" if it has not moved."""
+        return (self.cluster or UNKNOWN_CLUSTER) if self.kind == "moved" else ""
+
+    def applies_to(self, definition_id: str, boot_id: str | None) -> bool:
+        """Return whether the node has not joined since. `boot_id` is the one with which it is in the view, if any."""
+        return definition_id == self.definition_id and boot_id in (None, self.boot_id)
 
 
-async def record_departure(bus: Client, node: int, departure: Departure) -> None:
-    """Store a node's departure."""
-    value = msgspec.to_builtins(departure)
-    await call_registry(bus, timeout=WRITE_TIMEOUT_SECONDS).put(key=f"{DEPARTURES_PREFIX}{node}", value=value)
+async def record_departure(bus: Client, node: int, departure: Departure, if_revision: int | None = None) -> None:
+    """Store a node's departure. Raises CompareFailed if the stored one is not at `if_revision`."""
+    key, value = f"{DEPARTURES_PREFIX}{node}", msgspec.to_builtins(departure)
+    await call_registry(bus, timeout=WRITE_TIMEOUT_SECONDS).put(key=key, value=value, if_revision=if_revision)
 
 
 async def read_departures(bus: Client) -> dict[int, tuple[Departure, int]]:

@@ -409,6 +409,7 @@ def test_the_methods_for_other_nodes_refuse_local_users(lab: Lab) -> None:
     calls = [
         ("dcm.called", cluster | {"to": "other"}),
         ("dcm.definition_gone", cluster),
+        ("dcm.moved_away", cluster | {"definition_id": "0"}),
         ("dcm.whereabouts", cluster),
     ]
     assert lab.errors(OPERATOR, *calls) == ["bus.denied"] * len(calls)

@@ -15,7 +15,7 @@ from covey.testing import Cluster, running_cluster
 ROLES = {
     "look": """
         contributions features node_assess version settings_status readiness
-        stop_extensions
+        stop_extensions moved_away
         address_ls called cluster_ls cluster_places cluster_status components definition_gone describe doctor
         enrol join_message local network_explain network_ls network_traffic node_boot_log node_ls node_moving node_show
         cluster_drift cluster_history
@@ -33,7 +33,7 @@ ROLES = {
         node_readmit node_replace registry_quota plugin_restart plugin_log_level support_report
     """,
     "component": """
-        network_try doctor_report health_brief
+        network_try node_other_cluster doctor_report health_brief
         audit controllers_start define_message function_wait health life plugin_state ready registry_begin renew
         locate step extend_stop component_assignment component_raised component_started drift_report settings_commit
         controllers_dependents
@@ -48,7 +48,15 @@ def test_a_node_serves_exactly_these_methods() -> None:
         served = {method["verb"]: method["role"] for method in cluster[1].call("dcm", "describe")}
     assert served == {name: role for role, names in ROLES.items() for name in names.split()}
     on_join_port = sorted(topic.removeprefix("dcm.") for topic in JOIN_TOPICS)
-    assert on_join_port == ["called", "definition_gone", "enrol", "join_message", "verdict", "whereabouts"]
+    assert on_join_port == [
+        "called",
+        "definition_gone",
+        "enrol",
+        "join_message",
+        "moved_away",
+        "verdict",
+        "whereabouts",
+    ]
     assert {served[name] for name in on_join_port} == {"look"}
 
 

@@ -19,12 +19,13 @@ export function health(status, stale, checks) {
   const found = [];
   const { registry } = status;
   if (!registry.writable) found.push({ serious: true, text: `the registry is read-only: ${registry.closed_because}` });
-  const away = status.nodes.filter((node) => node.state !== "online");
+  const away = status.nodes.filter((node) => node.state !== "online" && !node.other_cluster);
   for (const [state, nodes] of Map.groupBy(away, (node) => (node.health === "down" ? "down" : "not online"))) {
     const names = nodes.map((node) => node.name);
     found.push({ serious: state === "down", text: `${some(names)} ${names.length > 1 ? "are" : "is"} ${state}` });
   }
-  return judge(stale, found, checks, "all nodes are online");
+  const elsewhere = status.nodes.some((node) => node.other_cluster);
+  return judge(stale, found, checks, `all nodes are online${elsewhere ? " or in another cluster" : ""}`);
 }
 
 /** Return the parts of the cluster's checks that concern one node. */
@@ -44,6 +45,7 @@ export function checksOf(node, { conditions, services, doctor }) {
 
 /** Return a node's `{tone, title, reasons}`. `checks` are those of `checksOf`, with the queries `plugins` and `details`. */
 export function nodeHealth(node, stale, { details, ...checks }) {
+  if (node.other_cluster && !stale) return { tone: "plain", title: "In another cluster", reasons: [`${node.name} is in the cluster ${node.other_cluster}`] };
   const found = [];
   if (node.state !== "online") {
     const { reason, waiting_for = [] } = (!details.error && details.data) || {};

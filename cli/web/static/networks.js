@@ -82,6 +82,7 @@ function matrix(nodes, paths) {
     const path = byPair.get(`${from.number} ${to.number}`);
     if (from === to) return h("td");
     const absent = [from, to].find((node) => node.state === "offline");
+    if (!path && absent?.other_cluster) return h("td.plain", { title: `in cluster ${absent.other_cluster}` }, "–");
     if (!path) return absent ? h("td.bad", absent.health ?? absent.state) : h("td.plain", { title: "not probed" }, "–");
     const text = path.state === "ok" && path.rtt_ms != null ? (path.rtt_ms < 0.01 ? "<0.01" : path.rtt_ms.toFixed(2)) : path.state;
     return h("td", { class: tone(path.state), title: describe(path) }, text);

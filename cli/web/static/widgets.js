@@ -20,7 +20,8 @@ export function tone(state) {
 }
 
 export const badge = (state, colour = tone(state)) => h("span.badge", { class: colour }, state);
-export const nodeState = (node) => (app.stale ? "unknown" : node.health ?? node.state);
+const knownState = (node) => (node.other_cluster ? `in cluster ${node.other_cluster}` : node.health ?? node.state);
+export const nodeState = (node) => (app.stale ? "unknown" : knownState(node));
 export const nodeLink = (number) => h("a", { href: href("node", { number }) }, nodeName(number));
 export const traceLink = (cause, text = cause) => cause && h("a", { href: href("trace", { cause }) }, text);
 export const empty = (...text) => h("p.empty", text);

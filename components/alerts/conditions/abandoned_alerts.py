@@ -1,4 +1,4 @@
-"""End the alerts that no node evaluates any more, because their node was undefined or their plugin purged.
+"""End the alerts that no node evaluates any more, because their node was undefined or moved, or their plugin purged.
 
 A record with open or due responses gets an end, and moves to the cluster's scope. The node that evaluates for the
 cluster then delivers and deletes it, like the record of any other condition that it does not evaluate.
@@ -23,6 +23,7 @@ from ..messages import ConditionsChanged
 MAX_MOVES_PER_TRANSACTION = 100
 
 UNDEFINED_REASON = "the node was undefined"
+MOVED_REASON = "the node moved to another cluster"
 
 RELOAD_RECORDS = Operation("put", CLEARED_KEY, {})
 
@@ -38,22 +39,29 @@ async def end_alerts(bus: Client, items: Sequence[RegistryEntry], reason: str) -
     await _replace(bus, [move for move in moves if not move[0].key.startswith(CLUSTER_RECORDS_PREFIX)])
 
 
-async def end_alerts_of_undefined_nodes(bus: Client) -> None:
-    """Also give a node that is defined again its undelivered ends back, so that none follows a new start."""
+async def end_alerts_of_departed_nodes(bus: Client, moved: Collection[int]) -> None:
+    """End the alerts of the nodes that are undefined, or have `moved` to another cluster.
+
+    Also give a node that has returned its undelivered ends back, so that none follows a new start.
+    """
     items = await read_prefix(bus, RECORDS_PREFIX)  # Read before the nodes, so a new node is never missed.
     defined = {int(node.key.removeprefix(NODES_PREFIX)) for node in await read_prefix(bus, NODES_PREFIX)}
     await end_alerts(bus, [item for item in items if item.value["node"] not in defined], UNDEFINED_REASON)
+    await end_alerts(bus, [item for item in items if item.value["node"] in defined.intersection(moved)], MOVED_REASON)
+    present = defined.difference(moved)
     keys, returns = {item.key for item in items}, []
     for item in items:
         was_moved = item.key.startswith(CLUSTER_RECORDS_PREFIX) and item.value["class"] not in HEALTH_CLASSES
-        if was_moved and item.value["node"] in defined:
+        if was_moved and item.value["node"] in present:
             key = _in_scope(item.key, item.value["node"])
             returns.append((item, [] if key in keys else [Operation("put", key, item.value)]))
     await _replace(bus, returns)
 
 
-async def end_own_alerts(bus: Client, nodes: Collection[tuple[int, str]], definitions: ConditionsChanged) -> None:
-    """End the alerts that undefined nodes may have sent about themselves. `nodes` has their numbers and names.
+async def end_own_alerts(
+    bus: Client, nodes: Collection[tuple[int, str]], definitions: ConditionsChanged, reason: str
+) -> None:
+    """End the alerts that departed nodes may have sent about themselves. `nodes` has their numbers and names.
 
     Only those nodes knew which were open, so the ends go only to the receivers that ignore the end of an unknown alert.
     """
@@ -67,7 +75,7 @@ async def end_own_alerts(bus: Client, nodes: Collection[tuple[int, str]], defini
             record = Record(name, "", NODE_HEALTH, identity, key, number, notified=notified, node_name=node_name)
             record = msgspec.structs.replace(record, severity=condition.severity)
             path = record_path(CLUSTER_SCOPE, name, condition, NODE_HEALTH, identity)
-            puts.append(_put(path, record.with_end("", current_timestamp(), UNDEFINED_REASON)))
+            puts.append(_put(path, record.with_end("", current_timestamp(), reason)))
     if puts:
         await call_registry(bus).txn(then=(*puts, RELOAD_RECORDS))
 

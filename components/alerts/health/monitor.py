@@ -16,8 +16,10 @@ from ....bus.rpc.wakeups import wait_for_event
 from ....controllers.api.base import Node
 from ....errors import CoveyError
 from ...failover.model.messages import DEVICE_PROBLEMS, FENCED, PREFIX
+from ...interfaces.dcm import call_dcm
 from ...interfaces.resources import LocalChanges
 from ...interfaces.rollouts import FAILED_STATES
+from ...liveness.departures import DEPARTURES_PREFIX
 from ...liveness.messages import VIEW_TOPIC
 from ...registry.client import NODES_PREFIX, read_prefix
 from ...registry.watch import RegistryWatch
@@ -34,7 +36,7 @@ from ...resources.model.health_classes import (
     NODE_HEALTH,
 )
 from ...resources.settings import Settings
-from ..conditions.abandoned_alerts import end_alerts_of_undefined_nodes, end_own_alerts
+from ..conditions.abandoned_alerts import MOVED_REASON, UNDEFINED_REASON, end_alerts_of_departed_nodes, end_own_alerts
 from ..conditions.local_alerts import LocalAlerts
 from ..conditions.responses import Responder, log_transition
 from ..conditions.sent_alerts import SentAlerts
@@ -52,8 +54,13 @@ log = logging.getLogger(__name__)
 MIN_INTERVAL_SECONDS = 1.0
 """The shortest pause between two background reads of a class, and the first delay after a failure."""
 
-CLASS_BY_PREFIX = {PREFIX: FAILOVER_SERVICE, FENCED: CLUSTER_NODE, DEVICE_PROBLEMS: FINDING}
-"""The class that a change of each of failover's keys outdates."""
+CLASS_BY_PREFIX = {
+    PREFIX: FAILOVER_SERVICE,
+    FENCED: CLUSTER_NODE,
+    DEVICE_PROBLEMS: FINDING,
+    DEPARTURES_PREFIX: CLUSTER_NODE,
+}
+"""The class that a change of these keys outdates."""
 
 NODE_STATE_TOPIC = "dcm.state"
 
@@ -95,6 +102,8 @@ class HealthMonitor:
         self._nodes_changed = asyncio.Event()
         # A renamed node uses its former name for its own alerts until it restarts, so all names are kept.
         self._node_names = {(number, node["name"]) for number, node in context.local.nodes.items()}
+        self._moved_nodes: frozenset[int] = frozenset()  # Those whose alerts this node has ended.
+        self._is_moving = False
         self._outdated = {cls: asyncio.Event() for cls in HEALTH_CLASSES}
         self._read_locks = {cls: asyncio.Lock() for cls in HEALTH_CLASSES}
         self._read_at = dict.fromkeys(HEALTH_CLASSES, -math.inf)
@@ -112,7 +121,7 @@ class HealthMonitor:
                 tasks.create_task(self._follow_views())
                 tasks.create_task(self._follow_assignment())
                 tasks.create_task(self._follow_registry())
-                tasks.create_task(self._follow_undefined_nodes())
+                tasks.create_task(self._follow_departed_nodes())
                 for cls in HEALTH_CLASSES:
                     tasks.create_task(self._keep_current(cls))
         finally:
@@ -175,7 +184,9 @@ class HealthMonitor:
                 await outdated.wait()
                 continue
             table = await self._read(cls, self._clock(), in_background=True)
-            if cls == NODE_HEALTH and cls in self.classes.available():
+            if self._is_evaluating.is_set() and self._sources.moved_nodes != self._moved_nodes:
+                self._nodes_changed.set()
+            if cls == NODE_HEALTH and cls in self.classes.available() and not self._is_moving:
                 self._own_alerts.evaluate(self._clock(), *table.rows(self._clock()))
             failures = failures + 1 if table.listing.failure else 0
             delay = min(self._settings.backoff(failures), interval) if failures else interval
@@ -195,6 +206,9 @@ class HealthMonitor:
         async with self._bus.subscribe(NODE_STATE_TOPIC) as events:
             async for event in events:
                 self._sources.is_leaving = event.body["state"] == "leaving"
+                self._is_moving = bool(event.body.get("moving")) and not event.welcome
+                if self._is_moving:
+                    self._own_alerts.end_all(MOVED_REASON)
 
     async def _follow_registry(self) -> None:
         """Notice changes to the services, the fencing, the rollout and the nodes. Only the evaluating node needs to."""
@@ -217,22 +231,32 @@ class HealthMonitor:
             else:
                 return  # The connection has been closed.
 
-    async def _follow_undefined_nodes(self) -> None:
+    async def _follow_departed_nodes(self) -> None:
         retry = RetryDelay(MIN_INTERVAL_SECONDS, MIN_INTERVAL_SECONDS)
         while await self._nodes_changed.wait():
             self._nodes_changed.clear()
             assert self._definitions is not None
             try:
-                await end_alerts_of_undefined_nodes(self._bus)
+                moved = await self._confirm_moved_nodes()
+                await end_alerts_of_departed_nodes(self._bus, moved)
                 nodes = await read_prefix(self._bus, NODES_PREFIX)
                 names = {node.value["number"]: node.value["name"] for node in nodes}
                 undefined = {(number, name) for number, name in self._node_names if number not in names}
-                await end_own_alerts(self._bus, sorted(undefined), self._definitions)
+                await end_own_alerts(self._bus, sorted(undefined), self._definitions, UNDEFINED_REASON)
+                newly_moved = [(number, name) for number, name in names.items() if number in moved - self._moved_nodes]
+                await end_own_alerts(self._bus, newly_moved, self._definitions, MOVED_REASON)
+                self._moved_nodes = moved
                 self._node_names = (self._node_names - undefined) | set(names.items())
                 retry.reset()
             except CoveyError as error:
-                await retry.wait_after(error, log, "end the alerts of undefined nodes")
+                await retry.wait_after(error, log, "end the alerts of departed nodes")
                 self._nodes_changed.set()
+
+    async def _confirm_moved_nodes(self) -> frozenset[int]:
+        """Return the nodes that are in another cluster now. One of the last listing may have returned since."""
+        if not self._sources.moved_nodes:
+            return frozenset()
+        return frozenset(node.number for node in await call_dcm(self._bus).node_ls() if node.other_cluster)
 
     async def _follow_assignment(self) -> None:
         """Evaluate the cluster-wide conditions while this node has won the election and has quorum."""

@@ -45,6 +45,12 @@ class OwnAlerts:
                 values = {**row.attributes, **evaluator.values}
                 self._alerts.set_state(name, condition.cls, row.id, row.key, state, values)
 
+    def end_all(self, reason: str) -> None:
+        """End the open alerts, because this node will no longer evaluate them."""
+        for record in self._alerts.records():
+            if record.is_unresolved and record.condition in self._alerts.conditions:
+                self._alerts.set_state(record.condition, record.cls, record.id, record.key, "rearmed", reason=reason)
+
     def _recorded_state(self, name: str, condition: Condition, identity: str) -> StoredStatus:
         records = [record for record in self._alerts.records() if (record.condition, record.id) == (name, identity)]
         return "fired" if any(record.status(condition.rules_digest) == "fired" for record in records) else "rearmed"

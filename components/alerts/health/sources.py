@@ -44,6 +44,8 @@ class HealthSources:
         self.quorate: bool | None = None
         self.is_leaving = False
         self.maintains_departures = False
+        self.moved_nodes: frozenset[int] = frozenset()
+        """The nodes that were in another cluster when `ClusterNode` was last read."""
         self._context = context
         self._bus = context.bus
         self._dcm = call_dcm(context.bus, timeout=QUERY_TIMEOUT_SECONDS)
@@ -67,6 +69,7 @@ class HealthSources:
             if cls == CLUSTER_NODE:
                 dcm = call_dcm(self._bus, timeout=ASSESS_TIMEOUT_SECONDS)
                 nodes_now = await dcm.node_assess(maintain=self.maintains_departures)
+                self.moved_nodes = frozenset(node.number for node in nodes_now if node.other_cluster)
                 return node_listing(nodes_now, await self._read_fenced())
             if cls == CLUSTER_REGISTRY:
                 return registry_listing(status.registry, status.node_names())

@@ -30,6 +30,8 @@ from ...interfaces.conditions import (
     ResponseDefinition,
     Silence,
 )
+from ...interfaces.dcm import call_dcm
+from ...liveness.departures import read_departures
 from ...registry.client import read_prefix
 from ...resources.rpc.class_variants import ClassVariants, Variant
 from ...resources.rpc.orphans import Orphan, Orphans, defined_nodes
@@ -199,8 +201,10 @@ class ConditionStatus:
         return definitions
 
     async def reports(self, definitions: Mapping[str, dict[str, Any]]) -> list[ConditionReport]:
-        """Return a report for each definition. Alerts of undefined nodes are omitted."""
-        cluster = _NodeReports(await defined_nodes(self._bus, self._variants.table.names))
+        """Return a report for each definition. Nodes that are undefined or in another cluster are omitted."""
+        defined = await defined_nodes(self._bus, self._variants.table.names)
+        departures = await read_departures(self._bus)
+        cluster = _NodeReports(await self._without_moved(defined) if departures else defined)
         fetching = asyncio.gather(*(self._fetch_undecided(node, cluster) for node in cluster.nodes))
         fetching_records = asyncio.gather(*(self._fetch_local_records(node, cluster) for node in cluster.nodes))
         plugins, *_ = await asyncio.gather(self._orphans.plugins(cluster.nodes), fetching, fetching_records)
@@ -234,6 +238,10 @@ class ConditionStatus:
                 ConditionReport(name, definition, condition, records[name], problems, orphaned, undecided, silences)
             )
         return reports
+
+    async def _without_moved(self, numbers: list[int]) -> list[int]:
+        moved = {node.number for node in await call_dcm(self._bus).node_ls() if node.other_cluster}
+        return [number for number in numbers if number not in moved]
 
     async def _read_records(self, conditions: Collection[str], nodes: Collection[int]) -> dict[str, list[Record]]:
         records: dict[str, list[Record]] = {name: [] for name in conditions}

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Protocol
 
+from msgspec import UNSET
 from msgspec.structs import asdict
 
 from ....bus.messages import Role
@@ -16,6 +17,7 @@ from ....bus.rpc.service import verb
 from ....errors import CoveyError, NoVerb
 from ...dcm.join_token import NONCE_BYTES
 from ...dcm.node.state import LocalNode
+from ...dcm.status.other_clusters import OtherClusters
 from ...interfaces.cluster_file import Drift, NodeCorrection, NodeDifference
 from ...interfaces.health import Finding
 from ...interfaces.resources import call_resources
@@ -36,7 +38,8 @@ _call_peer = Interface("dcm", _PeerMethods)
 class DriftHandlers:
     """Collects and compares the nodes' reports."""
 
-    def __init__(self, local_node: LocalNode, reporter: LocalReporter) -> None:
+    def __init__(self, local_node: LocalNode, reporter: LocalReporter, other_clusters: OtherClusters) -> None:
+        self._other_clusters = other_clusters
         self._local_node = local_node
         self._reporter = reporter
 
@@ -47,14 +50,16 @@ class DriftHandlers:
 
     @verb()
     async def cluster_drift(self) -> Drift:
-        """Compare all nodes. A silent node counts as a difference."""
+        """Compare all nodes. A silent node counts as a difference, unless it is in another cluster."""
         self._local_node.require_replica()
         names = self._node_names()
         differences, reports = await self._compare(names, dict.fromkeys(names, "rediscover"))
+        elsewhere = await self._find_other_clusters(names.keys() - reports.keys())
+        differences = [(number, each) for number, each in differences if number not in elsewhere]
         differences += await self._check_rollout(names)
         return Drift(
             clean=not differences,
-            nodes=len(names),
+            nodes=len(names) - len(elsewhere),
             differences=[
                 NodeDifference(
                     number,
@@ -72,7 +77,20 @@ class DriftHandlers:
                 for number, report in reports.items()
                 for correction in report.corrected
             ],
+            other_clusters={names[number]: cluster for number, cluster in elsewhere.items()} or UNSET,
         )
+
+    async def _find_other_clusters(self, numbers: Collection[int]) -> dict[int, str]:
+        """Return the cluster of each of these nodes that is known to be in another one."""
+        found = {}
+
+        async def locate(number: int) -> None:
+            with suppress(CoveyError):
+                if cluster := await self._other_clusters.node_other_cluster(number=number):
+                    found[number] = cluster
+
+        await asyncio.gather(*map(locate, numbers))
+        return dict(sorted(found.items()))
 
     async def findings(
         self, numbers: Collection[int], with_resources: Collection[int], brief: bool

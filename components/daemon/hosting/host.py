@@ -56,6 +56,7 @@ class ComponentHost:
         self._reported: dict[str, PluginReport] = {}
         self._timer = Timer(self._advance)
         self._demand_watches: dict[str, asyncio.Task[None]] = {}  # by dormant plugin, while the node has joined
+        self._is_held = False
         self._changed = Signal()
         self._now = asyncio.get_running_loop().time
 
@@ -216,6 +217,11 @@ class ComponentHost:
         self._advance()
         return True
 
+    def hold(self, is_held: bool) -> None:
+        """Keep the components stopped although the node is online, because it is about to move; or let them run."""
+        self._is_held = is_held
+        self._advance()
+
     async def stopped(self) -> None:
         """Wait until the components of a node that is leaving have stopped."""
         limit = self._daemon.stop_extensions.timeout(self._daemon.machine.leave_delay + 1.0)
@@ -238,8 +244,9 @@ class ComponentHost:
             node.state in JOINED_STATES
             and node.boot_id == self._local_node.boot_id
             and "dcm.join" in daemon.open_functions
+            and not self._is_held
         )
-        machine.set_node_state(joined=joined, functions=daemon.open_functions, moving=node.moving)
+        machine.set_node_state(joined=joined, functions=daemon.open_functions, moving=node.moving or self._is_held)
         for effect in machine.advance(self._now(), daemon.waiting()):
             self._background.start(self._perform(effect), repr(effect))
         self._watch_demand(self.dormant() if joined and "registry.writes" in daemon.open_functions else {})

@@ -117,7 +117,7 @@ async def main(context: DcmContext) -> None:
     plugin_handlers = PluginHandlers(rpc, plugins, host, controllers)
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock, enrolment.find_listed_nodes)
     features = FeatureHandlers(rpc, host)
-    drift = DriftHandlers(local_node, LocalReporter(local_node, enrolment, plugins))
+    drift = DriftHandlers(local_node, LocalReporter(local_node, enrolment, plugins), status.other_clusters)
     controller_settings = ControllerSettingsHandlers(rpc, plugins, reload)
     applications = ApplicationOwner(local_node, plugins, watcher)
     owners: SectionOwners = SectionOwners(
@@ -134,6 +134,7 @@ async def main(context: DcmContext) -> None:
         drift,
         features,
         status,
+        status.other_clusters,
         nodes,
         networks,
         relocator,
@@ -166,6 +167,7 @@ async def main(context: DcmContext) -> None:
             definer.run(),
             watcher.run(),
             status.absences.run(),
+            status.other_clusters.report_arrivals(),
             history.run(daemon),
             ContentCollector(local_node, history).run(daemon),
             mover.run(),

@@ -272,7 +272,9 @@ class Daemon:
     async def _publish_state(self, effect: lifecycle_events.StateChanged) -> None:
         level = logging.ERROR if effect.state == "failed" else logging.INFO
         log.log(level, "the node is %s%s", effect.state, f": {effect.reason}" if effect.reason else "")
-        body = {"state": effect.state, "reason": effect.reason, "boot_id": self.local_node.boot_id}
+        body: dict[str, Any] = {"state": effect.state, "reason": effect.reason, "boot_id": self.local_node.boot_id}
+        if self.machine.moving:
+            body["moving"] = True
         if effect.state in ("leaving", "offline", "failed"):
             await self.local_node.save_postponed()
         if effect.state in lifecycle_events.IDLE_STATES:
@@ -636,7 +638,8 @@ class Daemon:
         if local_node.replica is not None and len(local_node.nodes) > 1:
             node = local_node.replica.node
             kind: Kind = "moved" if self.machine.moving else "offline" if local_node.clusters.offline else "stopped"
-            departure = Departure(kind, node.definition_id, local_node.boot_id, wall_clock.now().timestamp())
+            target = local_node.clusters.names().get(local_node.clusters.target or "", "") if kind == "moved" else ""
+            departure = Departure(kind, node.definition_id, local_node.boot_id, wall_clock.now().timestamp(), target)
             try:
                 await record_departure(local_node.bus, node.number, departure)
             except CoveyError as error:

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request
-from ....errors import Ambiguous, Busy, CoveyError, Denied, NodeOnline, NotFound, NotOnline, Unreachable
+from ....errors import Ambiguous, Busy, CoveyError, Denied, NodeOnline, NotFound, NotOnline, Unreachable, WrongCluster
 from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import NodeMethods, NodeState
 from ..definitions import NodeDefinition
@@ -110,11 +110,12 @@ class RpcContext:
                 return await call_through_stop(bus, call, node=target, timeout=CONTROL_TIMEOUT_SECONDS)
             return await call(call_dcm(bus, node=target, timeout=CONTROL_TIMEOUT_SECONDS))
 
-        with suppress(Unreachable):
+        # In mode curve, a node that is in another cluster refuses the connection, and in mode open the request.
+        with suppress(Unreachable, WrongCluster):
             return await attempt()
         try:
             return await attempt()
-        except Unreachable:
+        except (Unreachable, WrongCluster):
             if not (cluster := await self.other_cluster(number)):
                 raise
         replica = self.local_node.require_replica()

@@ -11,6 +11,8 @@ from ....errors import CoveyError, NotFound, NotOnline, Refused
 from ...interfaces.nodes import DefinedCluster, ErrorSummary, ListedCluster, NodeOutcome, UndefinedCluster
 from ..definitions import check_name_not_id
 from ..lifecycle.rpc_context import RpcContext
+from ..move.hand_over import require_no_started_service
+from ..node.lifecycle_events import IDLE_STATES
 from .bootstrap import bootstrap
 from .shutdown import Shutdown
 from .undefine import Undefiner
@@ -49,6 +51,8 @@ class ClusterHandlers:
             node = await asyncio.to_thread(self._local_node.store.node, cluster_id)
             return DefinedCluster(name, cluster_id, node, created=False)
         async with self._rpc.audited(request, "cluster_define", name=name), self._rpc.exclusive():
+            if self._daemon.machine.state in IDLE_STATES:
+                await require_no_started_service(self._local_node, "bring the node online, and move or stop them first")
             replica = await bootstrap(self._local_node, self._daemon, name)
             return DefinedCluster(name, replica.cluster.id, replica.node, created=True)
 
@@ -101,5 +105,7 @@ class ClusterHandlers:
         try:
             response = await self._rpc.forward(number, lambda dcm: dcm.node_online())
         except CoveyError as error:
+            if cluster := error.details.get("cluster"):
+                return NodeOutcome(number, name, f"in {cluster}", None, other_cluster=cluster)
             return NodeOutcome(number, name, None, ErrorSummary.from_error(error))
         return NodeOutcome(number, name, response.state, None)

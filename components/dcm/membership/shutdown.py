@@ -174,9 +174,9 @@ class Shutdown:
         try:
             response = await self._rpc.forward(number, lambda dcm: dcm.node_offline(wait=wait), waits_for_stop=wait)
         except CoveyError as error:
-            if "cluster" in error.details:
+            if cluster := error.details.get("cluster"):
                 # The node is in another cluster, so it is already offline in this one.
-                return NodeOutcome(number, name, f"in {error.details['cluster']}", None)
+                return NodeOutcome(number, name, f"in {cluster}", None, other_cluster=cluster)
             return NodeOutcome(number, name, None, ErrorSummary.from_error(error))
         return NodeOutcome(number, name, response.state, None)
 

@@ -21,6 +21,7 @@ from ..node.crash_points import reach_step
 from ..node.lifecycle_events import IDLE_STATES
 from ..node.state import LocalNode, new_id
 from ..settings import STATUS_TIMEOUT_SECONDS
+from .hand_over import HandOver
 from .procedure import Move, Report
 
 log = logging.getLogger(__name__)
@@ -34,12 +35,14 @@ class Mover:
     def __init__(self, local_node: LocalNode, daemon: Daemon) -> None:
         self._local_node = local_node
         self._daemon = daemon
+        self._hand_over = HandOver(local_node, daemon)
+        self._leftovers: list[str] = []
         self._move = Move(self, None, "", offline=False)
         self._move.state = "idle"
         self._requests: asyncio.Queue[bool] = asyncio.Queue()  # the argument `force` of the move that is to run
         self._wakeup = asyncio.Event()
         self._finished: asyncio.Future[MoveSummary] | None = None
-        self._departed: asyncio.Future[MoveSummary] | None = None  # resolved when the node starts to leave
+        self._departed: asyncio.Future[MoveSummary] | None = None  # resolved when the node starts to hand over
         self._started_at = 0.0
         self._steps: list[tuple[str, float]] = []
         self._last_result: MoveProgress | None = None
@@ -90,6 +93,7 @@ class Mover:
         clusters = self._local_node.clusters
         self._move = Move(self, clusters.current, target, clusters.offline)
         self._local_node.moving, self._started_at, self._steps = True, self.now(), []
+        self._leftovers = []
         self._requests.put_nowait(force)
 
     def _on_node_state(self, state: lifecycle_events.State, cluster: str) -> None:
@@ -115,6 +119,18 @@ class Mover:
         if not force:
             await self._require_quorum_without_node()
         await self._require_defined_in_target(target)
+        await self._hand_over.check(force)
+        self._leftovers = await self._hand_over.describe_leftovers()
+
+    async def hand_over(self) -> None:
+        # A stop can take long, so a caller that does not wait is answered first.
+        if self._departed is not None and not self._departed.done():
+            self._departed.set_result(self._summary())
+        self._daemon.hosted.hold(True)
+        await self._daemon.hosted.stopped()
+
+    async def confirm_hand_over(self, force: bool) -> None:
+        await self._hand_over.confirm(force)
 
     async def write_pointers(self, current: str | None, target: str | None, online: bool) -> str:
         def update(clusters: Clusters) -> Clusters:
@@ -142,8 +158,7 @@ class Mover:
         self._daemon.feed(lifecycle_events.Switch(new_id(), server, reason))
         # A component may have extended its stop before the move's deadline was set.
         self._daemon.stop_extensions.notify()
-        if self._departed is not None and not self._departed.done():
-            self._departed.set_result(self._summary())
+        self._daemon.hosted.hold(False)
 
     async def go_offline(self, reason: str) -> None:
         self._daemon.feed(lifecycle_events.OfflineRequested(reason, operator=False))
@@ -158,6 +173,7 @@ class Mover:
 
     async def _report_result(self, problem: CoveyError | None) -> None:
         self._move.state = "ending"
+        self._daemon.hosted.hold(False)
         summary = self._summary()
         # Include the time of the failed attempt and of the rollback, which come after the last step.
         if problem:
@@ -181,7 +197,9 @@ class Mover:
             for (step, at), before in zip(self._steps, times, strict=False)
         ]
         ms = round((times[-1] - self._started_at) * 1000, 1)
-        return MoveSummary(names.get(self._move.current or ""), names.get(self._move.target), ms, steps)
+        return MoveSummary(
+            names.get(self._move.current or ""), names.get(self._move.target), ms, steps, self._leftovers
+        )
 
     # --- checks before a move ---------------------------------------------------------------------------------
 

@@ -37,6 +37,12 @@ class MovingNode(Protocol):
     async def check_move(self, target: str, force: bool) -> None:
         """Raise CoveyError unless the move is possible."""
 
+    async def hand_over(self) -> None:
+        """Stop the node's services while it is still a member. They may start again if the move fails."""
+
+    async def confirm_hand_over(self, force: bool) -> None:
+        """Raise CoveyError unless the source knows that they have stopped."""
+
     async def write_pointers(self, current: str | None, target: str | None, online: bool) -> str:
         """Write both pointers atomically, and return "" or why that failed. `online` also clears the offline flag."""
 
@@ -107,7 +113,10 @@ class Move:
     async def _point_to_target(self, force: bool) -> None:
         await self._node.check_move(self.target, force)
         self._require_not_abandoned()
+        await self._node.hand_over()
         self.state = "pointing"
+        await self._node.confirm_hand_over(force)
+        self._require_not_abandoned()
         self._reach("m1")
         try:
             if problem := await self._node.write_pointers(self.current, self.target, online=False):

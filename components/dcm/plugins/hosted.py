@@ -24,6 +24,9 @@ class HostedComponents(Protocol):
     async def stopped(self) -> None:
         """Wait until all have stopped."""
 
+    def hold(self, is_held: bool) -> None:
+        """Keep all stopped although the node is online, because it is about to move; or let them run again."""
+
     def graphs(self) -> DependencyGraphs:
         """Return the graphs of the core components and of the plugin components that may run."""
 

@@ -1,7 +1,7 @@
 """Distinguishes the nodes that are down from those that left the view on purpose or have yet to join.
 
-Finding out takes a read of the registry and a request to each missing node. `cluster_status` waits for neither, so the
-monitor does this when a node leaves the view, and keeps the result.
+Finding out takes a request to each missing node. `cluster_status` does not wait for that, so the monitor does it when a
+node leaves the view, and keeps the result. That a node is in another cluster takes only a read of the registry.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from ....bus import models, wall_clock
@@ -48,6 +49,9 @@ MAX_PROBING_MEMBERS = 16
 """All members notice an absence at once, and a request opens a link to a node that may be missing because it is
 overloaded. So in a larger view, an assessment in the background relies on the departures alone."""
 
+MAX_LOCATED_NODES = 16
+"""If more nodes are missing, none is asked whether it is in another cluster. Each question takes links of its own."""
+
 TRANSITIONAL_PHASES = ("new", "undefined", "checking", "starting", "configuring", "leaving")
 
 
@@ -56,9 +60,11 @@ def assess_absence(
 ) -> NodeAssessment:
     """Assess a node that is not in the view. `is_expected` means that it is too early to miss the node."""
     state: str | None
-    if departure is not None and departure.kind != "stopped":
-        state = "offline"
-        reason = "an operator took it offline" if departure.kind == "offline" else "it moved to another cluster"
+    if departure is not None and departure.other_cluster:
+        reason = f"it is in the cluster {departure.other_cluster}"
+        return NodeAssessment(node.number, node.name, "offline", reason, departure.other_cluster)
+    if departure is not None and departure.kind == "offline":
+        state, reason = "offline", "an operator took it offline"
     elif departure is not None and abs(wall_time - departure.at) < RESTART_GRACE_SECONDS:
         state, reason = "offline", "its daemon was stopped"
     elif is_expected:
@@ -78,12 +84,22 @@ class _Absence:
     assessed_at: float = -math.inf
     is_down: bool = False
     is_final: bool = False
+    other_cluster: str = ""
 
 
 class AbsenceMonitor:
-    """Assesses the nodes that are not in the view. `read_status` returns the cluster status without that result."""
+    """Assesses the nodes that are not in the view. `read_status` returns the cluster status without that result.
 
-    def __init__(self, local_node: LocalNode, read_status: Callable[[], Awaitable[ClusterStatus]]) -> None:
+    `renew_departure` is that of `OtherClusters`.
+    """
+
+    def __init__(
+        self,
+        local_node: LocalNode,
+        read_status: Callable[[], Awaitable[ClusterStatus]],
+        renew_departure: Callable[[int, float], Awaitable[Departure | None]],
+    ) -> None:
+        self._renew_departure = renew_departure
         self._local_node = local_node
         self._bus = local_node.bus
         self._read_status = read_status
@@ -100,6 +116,23 @@ class AbsenceMonitor:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._follow_views())
             tasks.create_task(self._keep_current())
+
+    async def mark_other_clusters(self, status: ClusterStatus) -> ClusterStatus:
+        """Mark the nodes that the registry has in another cluster. If it does not respond, its last answer is used."""
+        absent = [node for node in status.nodes if node.state == "offline"]
+        if not status.quorate or not absent:
+            return status
+        absences = {node.number: self._absence_of(node) for node in absent}
+        with suppress(CoveyError, TimeoutError):
+            async with asyncio.timeout(PROBE_TIMEOUT_SECONDS):
+                departures = await self._read_departures(absent, maintain=False)
+            for number, absence in absences.items():
+                absence.other_cluster = departures[number].other_cluster if number in departures else ""
+        nodes = []
+        for node in status.nodes:
+            other_cluster = absences[node.number].other_cluster if node.number in absences else ""
+            nodes.append(replace(node, other_cluster=other_cluster, health=UNSET) if other_cluster else node)
+        return replace(status, nodes=nodes)
 
     def mark_down(self, status: ClusterStatus) -> ClusterStatus:
         """Mark the nodes that were last found to be down. Old assessments are renewed in the background."""
@@ -212,7 +245,7 @@ class AbsenceMonitor:
         departures = {}
         for number, (departure, revision) in (await read_departures(self._bus)).items():
             node = by_number.get(number)
-            if node and node.definition_id == departure.definition_id and node.boot_id in (None, departure.boot_id):
+            if node and departure.applies_to(node.definition_id, node.boot_id):
                 departures[number] = departure
             elif maintain:
                 with suppress(CoveyError):
@@ -224,13 +257,19 @@ class AbsenceMonitor:
     ) -> NodeAssessment:
         started_at, wall_time = self._clock(), wall_clock.now().timestamp()
         is_expected = self._is_in_join_grace(node.definition_id, absence)
-        if probe and assess_absence(node, departure, False, wall_time).state == "down":
+        seems_down = assess_absence(node, departure, False, wall_time).state == "down"
+        may_be_elsewhere = probe and (seems_down or maintain) and len(self._absences) <= MAX_LOCATED_NODES
+        if probe and seems_down:
             # Its daemon may still run. An older release records no departure, and neither does a node without quorum.
             with suppress(CoveyError):
                 details = await call_dcm(self._bus, node=node.number, timeout=PROBE_TIMEOUT_SECONDS).node_show()
+                may_be_elsewhere = False
                 is_expected |= details.phase in TRANSITIONAL_PHASES and started_at - absence.since < JOIN_GRACE_SECONDS
                 if details.phase == "offline":
                     departure = await self._query_departure(node, wall_time, maintain) or departure
+        if may_be_elsewhere:
+            with suppress(CoveyError):
+                departure = await self._renew_departure(node.number, PROBE_TIMEOUT_SECONDS)
         assessment = assess_absence(node, departure, is_expected, wall_time)
         if started_at >= absence.assessed_at:  # A later assessment may have finished first.
             absence.assessed_at = started_at

@@ -16,6 +16,7 @@ from ..lifecycle.rpc_context import RpcContext
 from ..node.lifecycle_events import IDLE_STATES
 from ..settings import STATUS_TIMEOUT_SECONDS
 from .absences import AbsenceMonitor
+from .other_clusters import OtherClusters
 from .rows import cluster_status
 
 T = TypeVar("T")
@@ -28,12 +29,14 @@ class StatusHandlers:
         self._rpc = rpc
         self._local_node = rpc.local_node
         self._daemon = rpc.daemon
-        self.absences = AbsenceMonitor(rpc.local_node, self._read_status)
+        self.other_clusters = OtherClusters(rpc)
+        self.absences = AbsenceMonitor(rpc.local_node, self._read_status, self.other_clusters.renew_departure)
 
     @verb()
     async def cluster_status(self) -> ClusterStatus:
         """Return the cluster as this node sees it. Does not wait for a node outside the view."""
-        return self.absences.mark_down(await self._read_status())
+        status = self.absences.mark_down(await self._read_status())
+        return await self.absences.mark_other_clusters(status)
 
     @verb()
     async def node_ls(self) -> list[NodeStatus]:

@@ -163,6 +163,19 @@ def _check_registry(survey: Survey) -> Iterator[Finding]:
         reason = registry.closed_because or f"it is in phase {registry.phase}"
         hint = recovery or "`covey registry status`"
         yield Finding("doctor.read_only", "error", None, f"the registry is read-only: {reason}", hint)
+    yield from _check_servers(survey, recovery)
+    # Tolerating a failure takes three servers, so a smaller cluster could not follow the advice.
+    if registry.tolerates == 0 and registry.writable and len(survey.names) >= 3:
+        hint = (
+            "three servers tolerate one failure. Hosts in `cluster.servers` normally become servers by themselves once "
+            "they are online, so see `covey registry status` first; add others with `covey registry define-server`"
+        )
+        yield Finding("doctor.no_spare", "warning", None, "the loss of one registry server would stop all writes", hint)
+
+
+def _check_servers(survey: Survey, recovery: str) -> Iterator[Finding]:
+    """Report each registry server on which a quorum cannot rely."""
+    status, registry = survey.status, survey.status.registry
     running = {health.number for health in survey.health if health.state == "online"}
     for server in registry.servers:
         number, name, state = server.number, survey.name_of(server.number), server.state
@@ -174,6 +187,9 @@ def _check_registry(survey: Survey) -> Iterator[Finding]:
             message = f"the state of the registry server of {name} is unknown: it did not respond in time"
             hint = f"look for a congested link in `covey bus status`, or run `covey registry status` on {name}"
             yield Finding("doctor.server", "warning", number, message, hint)
+        elif state == "offline" and number in survey.elsewhere:
+            hint = f"run `covey node move --to {status.name}` on it, or `covey registry undefine-server {name}`"
+            yield Finding("doctor.server", "warning", number, f"{message}: its node is in another cluster", hint)
         elif state == "offline" and status.quorate:
             hint = f"`covey registry online {name}`" if number in running else "bring its node back"
             if registry.etcd and number in running:
@@ -182,13 +198,6 @@ def _check_registry(survey: Survey) -> Iterator[Finding]:
         elif server.far_behind:
             hint = "it catches up by itself if its link and its disk are faster than the writes; stop no other server"
             yield Finding("doctor.server", "warning", number, f"the registry server of {name} is far behind", hint)
-    # Tolerating a failure takes three servers, so a smaller cluster could not follow the advice.
-    if registry.tolerates == 0 and registry.writable and len(survey.names) >= 3:
-        hint = (
-            "three servers tolerate one failure. Hosts in `cluster.servers` normally become servers by themselves once "
-            "they are online, so see `covey registry status` first; add others with `covey registry define-server`"
-        )
-        yield Finding("doctor.no_spare", "warning", None, "the loss of one registry server would stop all writes", hint)
 
 
 def _describe_lost_quorum(survey: Survey, recovery: str) -> Finding:
@@ -203,6 +212,9 @@ def _describe_lost_quorum(survey: Survey, recovery: str) -> Finding:
     if slow and 2 * len(running) > len(voters):
         message += f": the election waits for the slow disk on {slow}"
         recovery = recovery or "wait for the election, which takes several disk syncs; see `doctor.slow_disk`"
+    if moved := ", ".join(survey.name_of(number) for number in voters if number in survey.elsewhere):
+        message += f": these registry servers are in another cluster: {moved}"
+        recovery = recovery or f"run `covey node move --to {survey.status.name}` on them"
     if any(health.moving for health in survey.health):
         recovery = recovery or f"start the other registry servers; {NEW_ADDRESSES_HINT}"
     online_voters = sum(health.number in voters and health.state == "online" for health in survey.health)

@@ -159,6 +159,9 @@ class DoctorHandlers:
         health = (own_health, *(result for result in results if isinstance(result, Health)))
         silent = {number: reason for result in results if isinstance(result, tuple) for number, reason in [result]}
         elsewhere = frozenset(result for result in results if isinstance(result, int))
+        # The other cluster watches over such a node, so here it need not even respond.
+        elsewhere |= {node.number for node in status.nodes if node.other_cluster and node.number in silent}
+        silent = {number: reason for number, reason in silent.items() if number not in elsewhere}
         networks, subnets = self._address_topology()
         return await confirm_failures(
             checks.Survey(own_number, names, health, silent, status, elsewhere, networks, subnets, hops),

@@ -39,6 +39,9 @@ POLL_SECONDS = 0.5
 CHECK_WAIT_SECONDS = 1.0
 """How long a fencing waits for checks of its devices to end, since a device may take only one session."""
 
+LOCATE_SECONDS, LOCATE_BY_HAND_SECONDS = 0.5, 3.0
+"""How long a node has to say that it is in another cluster, in case the registry lacks that. It delays a takeover."""
+
 PING_TIMEOUT_SECONDS = 1.0
 SILENCE_WITHIN_SECONDS = 5.0
 """How long a node may go on responding after its device has confirmed the power-off."""
@@ -103,7 +106,7 @@ class Fencer:
         if node == self._context.local.node_name:
             raise covey.Refused(f"{node} cannot fence itself", "run the command on another node")
         try:
-            method = await self._fence(node, Target.attempt)
+            method = await self._fence(node, Target.attempt, LOCATE_BY_HAND_SECONDS)
         except covey.LockBusy:
             raise covey.Busy(f"{node} is already being fenced", "see `covey failover history`") from None
         if not isinstance(method, Level):
@@ -167,7 +170,7 @@ class Fencer:
             if problem := self._machine.recent_failure(covey.lease_clock(), node, attempt):
                 raise covey.Failed(problem)
             try:
-                await self._fence(node, decide)
+                await self._fence(node, decide, LOCATE_SECONDS)
             except (covey.Failed, covey.Refused) as error:
                 self._machine.failed(covey.lease_clock(), node, attempt, error.message)
                 raise covey.Failed(error.message) from None
@@ -176,13 +179,15 @@ class Fencer:
         finally:
             self._busy.discard(node)
 
-    async def _fence(self, node: str, decide: Decide) -> Method | None:
+    async def _fence(self, node: str, decide: Decide, locate_seconds: float) -> Method | None:
         """Return the method that has fenced the node, or None if the decision has changed first."""
         me = self._context.local.node_name
         async with self._bus.lock(LOCKS + FENCING + node, LOCK_TTL_SECONDS, value=me, wait=False) as lock:
             current = await Mirror(self._bus).load()
             await self._load_cluster(current, node, lock)
-            before = replace(current.target(node), departed=await self._has_departed(current, node))
+            other_cluster = await self._find_other_cluster(current, node, locate_seconds)
+            has_departed = await self._has_departed(current, node)
+            before = replace(current.target(node), departed=has_departed, other_cluster=other_cluster)
             attempt = decide(before)
             if attempt is None:
                 return None
@@ -190,7 +195,7 @@ class Fencer:
             reports = [entry for entry in await self._bus.registry.ls(MEMBERS) if entry.key == MEMBERS + node]
 
             async def is_needed() -> bool:
-                again = decide((await current.load()).target(node))
+                again = decide(replace((await current.load()).target(node), other_cluster=other_cluster))
                 return again is not None and again.action == attempt.action
 
             outcome = await self.run_while(self._try_methods(before, attempt), is_needed)
@@ -220,6 +225,11 @@ class Fencer:
             if (holder := current.holders.get(FENCING + name)) and holder.token < lock.token:
                 lost.add(name)
         await current.load_cluster(lost)
+
+    async def _find_other_cluster(self, mirror: Mirror, node: str, seconds: float) -> str:
+        if node not in mirror.nodes:
+            return ""
+        return await call_dcm(self._bus).node_other_cluster(number=mirror.nodes[node].number, wait=seconds)
 
     async def _has_departed(self, mirror: Mirror, node: str) -> bool:
         if node not in mirror.nodes:

@@ -83,6 +83,7 @@ class Mirror:
         self.essential: frozenset[str] | None = None
         self.absent_servers: tuple[str, ...] = ()
         self._addresses: dict[str, str] = {}
+        self._other_clusters: dict[str, str] = {}
         self.generation = 0
         self._users: dict[tuple[str, str], list[str]] | None = None  # an index of `states`, built on demand
         self._bus = bus
@@ -100,6 +101,7 @@ class Mirror:
         status = await call_dcm(self._bus).cluster_status()
         self.nodes = {node.name: node for node in status.nodes}
         self._addresses = {node.name: main_address(node.addresses) for node in status.nodes}
+        self._other_clusters = {node.name: node.other_cluster for node in status.nodes if node.other_cluster}
         essential = frozenset(name for name in self.nodes if not status.has_quorum_without({name, *lost}))
         self.essential = essential if status.has_quorum_without(lost) else None
         self.absent_servers = tuple(name for name, works in status.voters().items() if not works or name in lost)
@@ -161,6 +163,7 @@ class Mirror:
             generation=self.generation,
             recent_move=state.moved if abs(wall_time - state.moved_at) < RECENT_MOVE_SECONDS else "",
             shutting_down=SHUTDOWN_KEY in self._markers.revisions,
+            other_clusters=self._other_clusters,
         )
 
     def target(self, node: str) -> Target:
@@ -191,6 +194,8 @@ class Mirror:
                     reasons[node] = f"{node} runs the paused service {other}"
             if node in self.essential:
                 reasons[node] = f"the registry would lose its majority without {node}"
+            if node in self._other_clusters:
+                reasons[node] = f"{node} is in the cluster {self._other_clusters[node]}"
         return reasons
 
     def users(self, ref: ResourceRef) -> list[str]:

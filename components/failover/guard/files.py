@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 import covey
 import msgspec
@@ -40,6 +40,24 @@ class StartRecord(msgspec.Struct, frozen=True):
     version: int = 1
 
 
+def _read_boot_id() -> str:
+    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+
+
+def _read_records(directory: Path) -> dict[Path, StartRecord]:
+    records = {}
+    for path in directory.glob("*.started"):
+        with suppress(OSError, msgspec.DecodeError):  # A record is not synced, since no reboot needs it.
+            records[path] = msgspec.json.decode(path.read_bytes(), type=StartRecord)
+    return records
+
+
+def started_services(directory: Path) -> list[str]:
+    """Return the services that a guard has started or adopted since the host booted, and has not stopped. Blocks."""
+    boot_id = _read_boot_id()
+    return sorted(unquote(path.stem) for path, record in _read_records(directory).items() if record.boot_id == boot_id)
+
+
 class _QueuedLog(logging.Handler):
     def __init__(self, jobs: queue.SimpleQueue[Callable[[], object]], path: Path) -> None:
         super().__init__()
@@ -58,11 +76,8 @@ class GuardFiles:
         self.directory = directory
         self._jobs: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
         self.log = _QueuedLog(self._jobs, directory / "guard.log")
-        self._boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        self._records: dict[Path, StartRecord] = {}
-        for path in directory.glob("*.started"):
-            with suppress(OSError, msgspec.DecodeError):  # A record is not synced, since no reboot needs it.
-                self._records[path] = msgspec.json.decode(path.read_bytes(), type=StartRecord)
+        self._boot_id = _read_boot_id()
+        self._records = _read_records(directory)
         self._closed = threading.Event()
         threading.Thread(target=self._write, name="files", daemon=True).start()
 

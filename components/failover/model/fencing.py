@@ -5,7 +5,8 @@ confirming its stops. So no other service needs a second one, and a later run of
 cover.
 
 Invariants: 1. A node is fenced only under its fence lock, and takes no service's lock meanwhile. 2. A node that runs a
-paused service, or that the registry needs, is never fenced. 3. Only a power-off ends a lease early.
+paused service, that the registry needs, or that is in another cluster is never fenced. 3. Only a power-off ends a lease
+early.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ class Target:
     """What is known about a node. `devices` are its own, and `services` are those of the cluster.
 
     The registry would lose its majority without an `essential` node. A `departed` one has shut down gracefully.
+    `other_cluster` is the cluster in which its host works now, if that is not this one.
     """
 
     node: str
@@ -66,6 +68,7 @@ class Target:
     devices: dict[str, Device]
     essential: bool = False
     departed: bool = False
+    other_cluster: str = ""
 
     @property
     def owned(self) -> list[Situation]:
@@ -82,6 +85,8 @@ class Target:
     @property
     def refusal(self) -> str:
         """Why the node must not be fenced, or ""."""
+        if self.other_cluster:
+            return f"{self.node} is in the cluster {self.other_cluster}"
         for service in self.owned:
             if service.state.paused:
                 return f"{self.node} runs the paused service {service.name}"

@@ -34,6 +34,7 @@ class Situation:
     definition and the state may be out of date, so they cause no start, stop or fencing. `addresses` and
     `generation` are those of `Replication`. `recent_move` is the state's `moved`, unless that was long ago.
     The cluster is `shutting_down` from `covey cluster offline` until shortly after its quorum has returned.
+    `other_clusters` has the cluster of each node that is in another one.
     """
 
     name: str
@@ -51,6 +52,7 @@ class Situation:
     addresses: dict[str, str] = field(default_factory=dict)
     generation: int = 0
     recent_move: str = ""
+    other_clusters: dict[str, str] = field(default_factory=dict)
     shutting_down: bool = False
 
     @property
@@ -152,6 +154,8 @@ class Situation:
             return "it is no longer a node of the cluster"
         if node in self.state.blocked:
             return f"a stop failed there ({self.state.blocked[node]})"
+        if status is None and node in self.other_clusters:
+            return f"it is in the cluster {self.other_clusters[node]}"
         if status is None:
             return "it is offline, unreachable or not running the failover component"
         if self.members[node].leaving:

@@ -376,6 +376,12 @@ class MovingNode:
             world.send(target, lambda: world.send(target, lambda: response.set(refusal)))
         await response
 
+    async def hand_over(self) -> None:
+        await self.respond_after(0.005)
+
+    async def confirm_hand_over(self, force: bool) -> None:
+        await self.respond_after(0.005)
+
     async def write_pointers(self, current: str | None, target: str | None, online: bool) -> str:
         world = self.world
         self.work()

@@ -49,7 +49,10 @@ class Observer:
         self.was_asked = asyncio.Event()
         self.asked: list[int] = []
         self.status = WITHOUT_N2
-        self.monitor = AbsenceMonitor(self, self.read_status)
+        self.monitor = AbsenceMonitor(self, self.read_status, self.renew_departure)
+
+    async def renew_departure(self, number: int, wait: float) -> None:
+        return None
 
     async def read_status(self) -> ClusterStatus:
         return self.status
