@@ -229,7 +229,10 @@ class Fencer:
     async def _find_other_cluster(self, mirror: Mirror, node: str, seconds: float) -> str:
         if node not in mirror.nodes:
             return ""
-        return await call_dcm(self._bus).node_other_cluster(number=mirror.nodes[node].number, wait=seconds)
+        try:
+            return await call_dcm(self._bus).node_other_cluster(number=mirror.nodes[node].number, wait=seconds)
+        except covey.NoVerb:  # The daemon is of an older release, and has not been restarted since the upgrade.
+            return ""
 
     async def _has_departed(self, mirror: Mirror, node: str) -> bool:
         if node not in mirror.nodes:
