@@ -149,8 +149,9 @@ def define(name: str, if_absent: bool, wait: bool | None) -> int:
 def undefine(name: str, force: bool, if_safe: bool, yes: bool) -> int:
     """Delete this cluster, including its registry and every node's local data for it.
 
-    Run this on a registry server; that node is removed last. Without --force, the other nodes must be offline. An
-    unreachable node keeps its data until you run `covey node forget` on it.
+    Run this on a registry server; that node is removed last. Without --force, the other nodes must be offline, with
+    their daemons running. An unreachable node keeps its data until you run `covey node forget` on it. If the offline
+    servers leave no quorum, so does a node that is in another cluster.
     """
 
     async def read_members(session: Session) -> dict[str, str]:
@@ -160,8 +161,11 @@ def undefine(name: str, force: bool, if_safe: bool, yes: bool) -> int:
     confirm_subject(prompt, yes, read_members, lambda members: f"The nodes are {', '.join(members.values())}.")
 
     def render(data: UndefinedCluster) -> list[Block]:
-        rows = [(node.number, node.name, "erased" if node.erased else "kept (unreachable)") for node in data.nodes]
-        return [Table(("number", "name", "local data"), rows)]
+        rows = [(node.number, node.name, "erased" if node.erased else "kept") for node in data.nodes]
+        blocks: list[Block] = [Table(("number", "name", "local data"), rows)]
+        if kept := ", ".join(node.name for node in data.nodes if not node.erased):
+            blocks.append(f"run `covey node forget {data.id}` on {kept}")
+        return blocks
 
     async def request(session: Session) -> UndefinedCluster:
         numbers = await _node_numbers(session)

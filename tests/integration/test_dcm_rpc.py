@@ -33,7 +33,7 @@ ROLES = {
         node_readmit node_replace registry_quota plugin_restart plugin_log_level support_report
     """,
     "component": """
-        network_try node_other_cluster doctor_report health_brief
+        cluster_erase network_try node_other_cluster doctor_report health_brief
         audit controllers_start define_message function_wait health life plugin_state ready registry_begin renew
         locate step extend_stop component_assignment component_raised component_started drift_report settings_commit
         controllers_dependents

@@ -128,6 +128,9 @@ class LocalReporter:
         section, replica = self._enrolment.section, self._local_node.replica
         if section is None or replica is None or self._enrolment.snapshot(section).defined != replica.cluster.id:
             return []
+        # A node that has not joined may know only servers that were removed while it was away.
+        if not self._enrolment.snapshot(section).online:
+            return []
         nodes = self._local_node.nodes
         numbers = await self._enrolment.find_listed_nodes(section)
         servers = {number: nodes[number].name for number in sorted(replica.servers.all) if number in nodes}

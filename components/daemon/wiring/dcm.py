@@ -28,6 +28,7 @@ from ...cluster_file.network_sections import NetworkSections
 from ...cluster_file.owners import SectionOwners
 from ...dcm.enrolment.driver import Enroller
 from ...dcm.enrolment.local_state import LocalState
+from ...dcm.enrolment.member_search import MemberSearch
 from ...dcm.enrolment.sponsor import SponsorHandlers
 from ...dcm.identity.sources import installed_sources
 from ...dcm.lifecycle.adapter_monitor import AdapterMonitor
@@ -40,6 +41,7 @@ from ...dcm.membership.define_driver import DefineDriver
 from ...dcm.membership.modify_handlers import ModifyHandlers
 from ...dcm.membership.removal_handlers import RemovalHandlers
 from ...dcm.membership.server_handlers import ServerHandlers
+from ...dcm.membership.stopped_cluster import StoppedCluster
 from ...dcm.membership.token_handlers import TrustHandlers
 from ...dcm.membership.undefine import Undefiner
 from ...dcm.move.balance_handlers import BalanceHandlers
@@ -109,6 +111,8 @@ async def main(context: DcmContext) -> None:
     adapters = AdapterMonitor(local_node, relocator.host_changed)
     rpc, undefiner = RpcContext(local_node, daemon), Undefiner(local_node, daemon)
     enrolment = LocalState(local_node, daemon)
+    member_search = MemberSearch(local_node, daemon, enrolment)
+    stopped_cluster = StoppedCluster(rpc, undefiner)
     status = StatusHandlers(rpc)
     nodes = NodeHandlers(rpc, definer, undefiner, watcher, mover, status)
     # `owners` is created below and needs `networks`, so the lambda postpones the lookup.
@@ -144,7 +148,8 @@ async def main(context: DcmContext) -> None:
         files,
         HoldHandlers(rpc, files, history),
         HistoryHandlers(rpc, history),
-        ClusterHandlers(rpc, undefiner),
+        ClusterHandlers(rpc, undefiner, stopped_cluster),
+        stopped_cluster,
         ComponentHandlers(rpc, plugins, host),
         DoctorHandlers(rpc, plugins, status.cluster_status, networks.network_measure, host, drift.findings),
         LogHandlers(local_node),
@@ -176,7 +181,8 @@ async def main(context: DcmContext) -> None:
             controller_settings.follow_cluster(),
             features.advertise(),
             reload.reload_on_request(context.spawner.reload),
-            Enroller(rpc, enrolment, definer).run(),
+            Enroller(rpc, enrolment, definer, member_search).run(),
+            member_search.run(),
         )
         try:
             await _run_until_shutdown(daemon, coroutines, context.shutdown)

@@ -6,6 +6,7 @@ A wiped server knows only its node file, whose `cluster.servers` may no longer n
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Iterable
 
 from ....bus.rpc.retry_delay import jittered
@@ -27,13 +28,17 @@ FIRST_NODE = 1
 
 
 class Announcer:
-    """Sends an `Announcement` to the registry servers, the listed servers and the first node."""
+    """Sends an `Announcement` to the registry servers, the listed servers and the first node.
+
+    A registry server also sends it to each other node in turn, for a node that knows none of the present members.
+    """
 
     def __init__(self, local_node: LocalNode, state: LocalState, listener: HelloListener) -> None:
         self._local_node = local_node
         self._state = state
         self._listener = listener
         self._listed: dict[Server, list[str]] = {}
+        self._round = random.getrandbits(16)  # The servers start at different nodes.
 
     async def run(self, section: ClusterSection) -> None:
         """Run until cancelled. Slow lookups do not delay the announcements."""
@@ -74,7 +79,11 @@ class Announcer:
             Server(host, server.port) for server, hosts in self._listed.items() for host in hosts[:MAX_HELLO_ADDRESSES]
         }
         if replica is not None and replica.cluster.id == cluster_id:
-            for number in {FIRST_NODE, *replica.servers.all}:
+            numbers = {FIRST_NODE, *replica.servers.all}
+            if local_node.is_server and (others := sorted(replica.nodes.nodes.keys() - numbers)):
+                self._round += 1
+                numbers.add(others[self._round % len(others)])
+            for number in numbers:
                 if peer := local_node.routes.peers.get(number):
                     # Respect the network priorities, also for an address that is listed.
                     targets -= {parse_server(endpoint, 0) for endpoint in peer.addresses}

@@ -30,6 +30,7 @@ from .datagrams import HelloListener
 from .heard import HeardMember, HeardMembers
 from .local_state import EnrolmentRecord, LocalState
 from .machine import Applicant
+from .member_search import MemberSearch
 from .messages import Announcement, Application, Greeting, Hello, Rejection
 from .survey import Surveyor
 
@@ -39,7 +40,8 @@ log = logging.getLogger(__name__)
 class Enroller:
     """Enrols this node, and answers the datagrams of others. It does nothing without a `cluster:` section."""
 
-    def __init__(self, rpc: RpcContext, state: LocalState, definer: DefineDriver) -> None:
+    def __init__(self, rpc: RpcContext, state: LocalState, definer: DefineDriver, search: MemberSearch) -> None:
+        self._search = search
         self._rpc = rpc
         self._local_node = rpc.local_node
         self._state = state
@@ -157,17 +159,23 @@ class Enroller:
         return response
 
     def _on_announcement(self, announcement: Announcement, host: str, port: int) -> None:
-        """Remember a sender that is in a cluster of this name of which this node is not a member."""
+        """Remember a sender that is in a cluster of this name, unless this node is online in that cluster."""
         section = self._state.section
         if section is None or announcement.name != section.name:
             return
-        defined = self._state.snapshot(section).defined
-        if announcement.cluster_id != defined:
-            proved = messages.verify_announcement(self._state.readable_secrets(), announcement)
-            # The datagram came from the peer port + 1, and servers are identified by their peer port.
-            member = HeardMember(Server(host, port - 1), announcement.cluster_id, proved, self._now())
-            if self._surveyor.heard.add(member) and proved and not defined:
+        local = self._state.snapshot(section)
+        is_own_cluster = announcement.cluster_id == local.defined
+        if is_own_cluster and local.online:
+            return
+        proved = messages.verify_announcement(self._state.readable_secrets(), announcement)
+        # The datagram came from the peer port + 1, and servers are identified by their peer port.
+        sender = Server(host, port - 1)
+        if not is_own_cluster:
+            is_new = self._surveyor.heard.add(HeardMember(sender, announcement.cluster_id, proved, self._now()))
+            if is_new and proved and not local.defined:
                 self._wakeup.set()
+        elif proved:
+            self._search.note_announcer(sender)
 
     def _other_clusters(self) -> list[str]:
         section = self._state.section

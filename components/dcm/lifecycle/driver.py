@@ -104,6 +104,8 @@ class Daemon:
         """Called with each state and its cluster id, after all earlier effects have run."""
         self.is_retired: Callable[[str], bool] = lambda _process: False
         """Whether a process was blocked, disabled or uninstalled, so that it is not restarted after a crash."""
+        self.find_members: Callable[[str], Awaitable[list[str]]] = _find_no_members
+        """Returns join endpoints of a cluster's members, for when none of the known nodes responds."""
         self._driver = Driver(self.machine, self._enqueue)
         self._effects: asyncio.Queue[lifecycle_events.Effect] = asyncio.Queue()
         self._unfinished_effects = 0
@@ -503,6 +505,9 @@ class Daemon:
         self._endpoints_queried += len(endpoints)
         problems: dict[str, CoveyError] = {}
         status = await query_definition_status(local_node.bus, endpoints, cluster.id, node, problems)
+        if status is None:
+            endpoints = await self.find_members(cluster.id)
+            status = await query_definition_status(local_node.bus, endpoints, cluster.id, node)
         if status is None and problems:
             failure, code = _explain_no_response(local_node.require_replica(), problems)
             original = local_node.host.original_id
@@ -657,6 +662,10 @@ class Daemon:
                 # The registry may be stopping. Leaving has its own timeout.
                 pass
             await asyncio.sleep(PRIMARY_POLL_SECONDS)
+
+
+async def _find_no_members(_cluster_id: str) -> list[str]:
+    return []
 
 
 async def _attempt(call: Awaitable[object], action: str) -> bool:

@@ -8,6 +8,7 @@ from ....bus.messages import Role
 from ....bus.rpc.driver import Background
 from ....bus.rpc.service import Request, verb
 from ....errors import CoveyError, NotFound, NotOnline, Refused
+from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import DefinedCluster, ErrorSummary, ListedCluster, NodeOutcome, UndefinedCluster
 from ..definitions import check_name_not_id
 from ..lifecycle.rpc_context import RpcContext
@@ -15,17 +16,19 @@ from ..move.hand_over import require_no_started_service
 from ..node.lifecycle_events import IDLE_STATES
 from .bootstrap import bootstrap
 from .shutdown import Shutdown
-from .undefine import Undefiner
+from .stopped_cluster import StoppedCluster, is_stopped
+from .undefine import Undefiner, require_none_online
 
 
 class ClusterHandlers:
     """Defines, lists and removes clusters, and takes them online or offline."""
 
-    def __init__(self, rpc: RpcContext, undefiner: Undefiner) -> None:
+    def __init__(self, rpc: RpcContext, undefiner: Undefiner, stopped_cluster: StoppedCluster) -> None:
         self._rpc = rpc
         self._local_node = rpc.local_node
         self._daemon = rpc.daemon
         self._undefiner = undefiner
+        self._stopped_cluster = stopped_cluster
         self._background = Background()
 
     @verb()
@@ -69,15 +72,28 @@ class ClusterHandlers:
                 raise NotFound(
                     f"this node is in {replica.cluster.name}, not in {name}", "run this on a node of that cluster"
                 )
-            if self._daemon.machine.state != "online":
-                raise NotOnline(
-                    f"this node is {self._daemon.machine.state} and must be online to undefine the cluster",
-                    "run `covey cluster online` first, or `covey node forget` if no registry server is left",
-                )
-            if not self._local_node.is_server:
-                server = replica.name_of(replica.servers.running[0])
-                raise Refused("this node runs no registry server", f"run this on node {server}")
-            return await self._undefiner.undefine_cluster(force)
+            return await self._undefine_current_cluster(force)
+
+    async def _undefine_current_cluster(self, force: bool) -> UndefinedCluster:
+        replica = self._local_node.require_replica()
+        if not self._local_node.is_server:
+            server = replica.name_of(replica.servers.running[0])
+            raise Refused("this node runs no registry server", f"run this on node {server}")
+        status = await call_dcm(self._local_node.bus).cluster_status()
+        # On etcd, any one server has a quorum, and the data is not on the nodes.
+        if not self._local_node.settings.sections.get("registry"):
+            activities = await self._stopped_cluster.survey(status)
+            if is_stopped(replica.servers.servers, activities):
+                return await self._stopped_cluster.undefine(activities, force)
+        if self._daemon.machine.state != "online":
+            raise NotOnline(
+                f"this node is {self._daemon.machine.state} and must be online to undefine the cluster",
+                "run `covey cluster online` first, or `covey node forget` if no registry server is left",
+            )
+        if not force:
+            require_none_online(replica, [number for number in status.view.members if number != replica.node.number])
+        async with Shutdown(self._rpc, self._background).services_stopped(status):
+            return await self._undefiner.undefine_cluster()
 
     @verb(Role.OPERATOR)
     async def cluster_online(self, request: Request) -> list[NodeOutcome]:

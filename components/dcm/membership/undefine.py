@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
 from contextlib import suppress
+from itertools import compress
 from typing import Protocol
 
 from ....bus.rpc.driver import Background
@@ -30,7 +32,7 @@ from ...interfaces.nodes import DefinitionStatus, UndefinedCluster, UndefinedMem
 from ...interfaces.registry import call_registry
 from ...registry.client import read_prefix
 from ..compare_and_swap import MAX_WRITE_ATTEMPTS, compare_and_swap, submit_transaction
-from ..definitions import NodeDefinition, ServerList
+from ..definitions import NodeDefinition, Replica, ServerList
 from ..endpoints import join_endpoints, other_join_endpoints
 from ..lifecycle.driver import Daemon
 from ..lifecycle.stop_extensions import call_through_stop
@@ -108,6 +110,16 @@ def _require_removable(node: NodeDefinition, servers: ServerList, own_number: in
         raise NodeOnline("an online node cannot undefine itself", hint)
 
 
+def require_none_online(replica: Replica, online: Sequence[int]) -> None:
+    """Raise NodeOnline if other nodes are online in a cluster that is to be deleted."""
+    if online:
+        names = ", ".join(map(replica.name_of, online[:10]))
+        raise NodeOnline(
+            f"{len(online)} other nodes of {replica.cluster.name} are online: {names}",
+            "take them offline first, or use --force; nothing was changed",
+        )
+
+
 class Undefiner:
     """Removes the definitions of this and other nodes."""
 
@@ -176,27 +188,22 @@ class Undefiner:
     def reach(self, step: str) -> None:
         reach_step(step, self._local_node)
 
-    async def undefine_cluster(self, force: bool) -> UndefinedCluster:
-        """Undefine every node, this one last. Raises if others are online, unless `force`. Safe to retry.
+    async def undefine_cluster(self) -> UndefinedCluster:
+        """Undefine every node, this one last. Safe to retry.
 
         This node first becomes the only registry server, so that it can confirm every other node's tombstone.
         """
         local_node = self._local_node
         replica = local_node.require_replica()
         own_number, cluster = replica.node.number, replica.cluster
-        online = sorted(set(await online_members(local_node.bus)) - {own_number})
-        if online and not force:
-            names = ", ".join(map(replica.name_of, online[:10]))
-            raise NodeOnline(
-                f"{len(online)} other nodes of {cluster.name} are online: {names}",
-                "take them offline first, or use --force; nothing was changed",
-            )
+        online = await online_members(local_node.bus)
         others = [number for number in replica.servers.all if number != own_number]
         responses = await asyncio.gather(*(is_reachable(local_node.bus, number) for number in others))
-        reachable = dict(zip(others, responses, strict=True))
-        # Remove unreachable servers first. While they count towards the quorum, removing a live one could lose it.
+        # An offline node responds too, but runs no registry server.
+        working = set(compress(others, responses)).intersection(online, replica.servers.running)
+        # Remove the other servers first. While they count towards the quorum, removing a working one could lose it.
         registry = call_registry(local_node.bus, timeout=SERVER_CHANGE_TIMEOUT_SECONDS)
-        for number in sorted(others, key=reachable.__getitem__):
+        for number in sorted(others, key=lambda number: number in working):
             await registry.undefine_server(server=number, forced=True)
         report = []
         for entry in (await read_global(local_node.bus, cluster.id)).entries:
@@ -282,10 +289,16 @@ class Undefiner:
             # It has begun to join that cluster meanwhile, and the join will find the same tombstone.
             return False
         reach_step("u4", local_node)
-        await self._erase(cluster_id, status, "undefined")
+        await self.erase_for_caller(cluster_id, status, "undefined")
         reach_step("u5", local_node)
-        self._background.start(self._reload_after_response(current), "update the broker after an undefine")
         return True
+
+    async def erase_for_caller(self, cluster_id: str, status: DefinitionStatus | None, reason: str) -> None:
+        """Like `erase`, but keep trusting the cluster's nodes until the one that has called has its response."""
+        replica = self._local_node.replica
+        current = replica is not None and replica.cluster.id == cluster_id
+        await self._erase(cluster_id, status, reason)
+        self._background.start(self._reload_after_response(current), "update the broker after an undefine")
 
     async def erase(self, cluster_id: str, status: DefinitionStatus | None, reason: str) -> None:
         """Erase this node's data of a cluster that it is not online in. `status` is the proof, if there is one."""

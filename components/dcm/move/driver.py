@@ -251,6 +251,9 @@ class Mover:
         finally:
             for query in queries:
                 query.cancel()
+        if status is None:
+            members = await self._daemon.find_members(target)
+            status = await query_definition_status(local_node.bus, members, target, replica.node)
         name = replica.cluster.name
         if status is None and replica.node.number in replica.servers.running:
             # The target may have no quorum without this node's replica. The join will check the definition.

@@ -38,6 +38,14 @@ NEW_ADDRESSES_HINT = (
 )
 
 
+NO_KNOWN_SERVER_HINT = (
+    "none of the registry servers that this node knows responds: if they are down, start them. If they were replaced "
+    "while it was away, it finds the new ones once it has their secret in the `cluster:` section of its node file; "
+    "without a secret, run `covey node offline` and `covey node prepare` here, and then `covey node undefine` and "
+    "`covey node define` on a member. Use `covey registry force` on a server only if the cluster is lost for good"
+)
+
+
 class Survey(msgspec.Struct, frozen=True):
     """Facts about the whole cluster, collected by node `own_number`.
 
@@ -220,6 +228,8 @@ def _describe_lost_quorum(survey: Survey, recovery: str) -> Finding:
     online_voters = sum(health.number in voters and health.state == "online" for health in survey.health)
     if 2 * online_voters > len(voters):
         recovery = recovery or "most registry servers are online: wait for an election, and check the network paths"
+    if survey.status.node_state == "checking" and voters.keys() - {survey.own_number} <= survey.silent.keys():
+        recovery = recovery or NO_KNOWN_SERVER_HINT
     hint = recovery or (
         "first run `covey cluster status` on the other registry servers: if they have quorum, repair the network, and "
         "if they are down, start them. Use `covey registry force` only if they are lost for good, because it splits a "
