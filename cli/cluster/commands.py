@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...errors import CoveyError
 from ..core.command_types import CommandGroup
-from ..core.hazards import guarding, if_safe_option
+from ..core.hazards import announce, guarding, if_safe_option
 from ..core.imports import permanent_imports
 from ..core.options import Converter
 from ..core.output import Block, Fields, Table
@@ -32,6 +34,8 @@ if TYPE_CHECKING:
         NodeOutcome,
         UndefinedCluster,
     )
+
+USES_TIMEOUT_SECONDS = 5.0
 
 command = CommandGroup(
     "cluster",
@@ -169,10 +173,21 @@ def undefine(name: str, force: bool, if_safe: bool, yes: bool) -> int:
 
     async def request(session: Session) -> UndefinedCluster:
         numbers = await _node_numbers(session)
+        await announce(await _find_abandoned_services(session, numbers), if_safe)
         async with guarding(session, if_safe, "services", numbers), session.allowing_for_stops(*numbers):
             return await session.dcm().cluster_undefine(which=name, force=force)
 
     return run_query(request, render, timeout=120)
+
+
+async def _find_abandoned_services(session: Session, numbers: list[int]) -> list[str]:
+    """Describe the services that would outlive their cluster. Without a quorum, the daemon checks that on each host."""
+    hazards: list[str] = []
+    if (await session.dcm().cluster_status()).quorate:
+        with suppress(CoveyError):
+            for number in numbers:
+                hazards += (await session.dcm(timeout=USES_TIMEOUT_SECONDS).node_uses(number=number)).hazards
+    return hazards
 
 
 async def _node_numbers(session: Session) -> list[int]:

@@ -85,6 +85,8 @@ def render_rollout_outcome(applied: Applied) -> Iterator[Block]:
 
 
 def _note(row: RolloutNode) -> str:
+    if row.other_cluster and not row.message:
+        return f"it is in the cluster {row.other_cluster}, and catches up when it returns"
     return one_line(f"resources/{row.declaration}: {row.message}" if row.declaration else row.message)
 
 

@@ -108,7 +108,6 @@ async def main(context: DcmContext) -> None:
     mover = Mover(local_node, daemon)
     section = getattr(context.config, "cluster", None)
     relocator = Relocator(local_node, daemon, watcher, section.endpoints(local_node.port) if section else ())
-    adapters = AdapterMonitor(local_node, relocator.host_changed)
     rpc, undefiner = RpcContext(local_node, daemon), Undefiner(local_node, daemon)
     enrolment = LocalState(local_node, daemon)
     member_search = MemberSearch(local_node, daemon, enrolment)
@@ -177,7 +176,7 @@ async def main(context: DcmContext) -> None:
             ContentCollector(local_node, history).run(daemon),
             mover.run(),
             relocator.run(),
-            adapters.run(),
+            AdapterMonitor(local_node, relocator.host_changed).run(),
             controller_settings.follow_cluster(),
             features.advertise(),
             reload.reload_on_request(context.spawner.reload),

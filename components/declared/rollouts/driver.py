@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from ....bus.rpc.client import Client
@@ -20,6 +21,7 @@ from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import wait_for_event
 from ....bus.wall_clock import current_timestamp
 from ....errors import Busy, CoveyError, Timeout
+from ...interfaces.dcm import call_dcm
 from ...interfaces.health import Finding
 from ...interfaces.hold import HELD
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
@@ -118,7 +120,12 @@ class RolloutDriver:
 
     async def status(self) -> RolloutStatus:
         """Describe the last rollout. Raises CoveyError unless that is known to be current."""
-        return self._describe((await self._fetch_cluster()).members)
+        status = self._describe((await self._fetch_cluster()).members)
+        if all(row.state != "offline" for row in status.nodes):
+            return status
+        clusters = {node.number: node.other_cluster for node in await call_dcm(self._bus).node_ls()}
+        rows = [replace(row, other_cluster=clusters.get(row.number, UNSET)) for row in status.nodes]
+        return replace(status, nodes=rows)
 
     def _describe(self, members: list[Member]) -> RolloutStatus:
         """Return the status. During a hold, what would be running is waiting, since no node changes anything."""

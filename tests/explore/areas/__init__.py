@@ -14,6 +14,7 @@ from .hazards import Hazards
 from .holds import Holds
 from .keys import Keys
 from .locks import Locks
+from .moves import Moves
 from .nodes import Nodes
 from .plans import Plans
 from .procedures import Procedures
@@ -26,6 +27,7 @@ AREAS = (
     Nodes,
     Commands,
     Procedures,
+    Moves,
     Holds,
     Alerts,
     Edits,
