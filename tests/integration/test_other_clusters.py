@@ -79,9 +79,10 @@ def test_a_move_ends_the_alerts_of_the_node_and_its_return_raises_them_again(clu
     first, _, visitor = two_clusters(cluster, host={})
 
     def news() -> list[tuple[str, str, str | None]]:
+        """Return the last notification of each condition. An end may be repeated when the node returns."""
         first.clock.advance("15s")
         bodies, receiver.requests = [body for body in receiver.accepted() if body["node_name"] == "n3"], []
-        return sorted({(body["condition"], body["state"], body.get("reason")) for body in bodies})
+        return sorted({body["condition"]: (body["condition"], body["state"], body.get("reason")) for body in bodies}.values())
 
     with http_receiver() as receiver:
         conditions = {
@@ -94,6 +95,7 @@ def test_a_move_ends_the_alerts_of_the_node_and_its_return_raises_them_again(clu
         assert news() == [("own", "fired", None), ("up", "fired", None)]
         move(visitor, "night")
         assert news() == [(name, "rearmed", "the node moved to another cluster") for name in ("own", "up")]
+        assert "it is in the cluster night" in str(first.call("resources", "ls", cls="Host", select="true")["warnings"])
         shown = first.call("resources", "condition_show", name="up")
         assert ([record["node"] for record in shown["records"]], shown["evaluable"]) == ([1], True)
         move(visitor, "test")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.deadlines import clamp_wait
@@ -16,7 +17,8 @@ from ....config.expressions.predicate import Predicate
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.queries import LocalSelection, Row, RowListing
 from ....controllers.schema.selection import compile_selection
-from ....errors import BadExpression, CoveyError, NoQuorum, NoVerb, ResourceNotFound
+from ....errors import BadExpression, CoveyError, NoQuorum, NoVerb, ResourceNotFound, Unreachable, WrongCluster
+from ...interfaces.dcm import call_dcm
 from ...interfaces.registry import Comparison, Consistency, Operation, RegistryEntry, WatchEvent, call_registry
 from ...interfaces.resources import ClassListing, StoredEvent, StoredEvents
 from ...registry.client import NODES_PREFIX, read_prefix
@@ -31,6 +33,9 @@ from ..settings import Settings
 from .class_variants import ClassVariants
 from .key_lookup import read_candidates
 from .orphans import Orphans
+
+EXPLAIN_TIMEOUT_SECONDS = 0.2
+"""How long a listing waits to learn why a node is missing."""
 
 STALE_WARNING = "the list may be stale: {}"
 """The warning about a read without quorum."""
@@ -98,7 +103,7 @@ class ClusterQueries:
             elif isinstance(response, ResourceNotFound):
                 stored_only.add(node)
             elif isinstance(response, CoveyError):
-                warnings.append(f"node {name}: persistent attributes only: {response.message}")
+                warnings.append(f"node {name}: persistent attributes only: {await self._explain(node, response)}")
                 stored_only.add(node)
             else:
                 rows += response.items
@@ -236,6 +241,15 @@ class ClusterQueries:
     async def _read(self, consistency: Consistency, *prefixes: str) -> list[list[RegistryEntry]]:
         return await asyncio.gather(*(read_prefix(self._bus, prefix, consistency) for prefix in prefixes))
 
+    async def _explain(self, node: int, error: CoveyError) -> str:
+        """Return why a node has not responded. One that is in another cluster seems to distrust this one."""
+        if isinstance(error, Unreachable | WrongCluster):
+            with suppress(CoveyError):
+                details = await call_dcm(self._bus, timeout=EXPLAIN_TIMEOUT_SECONDS).node_show(number=node)
+                if details.other_cluster:
+                    return f"it is in the cluster {details.other_cluster}"
+        return error.message
+
     async def _add_dynamic(self, cls: str, rows: list[Row], fresh: bool, ids: tuple[str, ...]) -> list[str]:
         """Add the dynamic attributes to the rows, and return a warning for each node that did not supply them."""
         nodes = sorted({row.node for row in rows if not row.gone})
@@ -244,7 +258,7 @@ class ClusterQueries:
         for node, response in zip(nodes, responses, strict=True):
             name = self.names[node]
             if isinstance(response, CoveyError):
-                warnings.append(f"node {name}: persistent attributes only: {response.message}")
+                warnings.append(f"node {name}: persistent attributes only: {await self._explain(node, response)}")
                 _mark_unavailable(row for row in rows if row.node == node)
             else:
                 add_values(rows, node, response)

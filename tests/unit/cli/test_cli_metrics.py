@@ -130,6 +130,8 @@ def test_only_what_is_known_about_an_instance_is_exported(node: Any, covey: Any)
 
 
 def test_every_listed_metric_is_exported_and_promtool_accepts_it(node: Any, covey: Any) -> None:
+    visitor = node_status(4, "offline", other_cluster="night")
+    node.responses["dcm", "cluster_status"] = STATUS | {"nodes": [*STATUS["nodes"], visitor]}
     printed = covey("metrics", "--once").stdout
     assert 'covey_request_seconds{quantile="0.5",verb="app.get"}' in printed
     assert {key[0] for key in parse_samples(printed)} >= {each.exposed_name for each in NODE_METRICS + CLUSTER_METRICS}

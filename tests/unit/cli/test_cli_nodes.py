@@ -203,7 +203,8 @@ def test_cluster_undefine_confirms_and_reports_unreachable_nodes(covey, nodes) -
     result = covey("cluster", "undefine", "lab", "--yes", "--force")
     assert [line.split()[1:] for line in result.stdout.splitlines()[1:]] == [
         ["n1", "erased"],
-        ["db", "kept", "(unreachable)"],
+        ["db", "kept"],
+        ["`covey", "node", "forget", "c`", "on", "db"],
     ]
     assert nodes.calls[-1] == ("dcm", "cluster_undefine", {"which": "lab", "force": True})
 
