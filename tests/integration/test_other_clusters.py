@@ -82,7 +82,9 @@ def test_a_move_ends_the_alerts_of_the_node_and_its_return_raises_them_again(clu
         """Return the last notification of each condition. An end may be repeated when the node returns."""
         first.clock.advance("15s")
         bodies, receiver.requests = [body for body in receiver.accepted() if body["node_name"] == "n3"], []
-        return sorted({body["condition"]: (body["condition"], body["state"], body.get("reason")) for body in bodies}.values())
+        return sorted(
+            {body["condition"]: (body["condition"], body["state"], body.get("reason")) for body in bodies}.values()
+        )
 
     with http_receiver() as receiver:
         conditions = {
