@@ -6,14 +6,13 @@ import re
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from support.failover.site import NAMES
 from support.ha.cases import Case, Cases
 from support.ha.versions import DEBIAN_VERSION, VERSION
+from support.manual import read_blocks
 
-MANUAL = Path(__file__).parents[2] / "docs/operate"
 EXAMPLE_TIME = "2026-03-01 12:00:00+00"
 
 ENVIRONMENT = "export PGHOST=/run/postgresql\n"
@@ -26,13 +25,6 @@ for address in sys.argv[2:]:
     connection.request("GET", sys.argv[1])
     print(connection.getresponse().status)
 """
-
-
-def read_blocks(page: str, title: str) -> list[str]:
-    section = (MANUAL / page).read_text().partition(f"## {title}\n")[2].partition("\n## ")[0]
-    blocks = re.findall(r"^```\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
-    assert blocks, f"{page} has no commands under '{title}'"
-    return blocks
 
 
 def read_recipe(title: str, replacements: dict[str, str]) -> list[str]:

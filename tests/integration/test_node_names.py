@@ -60,6 +60,7 @@ def test_the_name_of_an_undefined_node_blocks_no_edit_and_no_rollback_and_means_
     assert not (tmp_path / "motd").exists() and not pumps.running
     assert "no longer a node" in first.call("failover", "why", name="water")["reason"]
     assert first.call("resources", "rollout_status")["state"] == "complete"
+    assert first.call("dcm", "cluster_drift", timeout=60)["clean"]
 
     with pytest.raises(InvalidFile, match="there is no node named 'n7'"):
         apply(first, **settings(tmp_path, 3, "n7"))

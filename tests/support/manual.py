@@ -155,3 +155,11 @@ def _end_process_group(shell: subprocess.Popen[bytes]) -> None:
     with suppress(ProcessLookupError):
         os.killpg(shell.pid, signal.SIGKILL)
     shell.wait()
+
+
+def read_blocks(page: str, title: str) -> list[str]:
+    """Return the blocks without a language under a heading. They are for real hosts."""
+    section = (ROOT / "docs/operate" / page).read_text().partition(f"## {title}\n")[2].partition("\n## ")[0]
+    blocks = re.findall(r"^```\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
+    assert blocks, f"{page} has no commands under '{title}'"
+    return blocks

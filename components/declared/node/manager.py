@@ -371,14 +371,10 @@ class DeclaredResources:
                 message = f"{each.cls} '{key_text(each.for_node(node).values)}' is still on {offline[node]}"
                 hint = "an offline node removes it when it returns"
                 yield DeclaredDifference(source_name(name), each.cls, "", "different", [], message, hint, True)
-        nodes = {each["name"] for each in definitions}
         classes = versions.variants()
         for name, declaration in self._mirror.declarations.items():
             entry = Entry(declaration, 0.0)
-            if unknown := [node for node in declaration.nodes if node not in nodes]:
-                message = f"is for {', '.join(unknown)}, which is not a node of the cluster"
-                yield reports.status_item(name, entry, "invalid", message, "change `nodes` in the cluster file")
-            elif not declaration.nodes and declaration.cls not in classes and not versions.unreported_nodes:
+            if not declaration.nodes and declaration.cls not in classes and not versions.unreported_nodes:
                 message = "cannot be checked: no online node has the class"
                 yield reports.status_item(name, entry, "unknown", message, "see `covey plugin ls`")
 

@@ -14,7 +14,7 @@ from .edits import Edits
 from .faults import Faults
 from .holds import Holds
 from .nodes import Nodes
-from .services import Services
+from .services import Entry, Services
 
 SPARE_NODE = "n4"
 
@@ -55,7 +55,79 @@ class Procedures(Area):
                 if (await self.world.covey(f"node undefine {SPARE_NODE} --yes", "n1")).is_refused:
                     return
                 await asyncio.sleep(seconds)
+                await self._plan_with_former_name()
                 await self._follow(f"node readmit {SPARE_NODE}", f"cluster wait-for members={len(NODES)}", on="n1")
+
+    async def _plan_with_former_name(self) -> None:
+        """The spare node is undefined. Neither a new entry that names it nor a rollback may be refused for that."""
+        entry = {"class": "Setting", "nodes": [SPARE_NODE], "values": {"Name": "spare", "Value": 1}}
+        (self.world.site.folder / "spare.yaml").write_text(json.dumps({"covey": 1, "resources": {"spare": entry}}))
+        for line in ("cluster apply spare.yaml --plan", "cluster rollback 1 --plan"):
+            if "no node named" in str((await self.world.covey(line, "n1")).error):
+                self.world.report("former-name-blocks", f"`covey {line}` was refused")
+
+    @step("membership", commands=["node replace"], seconds=(1, 30))
+    async def replace_host(self, seconds: float) -> None:
+        """A host with another name and id gets the spare node's address, and waits until it is given the place."""
+        world, faults = self.world, self.world.area(Faults)
+        if not await self._prepare():
+            return
+        world.tags.add("node-undefined")
+        with world.disturbed.during([SPARE_NODE]), world.moved.during([SPARE_NODE]):
+            await faults.turn_off(SPARE_NODE)
+            self._erase_state(SPARE_NODE)
+            self._edit_node_file(name="fresh", identity={"value": f"machine-{world.now():.3f}"})
+            await asyncio.sleep(seconds)
+            await faults.boot(SPARE_NODE)
+            for _ in range(30):  # It is refused until the old host has left the view, and its services have moved.
+                if (await world.covey(f"node replace {SPARE_NODE} --wait", "n1")).code == 0:
+                    break
+                await asyncio.sleep(5)
+            else:
+                world.report("procedure-fails/node-replace", "the new host has not got the place")
+            self._edit_node_file(name=SPARE_NODE)
+            await faults.turn_off(SPARE_NODE)
+            await faults.boot(SPARE_NODE)
+            await self._follow(f"cluster wait-for members={len(NODES)}", on="n1")
+
+    def _edit_node_file(self, **settings: object) -> None:
+        file = self.world.site.nodes[SPARE_NODE].file
+        content = json.loads(file.read_text())
+        file.write_text(json.dumps(content | {"node": content["node"] | settings}))
+
+    @step("maintenance", weight=2, commands=["cluster offline", "cluster online"], on=NODES, late=NODES)
+    async def cut_power_as_planned(self, on: str, late: str) -> None:
+        """The cluster is taken offline and turned off. One host boots a minute after the others."""
+        world, faults, services = self.world, self.world.area(Faults), self.world.area(Services)
+        if not await self._prepare():
+            return
+        first_entry = len(services.entries())
+        with world.disturbed.during(NODES):
+            outcome = await world.covey("cluster offline --wait", on)
+            is_clean = outcome.code == 0 and not any(row.get("warnings") for row in outcome.data)
+            if is_clean:
+                self._check_shutdown(services.entries()[first_entry:])
+            await asyncio.gather(*map(faults.turn_off, NODES))
+            first_entry, early = len(services.entries()), [name for name in NODES if name != late]
+            await asyncio.gather(*map(faults.boot, early))
+            await world.covey("cluster online", early[0])
+            await asyncio.sleep(60)
+            fenced = {entry.host for entry in services.entries()[first_entry:] if entry.event == "fence"}
+            if is_clean and late in fenced:
+                world.report("fenced-after-shutdown", f"{late} was fenced for being late")
+            await faults.boot(late)
+            await self._follow("cluster online --wait", on=late)
+
+    def _check_shutdown(self, entries: list[Entry]) -> None:
+        world, stopped_on = self.world, {}
+        for entry in entries:
+            if entry.event == "stop":
+                stopped_on[entry.subject] = entry.host
+            elif entry.event == "start" and stopped_on.get(entry.subject, entry.host) != entry.host:
+                world.report("moved-in-shutdown", f"{entry.subject} was started on {entry.host}")
+        for name in NODES:
+            if units := world.area(Services).units_on(name):
+                world.report("running-after-shutdown", f"{', '.join(sorted(units))} still run on {name}")
 
     @step("membership", node=NODES)
     async def replace_disk(self, node: str) -> None:

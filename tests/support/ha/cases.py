@@ -44,8 +44,8 @@ CONDITIONS = "conditions: {service-degraded: {for: 3s}}\n"
 class CaseCluster(ReplicatedCluster):
     """The hosts have `BACKUP`. The servers have `settings` from before the adoption until the first case ends."""
 
-    def __init__(self, variant: Variant, settings: str, version: str) -> None:
-        super().__init__(variant, version=version)
+    def __init__(self, variant: Variant, settings: str, version: str, fencing: bool) -> None:
+        super().__init__(variant, fencing, version)
         self.hosts.image_directory = "/dev/shm"  # Syncs are then cheap, and a power loss still discards the rest.
         self._settings = settings
         self.backup = self.hosts.directory / "backup"
@@ -254,12 +254,16 @@ class Cases:
         self._clusters, self._test = clusters, test
 
     @contextmanager
-    def __call__(self, variant: Variant = REPLICATED, adopted_with: str = "", version: str = VERSION) -> Iterator[Case]:
+    def __call__(
+        self, variant: Variant = REPLICATED, adopted_with: str = "", version: str = VERSION, fencing: bool = False
+    ) -> Iterator[Case]:
         """`adopted_with` has settings that the database already has when covey adopts it, which takes a new cluster."""
         if adopted_with:
             self._clusters.discard()
-        setup = CaseCluster, variant, version
-        with self._clusters.use(setup, lambda: CaseCluster(variant, adopted_with, version), self._test) as cluster:
+        setup = CaseCluster, variant, version, fencing
+        with self._clusters.use(
+            setup, lambda: CaseCluster(variant, adopted_with, version, fencing), self._test
+        ) as cluster:
             cluster.wait_until_settled()
             cluster.log(f"case {self._test}; the owner is {cluster.owner}")
             case = Case(cluster)

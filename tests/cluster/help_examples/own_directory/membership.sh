@@ -4,6 +4,9 @@ covey node modify n3 --name web3
 covey node modify web3 --name n3
 covey node offline n3 --wait
 covey node online n3 --wait
+covey node modify n3 --name web1
+exits 5 covey node replace web1
+covey node modify web1 --name n3
 covey node offline n3 --wait
 covey node undefine n3 --yes
 covey node readmit n3
