@@ -48,7 +48,7 @@ covey node move --to night
 kill $second
 wait $second
 export COVEY_STATE=./n1
-retry 'covey node ls | has "n2 .*(offline|down|failed)"'
+retry 'covey node ls | has "n2 .*in cluster night"'
 covey cluster undefine lab --yes
 covey node start n2.yaml &
 second=$!
