@@ -60,6 +60,11 @@ if TYPE_CHECKING:
     from .config.loading.verbatim import Verbatim as Verbatim
     from .config.secret_text import is_literal_secret as is_literal_secret
     from .config.suggestions import closest_match as closest_match
+    from .controllers.api.abilities import Preview as Preview
+    from .controllers.api.abilities import Previewable as Previewable
+    from .controllers.api.abilities import Proposal as Proposal
+    from .controllers.api.abilities import Restorable as Restorable
+    from .controllers.api.abilities import SavePoint as SavePoint
     from .controllers.api.base import Controller as Controller
     from .controllers.api.base import Found as Found
     from .controllers.api.base import Member as Member
@@ -141,6 +146,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("CommandResult", "run_command"), "controllers.commands.subprocesses"),
     "content_reference": "controllers.schema.content",
     **dict.fromkeys(("InstanceStatus", "Primary", "PrimarySettings", "Replicable"), "controllers.api.replication"),
+    **dict.fromkeys(("Preview", "Previewable", "Proposal", "Restorable", "SavePoint"), "controllers.api.abilities"),
     "Reporter": "controllers.api.reporter",
     "Secret": "config.fields.field_types",
     **dict.fromkeys(("Controller", "Found", "Member", "Node", "Resource", "action"), "controllers.api.base"),

@@ -706,6 +706,13 @@ class ResourceExists(Refused):
     code = "resource.exists"
 
 
+class ResourceStays(Refused):
+    """The controller leaves this resource in place, because removing or restoring it would destroy something that
+    covey has not put there, or because its saved copy is gone. Remove it by hand if it is no longer needed."""
+
+    code = "resource.stays"
+
+
 class ResourceManaged(Refused):
     """A failover service manages this resource, and the change could run it on two nodes or disrupt it. Use `covey
     failover move`, or `covey failover pause` for maintenance. `--force` skips the check."""

@@ -35,10 +35,10 @@ from ..sections.plan import ClusterFile
 from .apply.ansible_variables import without_key_order
 from .apply.review import Review
 from .apply.section import DeclarationSection
-from .model.declaration import FILE_CLASS, Declaration
-from .node.controller_checks import preview_template
+from .model.declaration import Declaration
 from .node.controller_view import list_members
 from .node.manager import DeclaredResources
+from .node.previews import preview_diffs
 from .store.content_store import ContentStore, read_content
 from .store.removals import give_up_removal
 
@@ -65,7 +65,7 @@ class DeclaredHandlers:
     @verb()
     async def declaration(self, *, cls: str, resource: str) -> DeclaredValues | None:
         """Return `{name, values, difference}` for the id of a resource on this node, or None if it is not declared."""
-        return await self._declared.describe(cls, resource, 5.0)
+        return await self._declared.describe(cls, resource)
 
     @verb(Role.COMPONENT)
     async def rollout_after_hold(self, *, names: list[str], nodes: list[str]) -> dict[str, Any]:
@@ -99,10 +99,13 @@ class DeclaredHandlers:
 
     @verb(Role.COMPONENT)
     async def declared_diffs(self, *, after: dict[str, Declaration], contents: list[bytes]) -> list[DeclaredChange]:
-        """Return what the templates `contents` of these declarations would change here, or why they would fail."""
+        """Return the controllers' diffs for these declarations, or why they would fail. They may use `contents`."""
         self._contents.stage(contents)
-        description = await self._runner.request(DescribeClass(FILE_CLASS))
-        return [await preview_template(self._bus, description, name, each) for name, each in after.items()]
+        rows = []
+        for name, declaration in after.items():
+            description = await self._runner.request(DescribeClass(declaration.cls))
+            rows.append(await preview_diffs(self._bus, description, name, declaration))
+        return rows
 
     @verb(Role.COMPONENT)
     async def declared_start_over(self) -> None:

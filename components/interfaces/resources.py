@@ -156,7 +156,7 @@ class DeclaredChange(DeclaredResource, frozen=True):
     """What a node would do about a declaration. `diffs` is as in `NodeChange`.
 
     `is_failed` marks the release of a resource that a failed change has defined, and `is_adopted` that of one which
-    covey is not known to have created.
+    covey is not known to have created. `warnings` are its controller's. For a release, they are about its removal.
     """
 
     action: str
@@ -164,6 +164,7 @@ class DeclaredChange(DeclaredResource, frozen=True):
     diffs: Maybe[dict[str, list[str]]] = UNSET
     is_failed: Maybe[bool] = UNSET
     is_adopted: Maybe[bool] = UNSET
+    warnings: Maybe[list[str]] = UNSET
 
 
 class RunError(Result, frozen=True):

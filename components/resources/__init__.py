@@ -14,5 +14,5 @@ def covey_component() -> Component:
         main="covey.components.daemon.wiring.resources:main",
         offers={"resources": ("dcm.local", "registry.reads", "registry.writes", "groups")},
         data=("dcm", "registry"),
-        features=("resources", "webhooks", "responses.2", "silences", "rollouts", "rollouts.2"),
+        features=("resources", "webhooks", "responses.2", "silences", "rollouts", "rollouts.2", "rollouts.3"),
     )

@@ -156,8 +156,12 @@ class EffectRunner:
             ran = await controller.action(**change.arguments)
             secret_fields = tuple(ran.secret_fields or ())
             return Changed(change.id, current_timestamp(), None, ran.result, tuple(ran.findings), secret_fields)
-        methods: dict[str, Callable[..., Awaitable[ReportedAttributes]]]
-        methods = {"set": controller.set, "define": controller.define, "undefine": controller.undefine}
+        methods: dict[str, Callable[..., Awaitable[ReportedAttributes]]] = {
+            "set": controller.set,
+            "define": controller.define,
+            "undefine": controller.undefine,
+            "restore": controller.restore,
+        }
         reported = await methods[change.verb](**change.arguments)
         return Changed(change.id, current_timestamp(), reported.attributes, None, tuple(reported.findings))
 

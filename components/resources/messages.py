@@ -114,7 +114,7 @@ class Change(Message, frozen=True):
     """
 
     id: str
-    verb: Literal["set", "define", "undefine", "action"]
+    verb: Literal["set", "define", "undefine", "restore", "action"]
     deadline: float
     arguments: dict[str, Any]
     recheck: ChangeRequest | None = None
@@ -371,9 +371,11 @@ class ChangeRequest(msgspec.Struct, frozen=True):
     Returns the `Row`, or an `ActionOutcome` for `run`, with `warnings` about invalid controller output. A change with
     an id in `run` can be withdrawn and announces its `ChangeState`. `force` skips the check against failover services.
     `role` is that of the caller, and None for the node's own changes.
+
+    Only a node's own declarations use `restore`. Its `values` are the key, and its `action` is the `SavePoint`.
     """
 
-    what: Literal["set", "define", "undefine", "run"]
+    what: Literal["set", "define", "undefine", "restore", "run"]
     cls: str
     id: str = ""
     values: dict[str, Any] = {}

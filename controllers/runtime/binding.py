@@ -18,6 +18,7 @@ import msgspec
 from ...bus.annotations import read_parameters
 from ...config.suggestions import closest_match
 from ...errors import PluginError
+from ..api.abilities import Previewable, Restorable
 from ..api.base import Controller, find_action_methods
 from ..api.replication import Replicable
 from ..schema.classes import Action, ClassDescription
@@ -92,7 +93,7 @@ def bind(name: str, controller: Any) -> BoundController:
     return BoundController(
         name=description.controller,
         controller=controller,
-        description=description,
+        description=_with_abilities(controller, description),
         actions={pair: methods[0] for pair, methods in action_methods.items()},
     )
 
@@ -114,7 +115,20 @@ def add_described_classes(bound: BoundController, classes: Any) -> BoundControll
     problems = list(_check_required_methods(bound.controller, description))
     if problems:
         raise PluginError(f"describe: {'; '.join(problems)}")
-    return replace(bound, description=description)
+    return replace(bound, description=_with_abilities(bound.controller, description))
+
+
+def _with_abilities(controller: type[Controller], description: Description) -> Description:
+    """Mark each class with the optional abilities that the controller's code has for it."""
+    classes = tuple(
+        msgspec.structs.replace(
+            cls,
+            is_restorable=issubclass(controller, Restorable) and controller.can_restore(cls.name),
+            is_previewable=issubclass(controller, Previewable),
+        )
+        for cls in description.classes
+    )
+    return Description(description.controller, classes, description.file)
 
 
 def _split_documents(returned: Any) -> Iterator[tuple[int, Any]]:
@@ -176,12 +190,23 @@ def _check_required_methods(controller: type[Controller], description: Descripti
     ]
     if dynamic and controller.read is Controller.read:
         yield f"{dynamic[0]} has dynamic attributes but read() is not implemented"
+    yield from _check_abilities(controller)
     replicated = [cls.name for cls in description.classes if cls.replication]
     if replicated and not issubclass(controller, Replicable):
         yield f"{replicated[0]} has 'replication' but {controller.__name__} is not a subclass of covey.Replicable"
     elif replicated:
         for method in sorted(getattr(controller, "__abstractmethods__", ())):
             yield f"{replicated[0]} has 'replication' but {method}() is not implemented"
+
+
+def _check_abilities(controller: type[Controller]) -> Iterator[str]:
+    required = {Restorable: ("save", "restore", "define", "undefine"), Previewable: ("preview",)}
+    for ability, names in required.items():
+        if not issubclass(controller, ability):
+            continue
+        for name in names:
+            if getattr(controller, name) in (getattr(ability, name, None), getattr(Controller, name, None)):
+                yield f"it is a covey.{ability.__name__} but {name}() is not implemented"
 
 
 def _check_describing_controller(

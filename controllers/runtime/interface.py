@@ -11,6 +11,7 @@ from msgspec import UNSET
 from ...bus.rpc.interface import Interface
 from ...bus.rpc.results import Maybe, Result
 from ...plugins.log_handlers import Level
+from ..api.abilities import SavePoint
 from ..schema.queries import AssignedResource
 
 
@@ -70,6 +71,15 @@ class ReportedResult(Result, frozen=True):
     secret_fields: Maybe[list[str]] = UNSET
 
 
+class ReportedPreview(Result, frozen=True):
+    """The fields of a `Preview`. `failure` says why the change would fail."""
+
+    attributes: dict[str, Any] | None = {}
+    diffs: dict[str, list[str]] = {}
+    warnings: list[str] = []
+    failure: str = ""
+
+
 class RunningOperation(Result, frozen=True):
     """An action or a change in progress. `id` is empty unless it can be cancelled."""
 
@@ -103,6 +113,20 @@ class ControllerMethods(Protocol):
     async def undefine(
         self, *, cls: str, key: dict[str, Any], stored: dict[str, Any] | None = ...
     ) -> ReportedAttributes: ...
+    async def save(self, *, cls: str, items: list[AssignedResource], point: SavePoint) -> list[str]: ...
+    async def restore(
+        self, *, cls: str, key: dict[str, Any], point: SavePoint, stored: dict[str, Any] | None = ...
+    ) -> ReportedAttributes: ...
+    async def preview(
+        self,
+        *,
+        cls: str,
+        items: list[AssignedResource],
+        declared: list[AssignedResource],
+        is_removal: bool = ...,
+        wants_attributes: bool = ...,
+        wants_diffs: bool = ...,
+    ) -> list[ReportedPreview]: ...
     async def action(
         self,
         *,

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial, update_wrapper
 from typing import Any
@@ -21,9 +21,10 @@ from msgspec import UNSET
 from ...bus.messages import Role
 from ...bus.rpc.service import Request, Seconds, verb
 from ...config.known_secrets import scrub
-from ...errors import CoveyError, Failed, PluginError, ResourceNotFound, Timeout, Unsupported
+from ...errors import CoveyError, Failed, PluginError, ResourceNotFound, Retry, Timeout, Unsupported
 from ...plugins import log_handlers
 from ...plugins.tracebacks import PluginRoot, format_traceback_tail
+from ..api.abilities import Preview, Previewable, Proposal, Restorable, SavePoint
 from ..api.base import MAX_RESOURCES, Controller, Resource
 from ..api.partial_discovery import Undiscovered
 from ..api.replication import TIMEOUT_SECONDS, InstanceStatus, Replicable
@@ -50,6 +51,7 @@ from .interface import (
     Profile,
     PushedReports,
     ReportedAttributes,
+    ReportedPreview,
     ReportedResult,
     RunningOperation,
 )
@@ -274,10 +276,7 @@ class ControllerService:
     async def validate(self, request: Request, *, cls: str, items: list[AssignedResource]) -> list[str]:
         """Return why the controller would reject each of these declared resources, or an empty string."""
         description = self._find_class(cls)
-        resources = []
-        for item in items:
-            resource = self._inventory.resource(description, item.key)
-            resources.append(replace(resource, attributes=attributes_for_code(description, item.values)))
+        resources = [self._as_declared(description, item) for item in items]
         with self._logging_errors():
             return await self._lifecycle.validate(resources, _limit_timeout(CALL_TIMEOUT_SECONDS, request))
 
@@ -325,6 +324,70 @@ class ControllerService:
         await self._operate("undefine", controller.undefine, resource, deadline=deadline)
         self._inventory.forget(resource)
         return ReportedAttributes({})
+
+    @verb(role=Role.COMPONENT)
+    async def save(self, request: Request, *, cls: str, items: list[AssignedResource], point: SavePoint) -> list[str]:
+        """Save resources, each with its stored values. Return why that has failed for each, or an empty string."""
+        description = self._find_class(cls)
+        controller = self._require_restorable()
+        deadline = _limit_timeout(description.change_deadline or CALL_TIMEOUT_SECONDS, request)
+        failures = []
+        for item in items:
+            resource = self._inventory.resource(description, item.key, item.values)
+            try:
+                await self._operate("save", controller.save, resource, point, deadline=deadline)
+            except (Failed, PluginError, Timeout) as error:
+                failures.append(scrub(error.message))
+            else:
+                failures.append("")
+        return failures
+
+    @verb(role=Role.COMPONENT)
+    async def restore(
+        self, request: Request, *, cls: str, key: dict[str, Any], point: SavePoint, stored: dict[str, Any] | None = None
+    ) -> ReportedAttributes:
+        """Restore a saved resource. The returned `attributes` are null if it no longer exists."""
+        description = self._find_class(cls)
+        controller = self._require_restorable()
+        resource = self._inventory.resource(description, key, stored)
+        deadline = _limit_timeout(description.change_deadline or CALL_TIMEOUT_SECONDS, request)
+        result = await self._operate("restore", controller.restore, resource, point, deadline=deadline)
+        self._inventory.forget(resource)
+        if result is None:
+            return ReportedAttributes(None)
+        register_secrets(description.attributes, result, "controller")
+        valid, violations = check_reported(description, result)
+        self._inventory.record_change(description, resource, valid)
+        return ReportedAttributes(redact_attributes(description, valid), _as_findings(violations))
+
+    @verb(role=Role.COMPONENT)
+    async def preview(
+        self,
+        request: Request,
+        *,
+        cls: str,
+        items: list[AssignedResource],
+        declared: list[AssignedResource],
+        is_removal: bool = False,
+        wants_attributes: bool = False,
+        wants_diffs: bool = False,
+    ) -> list[ReportedPreview]:
+        """Return what the controller expects of each of the `items`. The list ends early if the time runs out."""
+        description = self._find_class(cls)
+        clock = asyncio.get_running_loop().time
+        ends_at = clock() + _limit_timeout(CALL_TIMEOUT_SECONDS, request)
+        proposal = Proposal(
+            is_removal=is_removal,
+            declared=[self._as_declared(description, item) for item in declared],
+            wants_attributes=wants_attributes,
+            wants_diffs=wants_diffs,
+        )
+        previews = []
+        with suppress(Timeout):
+            for item in items:
+                if clock() < ends_at:
+                    previews.append(await self._preview(description, item, proposal, ends_at - clock()))
+        return previews
 
     @verb(role=Role.COMPONENT)
     async def action(
@@ -429,6 +492,42 @@ class ControllerService:
             known = ", ".join(description.name for description in bound.classes)
             raise ResourceNotFound(f"the controller {self.name} has no class {name!r}", f"available: {known}")
         return cls
+
+    def _require_restorable(self) -> Restorable:
+        controller = self._require_loaded()[1]
+        if not isinstance(controller, Restorable):
+            raise Unsupported(f"the controller {self.name} does not implement covey.Restorable")
+        return controller
+
+    def _as_declared(self, description: ClassDescription, item: AssignedResource) -> Resource:
+        """Return a resource whose attributes are only its declared values."""
+        resource = self._inventory.resource(description, item.key)
+        return replace(resource, attributes=attributes_for_code(description, item.values))
+
+    async def _preview(
+        self, description: ClassDescription, item: AssignedResource, proposal: Proposal, deadline: float
+    ) -> ReportedPreview:
+        """Call the controller's `preview` for one resource, and validate the result. Raises CoveyError."""
+        _, controller, executor = self._require_loaded()
+        if not isinstance(controller, Previewable):
+            raise Unsupported(f"the controller {self.name} does not implement covey.Previewable")
+        await self._lifecycle.set_up(deadline)
+        resource = self._as_declared(description, item)
+        try:
+            preview = await executor.call(controller.preview, resource, proposal, deadline=deadline)
+        except Retry as error:
+            return ReportedPreview(warnings=[f"it could not be checked: {scrub(error.message)}"])
+        except Failed as error:
+            return ReportedPreview(failure=scrub(error.message))
+        if not isinstance(preview, Preview):
+            raise PluginError(f"preview: returned {format_value(preview)}, not a covey.Preview", _bug_hint(self.name))
+        attributes = None
+        if preview.attributes is not None:
+            register_secrets(description.attributes, preview.attributes, "controller")
+            valid, _ = check_reported(description, preview.attributes)
+            attributes = redact_attributes(description, valid)
+        diffs = {name: [scrub(str(line)) for line in lines] for name, lines in preview.diffs.items()}
+        return ReportedPreview(attributes, diffs, [scrub(str(warning)) for warning in preview.warnings])
 
     async def _apply_change(
         self,

@@ -138,6 +138,10 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """The role that `define`, `set` and `undefine` require."""
     replication: str = ""
     """`synchronous` or `asynchronous` if failover can run the resources as a primary with replicas."""
+    is_restorable: bool = False
+    """Whether the controller can save and restore the resources. Its code decides this, and older nodes drop it."""
+    is_previewable: bool = False
+    """Whether the controller can preview a change. Its code decides this, and older nodes drop it."""
 
     def attribute(self, name: str) -> Attribute | None:
         return next((attribute for attribute in self.attributes if attribute.name == name), None)

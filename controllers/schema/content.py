@@ -15,9 +15,6 @@ REFERENCE_PREFIX = "sha256:"
 FOUND_PREFIX = "found:"
 """Begins a controller's own name for a content that it found on its host."""
 
-ORIGINAL, LAST_REMOVED = FOUND_PREFIX + "original", FOUND_PREFIX + "removed"
-"""As the content of a file: give back what covey has found at the path; undo that, or the removal of the file."""
-
 OUTDATED_PREFIX = FOUND_PREFIX + "outdated:"
 """Begins such a name if the controller itself made the content, from inputs that have changed since."""
 

@@ -6,9 +6,9 @@
 import os
 
 import pytest
-from covey.components.declared.node import planner
-from covey.components.declared.node.convergence import Convergence
-from covey.components.declared.node.planner import ClassPlanner
+from covey.components.declared.node import planner, undo, waits
+from covey.components.declared.node.changes import PlannedChange
+from covey.components.declared.node.transitions import UndoEnded
 from covey.components.declared.rollouts import succession, turns
 from support.declared.world import generate, play, shrink
 
@@ -24,23 +24,29 @@ def test_each_promise_holds(block):
             pytest.fail(f"play({seed % 6}, {episode}) breaks {play(seed % 6, episode)}")
 
 
-def take_for_granted(self, now, entry, assessment, *_):
-    self.record_of(entry).is_unseen = False
+def take_for_granted(self, entry, record, assessment):
+    self._accept_values(record)
     return assessment
 
 
 RULES = {
-    "done is observed": (ClassPlanner, "_verify", take_for_granted, 0, [("edit", 3, 20)]),
+    "done is observed": (planner._Planner, "_verify", take_for_granted, 0, [("edit", 3, 20)]),
     "unchecked is a state": (turns, "services_of", lambda *_: [], 0, [("stop_or_start", 0, 2), ("edit", 2, 8)]),
     "a removal is undone": (
-        ClassPlanner,
-        "_choose_return",
-        lambda self, now, key, *_: self.records[key].end_return(now, False),
+        undo._Review,
+        "_choose_undo",
+        lambda self, _: self._record.handle(0.0, UndoEnded(has_changed=False)),
         1,
         [("rename", 1, 20)],
     ),
-    "a removal awaits the check": (Convergence, "_postponement", lambda *_: None, 1, [("drop_database", 1, 20)]),
-    "an original is given back": (planner, "can_undo", lambda _: False, 1, [("adopt", 0, 20), ("roll_back", 0, 20)]),
+    "a removal awaits the check": (waits._Walk, "_postponement", lambda *_: None, 1, [("drop_database", 1, 20)]),
+    "an original is given back": (
+        PlannedChange,
+        "original_request",
+        lambda _: None,
+        1,
+        [("adopt", 0, 20), ("roll_back", 0, 20)],
+    ),
     "a rollback is a turn": (succession, "_doubtful", lambda *_: (), 5, [("edit", 2, 20), ("roll_back", 0, 8)]),
     "a halt is parked": (succession, "_park", lambda *_: {}, 1, [("edit", 1, 20), ("other_team", 0, 8)]),
 }

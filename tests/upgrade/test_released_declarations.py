@@ -14,9 +14,11 @@ import pytest
 from covey.components.alerts.conditions import sent_alerts
 from covey.components.alerts.conditions.local_alerts import read_state_file
 from covey.components.alerts.silences import SILENCES_PREFIX, active_silences
+from covey.components.declared.model.compatibility import ReleasedJournal
 from covey.components.declared.model.declaration import Declaration
 from covey.components.declared.model.removals import Removals
 from covey.components.declared.node.journal import Journal
+from covey.components.declared.node.states import Checking, GivenUp, SetBack
 from covey.components.declared.rollouts.state import Progress, Report
 from covey.components.declared.rollouts.stored import decode_changes
 from covey.components.failover.model.messages import Device
@@ -95,8 +97,9 @@ def test_the_journal_of_a_change_in_progress_is_read_whole(release: Path) -> Non
     journal = Journal(release)
     journal.load()
     (record,) = [each for each in journal.records["Note"].values() if each.name == "shopping"]
-    assert (record.phase, record.found) == ("open", {"Text": "milk"})
-    assert is_whole(journal.records, msgspec.msgpack.decode((release / "declared.journal").read_bytes())["records"])
+    assert isinstance(record.state, Checking) and record.undo == SetBack({"Text": "milk"})
+    stored = msgspec.msgpack.decode((release / "declared.journal").read_bytes())
+    assert is_whole(msgspec.convert(stored, ReleasedJournal), stored)
 
 
 def test_sent_alerts_are_read_whole(state: Path) -> None:
@@ -133,7 +136,7 @@ def test_a_change_that_was_given_up_stays_so(release: Path, tmp_path: Path) -> N
     (tmp_path / "declared.journal").write_bytes(msgspec.msgpack.encode(stored))
     journal = Journal(tmp_path)
     journal.load()
-    assert {record.phase for record in journal.records["Note"].values()} == {"given_up"}
+    assert {type(record.state) for record in journal.records["Note"].values()} == {GivenUp}
 
 
 def test_the_original_of_a_file_is_given_back(state: Path) -> None:

@@ -16,7 +16,8 @@ from ...interfaces.hold import REMOVALS_KEY
 from ...registry.client import NODES_PREFIX, read_prefix
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored
-from ..model.declaration import FEATURE, GUARD_KEY, MAX_DECLARATIONS, Declaration, can_undo, declared_key
+from ..model.compatibility import is_restorable
+from ..model.declaration import FEATURE, GUARD_KEY, MAX_DECLARATIONS, Declaration, declared_key
 from ..model.removals import CONTROLLERS_PREFIX, Removal, Removals
 from ..store.removals import read_removals
 
@@ -178,7 +179,7 @@ class _RemovalPlanner:
             after=declaration.after,
             on_change=declaration.triggers,
             rollout=policy and msgspec.structs.replace(policy, check=()),  # The check needs the resource.
-            restores=self._file.is_rollback and can_undo(description),
+            restores=self._file.is_rollback and is_restorable(description),
             follows=self._file.version,
         )
 

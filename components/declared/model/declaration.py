@@ -30,6 +30,9 @@ FEATURE = "rollouts"
 CHECKS_FEATURE = "rollouts.2"
 """A node with this feature also understands parked and unchecked changes, and takes its turn for a removal."""
 
+RESTORE_FEATURE = "rollouts.3"
+"""A node with this feature also undoes the removals of any restorable class, and gives attributes back."""
+
 PREFIX = "/declared/"
 """A `Declaration` for each name."""
 
@@ -76,13 +79,14 @@ class RolloutPolicy(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=Tru
         return parse_seconds(self.timeout) or 0.0
 
 
-class Tombstone(msgspec.Struct, frozen=True):
+class Tombstone(msgspec.Struct, frozen=True, omit_defaults=True):
     """Marks a declaration that stands for a pending removal. The fields are those of `removals.Removal`."""
 
     token: int
     role: Role
     settings: int
     restores: bool
+    is_reversible: bool = False
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
@@ -153,13 +157,6 @@ def removal_group(cls: str) -> str:
 def source_name(name: str) -> str:
     """Return the name that a declaration has in the file. That of a tombstone has a suffix after a space."""
     return name.partition(" ")[0]
-
-
-def can_undo(description: ClassDescription | None) -> bool:
-    """Return whether creating and removing a resource can be undone. Only covey's own class `File` saves copies."""
-    if description is None or (description.name, description.controller) != (FILE_CLASS, "file"):
-        return False
-    return getattr(description.attribute("Template"), "type", "") == "content"
 
 
 class Target(NamedTuple):

@@ -40,6 +40,8 @@ class _Inputs(NamedTuple):
 
 
 class _Listing(NamedTuple):
+    """What a controller was told about a class, and what that was made from."""
+
     description: ClassDescription
     inputs: _Inputs
     result: AssignedResources
@@ -74,6 +76,7 @@ class ControllerView:
         if not self._is_known.is_set():
             self.too_early.add(cls)
             raise Retry("this node has not received the declarations yet")
+        # The declarations may change while the units are fetched, and the listing is then made again.
         while cls not in self._listings or self._listings[cls].description is not description:
             inputs = self._inputs(cls)
             units = await self._units.fetch(description, [each.values for each in inputs.declarations], complete=True)
@@ -83,19 +86,33 @@ class ControllerView:
         return AssignedResources(known) if result.version == known else result
 
     def _inputs(self, cls: str) -> _Inputs:
-        declarations = [declaration for _, declaration in sorted(self._declarations.items())]
-        named = [(each, trigger.key) for each in declarations for trigger in each.on_change if trigger.cls == cls]
-        keys = {key for each, key in named if each.approval or (each.tombstone and each.tombstone.role >= Role.ADMIN)}
-        keys |= {key_text(each.values) for each in declarations if each.tombstone and each.cls == cls}
-        declarations = [each for each in declarations if not each.tombstone]
-        operator_keys = {key for _, key in named} - keys
-        return _Inputs([each for each in declarations if each.cls == cls], sorted(keys | operator_keys), operator_keys)
+        """Collect what the listing of a class is made from."""
+        declarations = []
+        admin_keys: set[str] = set()
+        operator_keys: set[str] = set()
+        for _, declaration in sorted(self._declarations.items()):
+            keys = admin_keys if _is_from_admin(declaration) else operator_keys
+            keys.update(trigger.key for trigger in declaration.on_change if trigger.cls == cls)
+            if declaration.cls == cls and declaration.tombstone:
+                admin_keys.add(key_text(declaration.values))
+            elif declaration.cls == cls:
+                declarations.append(declaration)
+        return _Inputs(declarations, sorted(admin_keys | operator_keys), operator_keys - admin_keys)
+
+
+def _is_from_admin(declaration: Declaration) -> bool:
+    """Return whether an admin has applied a declaration, or has confirmed the removal that it stands for."""
+    if declaration.tombstone:
+        return declaration.tombstone.role >= Role.ADMIN
+    return bool(declaration.approval)
 
 
 def _list_resources(description: ClassDescription, inputs: _Inputs, units: Units) -> AssignedResources:
-    """Leave out what does not fit the class, which `cluster drift` reports."""
+    """Return what a controller is told about a class. What does not fit is left out, and `cluster drift` reports it."""
     by_key: dict[bytes, AssignedResource] = {}
-    for declaration in (each for each in inputs.declarations if not each.lacks_approval(description)):
+    for declaration in inputs.declarations:
+        if declaration.lacks_approval(description):
+            continue
         with suppress(CoveyError):
             target = interpret(description, with_units(description, declaration.values, units))
             by_key.setdefault(msgspec.json.encode(target.key), AssignedResource(target.key, target.values))
@@ -115,7 +132,7 @@ def parse_key(description: ClassDescription, text: str) -> dict[str, Any]:
         raise ValueError("this can only name a resource that was discovered")
     words = to_key_text(description.name, text).split(",", len(description.key) - 1)
     values = {name: value for name, _, value in (word.strip().partition("=") for word in words)}
-    if values.keys() != set(description.key):
+    if values.keys() != set(description.key):  # The words have no names, so they are in the order of the key.
         values = dict(zip(description.key, words, strict=True))
     fields = [field for field in description.attributes if field.name in values]
     return checked_key(description, {field.name: from_text(values[field.name], field) for field in fields})

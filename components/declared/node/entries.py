@@ -1,4 +1,4 @@
-"""What the planner knows of a class and its declarations, and what it decides. Pure: no I/O."""
+"""The values that the deciding modules exchange: what is declared, what is observed, and what is due. Pure: no I/O."""
 
 from __future__ import annotations
 
@@ -14,7 +14,21 @@ from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.key_notation import key_text
 from ....errors import CoveyError
 from ...resources.rpc.failover_rules import ManagedResource
+from ..model.compatibility import released_part
 from ..model.declaration import Declaration, Secrets, Target
+
+ATTEMPT_MEMORY_SECONDS = 300.0
+"""The back-off starts over after this long without an attempt. A success does not reset it, so that covey does not
+fight at full speed with a program that keeps changing the resource."""
+
+PATIENT_ATTEMPTS = 3
+"""After this many attempts, nothing waits for a value that keeps changing, or for an undo that is no longer needed.
+
+As many corrections within `ATTEMPT_MEMORY_SECONDS` are a failure.
+"""
+
+CLOCK_TICK_SECONDS = 1e-6
+"""Moves a virtual clock on, so that a discovery that began before a request has an earlier time than the request."""
 
 Standing = Literal["busy", "ok", "skipped", "absent", "unknown", "failed", "postponed"]
 """How far the values of a declaration are. A *skipped* one must be left alone, and an *absent* one has no class.
@@ -29,6 +43,11 @@ class Wait(NamedTuple):
     name: str
     standing: Standing
 
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the predecessor is not about to finish."""
+        return self.standing != "busy"
+
     def __str__(self) -> str:
         states = {"failed": ", which has failed", "unknown": ", whose state is unknown"}
         return f"waits for {self.name}{states.get(self.standing, '')}"
@@ -36,24 +55,30 @@ class Wait(NamedTuple):
 
 @dataclass(frozen=True)
 class Observation:
-    """What the node knows about a class.
-
-    `problem` says why its resources are unknown, and `listed_at` is when the last successful discovery began.
-    `attributes` returns those of a resource by id, without the ones that cannot be read, or None if it does not exist.
-    `find` returns the id and the key of the resource that a text names. `stamps` changes when a secret file does.
-    """
+    """What the node knows about a class."""
 
     description: ClassDescription | None
     problem: str = ""
+    """Why the resources are unknown."""
     listed_at: float = -math.inf
+    """When the last successful discovery began."""
     attributes: Callable[[str], Mapping[str, Any] | None] = lambda _: None
+    """Returns the readable attributes of a resource by its id, or None if it does not exist."""
     secrets: Secrets = field(default_factory=dict)
     managed: Sequence[ManagedResource] = ()
+    """The resources that failover starts and stops."""
     find: Callable[[str], tuple[str, Mapping[str, Any]] | None] = lambda _: None
+    """Returns the id and the key of the resource that a text names."""
     stamps: Mapping[str, str] = field(default_factory=dict)
+    """For each secret file, a text that changes with the file and reveals nothing about it."""
     is_absent: bool = False
+    """Whether this node does not have the class, as opposed to its controller having failed."""
     expects_controller: bool = False
     """Whether the controller is starting or restarting within its deadlines, so that `problem` is no failure yet."""
+
+    def is_gone(self, resource_id: str) -> bool:
+        """Return whether a resource is known not to exist."""
+        return not self.problem and self.attributes(resource_id) is None
 
 
 @dataclass(frozen=True)
@@ -70,46 +95,63 @@ class Assessment:
     is_refresh: bool = False
     """Whether only contents differ that the controller derives from inputs that have changed. That is not drift."""
 
+    @property
+    def differs(self) -> bool:
+        """Whether the resource is known not to match."""
+        return self.state in ("missing", "different")
+
 
 @dataclass
 class Entry:
-    """A declaration, and this node's progress with it.
-
-    `applied` means that the resource has matched it at some time, so that a difference is drift. `sent_secrets` has the
-    file contents that the controller last accepted, since a discovery does not show them. `was_seen` means that a
-    discovery has shown the declared values. `corrected_at` has the times of the last corrections, and they count as a
-    failure until `fights_until`.
-    """
+    """A declaration, and what this run of the node knows about it. New values get a new entry."""
 
     declaration: Declaration
     declared_at: float
+    """The node acts only on a discovery that began at this time or later."""
+
+    # What the declaration means for this node's version of the class.
+    target: Target | None = None
+    id: str = ""
+    invalid: str = ""
+    """Why the declaration cannot be applied."""
+
+    # The result of the last plan.
+    standing: Standing = "busy"
+    reason: str = ""
+    wait: Wait | None = None
+    had_obstacle: bool = False
+    grace_until: float | None = None
+    """Until when a class that cannot be checked is no failure. It is None before the first plan."""
+
+    # What has been achieved.
     applied: bool = False
+    """Whether the values have been set or found at some time, so that a difference is drift."""
+    was_seen: bool = False
+    """Whether a discovery has shown the declared values."""
     sent_secrets: Secrets | None = None
+    """The contents of the secret files that the controller last accepted, since a discovery does not show them."""
+    changed_at: float = -math.inf
+
+    # The attempts to change the resource.
     attempts: int = 0
     attempted_at: float = -math.inf
     retry_at: float = -math.inf
     error: CoveyError | None = None
-    had_obstacle: bool = False
-    was_seen: bool = False
-    corrected_at: list[float] = field(default_factory=list)
-    fights_until: float = -math.inf
-    target: Target | None = None
-    id: str = ""
-    invalid: str = ""
-    standing: Standing = "busy"
-    reason: str = ""
-    wait: Wait | None = None
-    changed_at: float = -math.inf
-    grace_until: float | None = None
     was_interrupted: bool = False
     """Whether the controller has stopped during the last change, which therefore did not count as an attempt."""
+    corrected_at: list[float] = field(default_factory=list)
+    """The times of the last corrections of drift."""
+    fights_until: float = -math.inf
+    """Until when those corrections count as a failure."""
+
     _version: tuple[Declaration, str] | None = None
 
     @property
     def version(self) -> str:
-        """Identifies the whole declaration. The order of a tombstone changes as others are carried out."""
+        """Identifies the whole declaration, but not a tombstone's order, which changes as others are carried out."""
         if self._version is None or self._version[0] is not self.declaration:
-            self._version = self.declaration, digest(self.declaration.tombstone or self.declaration)
+            tombstone = self.declaration.tombstone
+            self._version = self.declaration, digest(released_part(tombstone) if tombstone else self.declaration)
         return self._version[1]
 
     @property
@@ -120,30 +162,65 @@ class Entry:
     @property
     def is_busy(self) -> bool:
         """Whether a change or a discovery is about to happen."""
-        return self.standing == "busy" and (self.wait is None or self.wait.standing == "busy")
+        is_held_up = self.wait is not None and self.wait.is_stuck
+        return self.standing == "busy" and not is_held_up
 
     @property
     def key(self) -> str:
         """The resource's key as text, or "" if it is not known."""
         return key_text(self.target.key) if self.target else ""
 
+    @property
+    def secret_files(self) -> list[str]:
+        """The paths of the files from which sensitive values are read."""
+        return [path for paths in self.target.files.values() for path in paths] if self.target else []
+
+    def stamp(self, observation: Observation) -> str:
+        """Return a text that changes whenever one of the secret files does."""
+        return " ".join(f"{path}:{observation.stamps.get(path, '')}" for path in self.secret_files)
+
+    def start_over(self, now: float) -> None:
+        """Require a new discovery, and end the back-off."""
+        self.declared_at = max(self.declared_at, now)
+        self.retry_at = -math.inf
+        self.attempts = 0
+        self.standing = "busy"
+
+    def count_attempt(self, now: float, error: CoveyError | None, backoff: Callable[[int], float]) -> None:
+        """Note the outcome of a change. Retries fall on whole seconds, so that many share one discovery."""
+        if now - self.attempted_at >= ATTEMPT_MEMORY_SECONDS:
+            self.attempts = 0
+        self.attempts += 1
+        self.attempted_at = now
+        self.retry_at = math.ceil(now + backoff(self.attempts))
+        self.error = error
+        self.was_interrupted = False
+
+    def count_correction(self, now: float) -> None:
+        """Count a correction of drift. Many of them mean that another program or declaration undoes them."""
+        recent = [at for at in self.corrected_at if at > now - ATTEMPT_MEMORY_SECONDS]
+        self.corrected_at = [*recent, now][-PATIENT_ATTEMPTS:]
+        if len(self.corrected_at) == PATIENT_ATTEMPTS:
+            self.fights_until = now + ATTEMPT_MEMORY_SECONDS
+
 
 @dataclass
 class Work:
-    """The declarations to act on now, the time after which a discovery must have begun, and when to plan again.
-
-    `returns` has the ids of the resources whose found values must be set back.
-    """
+    """What to do about a class."""
 
     due: list[str] = field(default_factory=list)
+    """The names of the declarations whose resources must be changed now."""
+    undos: list[str] = field(default_factory=list)
+    """The ids of the resources whose changes must be undone now, the last change first."""
     discover_since: float | None = None
     next_at: float | None = None
-    returns: list[str] = field(default_factory=list)
 
     def plan_at(self, at: float) -> None:
+        """Ask for another plan no later than `at`."""
         self.next_at = at if self.next_at is None else min(self.next_at, at)
 
     def discover(self, since: float) -> None:
+        """Ask for a discovery that begins no earlier than `since`."""
         self.discover_since = since if self.discover_since is None else max(self.discover_since, since)
 
 

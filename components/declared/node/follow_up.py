@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from contextlib import suppress
 
 from ....bus.messages import Role
 from ....config.known_secrets import scrub
 from ....controllers.api.base import Node
-from ....controllers.commands.subprocesses import environment, run_command
+from ....controllers.commands.subprocesses import CommandResult, environment, run_command
 from ....controllers.schema.key_notation import to_key_text
 from ....errors import CoveyError, Failed, Refused, ResourceNotFound, ServiceDied
 from ...resources.local.changes import was_unavailable
-from ...resources.messages import SERVICE, ChangeRequest, DiscoverClass
+from ...resources.messages import SERVICE, ChangeRequest
 from ...resources.rpc.change_router import audit
 from ..model.declaration import Trigger, source_name
-from .convergence import Job
-from .reconciler import Surroundings
+from .entries import Observation
+from .jobs import Job
+from .surroundings import Surroundings, now
 
 TARGET_WAIT_SECONDS = 10.0
 """How long an action waits for its resource to be discovered."""
@@ -43,21 +43,27 @@ async def run_job(job: Job, surroundings: Surroundings, node: Node) -> str:
         if job.trigger is None:
             await _run_check(job, node)
         else:
-            is_retry = any(record.error for record in job.current)
-            await _run_action(job.trigger, [source_name(each.name) for each, _ in job.records], is_retry, surroundings)
+            await _run_action(job, job.trigger, surroundings)
     except CoveyError as error:
-        # A second exit of the controller suggests that the action causes it.
-        if isinstance(error, ServiceDied) and not any(attempts.was_interrupted for _, attempts in job.records):
-            for _, attempts in job.records:
-                attempts.was_interrupted = True
+        if isinstance(error, ServiceDied) and _excuse_interruption(job):
             raise Postponed from None
         if isinstance(error, ResourceNotFound) and all(record.removed for record, _ in job.records):
-            return ""  # The action's own resource may have been removed too.
+            return ""  # The action follows removals, and its own resource may have been removed too.
         return scrub(error.message)
     return ""
 
 
+def _excuse_interruption(job: Job) -> bool:
+    """Return whether the controller has exited during a job for the first time. A second exit is the job's fault."""
+    if any(attempts.was_interrupted for _, attempts in job.records):
+        return False
+    for _, attempts in job.records:
+        attempts.was_interrupted = True
+    return True
+
+
 async def _run_check(job: Job, node: Node) -> None:
+    """Run the command of a check once, and kill it if this task is cancelled. Raises Failed."""
     abort = threading.Event()
     try:
         result = await asyncio.to_thread(
@@ -71,27 +77,30 @@ async def _run_check(job: Job, node: Node) -> None:
     finally:
         abort.set()
     if result.code:
-        output = " ".join(scrub(result.errors.strip() or result.output).split())[-MAX_QUOTED_CHARACTERS:]
-        status = f"was terminated by signal {-result.code}" if result.code < 0 else f"exited with {result.code}"
-        raise Failed(": ".join(filter(None, [f"{job.command[0]} {status}", output])))
+        raise Failed(_describe_exit(job.command[0], result))
 
 
-async def _run_action(trigger: Trigger, names: list[str], is_retry: bool, surroundings: Surroundings) -> None:
-    """Run an action of `on_change` for some declarations. Raises CoveyError or Postponed."""
+def _describe_exit(program: str, result: CommandResult) -> str:
+    """Say how a command has failed, with the end of its output on one line."""
+    status = f"was terminated by signal {-result.code}" if result.code < 0 else f"exited with {result.code}"
+    words = scrub(result.errors.strip() or result.output).split()
+    output = " ".join(words)[-MAX_QUOTED_CHARACTERS:]
+    return f"{program} {status}: {output}" if output else f"{program} {status}"
+
+
+async def _run_action(job: Job, trigger: Trigger, surroundings: Surroundings) -> None:
+    """Run an action of `on_change`, and audit it. Raises CoveyError or Postponed."""
+    is_retry = any(record.error for record in job.current)
+    names = [source_name(record.name) for record, _ in job.records]
     resource_id = await _find_target(trigger, surroundings)
     observation = surroundings.observe(trigger.cls)
-    action = observation.description.action(trigger.action) if observation.description else None
-    defaults = {UNLESS_STOPPED: True} if action and action.argument(UNLESS_STOPPED) else {}
-    arguments, role = defaults | trigger.arguments, Role.OPERATOR if trigger.by_operator else None
-    change = ChangeRequest("run", trigger.cls, resource_id, arguments, trigger.action, as_text=True, role=role)
-    managed = [each for each in observation.managed if each.key == to_key_text(trigger.cls, trigger.key)]
-    if paused := [each.service for each in managed if each.state.get("paused")]:
-        raise Refused(f"the failover service {paused[0]} is paused")
+    request = _action_request(trigger, resource_id, observation)
+    _refuse_if_paused(trigger, observation)
     if observation.managed and surroundings.runner.check_change:
-        await surroundings.runner.check_change(change)
+        await surroundings.runner.check_change(request)
     details = {"class": trigger.cls, "id": resource_id, "action": trigger.action, "declarations": names}
     try:
-        await surroundings.runner.request(change)
+        await surroundings.runner.request(request)
     except CoveyError as error:
         if was_unavailable(error):
             raise Postponed from None
@@ -101,24 +110,39 @@ async def _run_action(trigger: Trigger, names: list[str], is_retry: bool, surrou
     await audit(surroundings.bus, SERVICE, -1, "declared_on_change", "done", details)
 
 
+def _action_request(trigger: Trigger, resource_id: str, observation: Observation) -> ChangeRequest:
+    """Return the request for an action. It has the role of an operator if one has declared it."""
+    arguments = dict(trigger.arguments)
+    action = observation.description.action(trigger.action) if observation.description else None
+    if action and action.argument(UNLESS_STOPPED):
+        arguments.setdefault(UNLESS_STOPPED, True)
+    role = Role.OPERATOR if trigger.by_operator else None
+    return ChangeRequest("run", trigger.cls, resource_id, arguments, trigger.action, as_text=True, role=role)
+
+
+def _refuse_if_paused(trigger: Trigger, observation: Observation) -> None:
+    """Raise Refused if the resource of an action belongs to a failover service that is paused."""
+    for resource in observation.managed:
+        if resource.key == to_key_text(trigger.cls, trigger.key) and resource.state.get("paused"):
+            raise Refused(f"the failover service {resource.service} is paused")
+
+
 async def _find_target(trigger: Trigger, surroundings: Surroundings) -> str:
     """Return the id of an action's resource, which a change may just have created. Raises CoveyError or Postponed."""
-    started_at = asyncio.get_running_loop().time()
-    with suppress(TimeoutError):
-        async with asyncio.timeout(TARGET_WAIT_SECONDS):
-            while True:
-                observation = surroundings.observe(trigger.cls)
-                if observation.expects_controller:
-                    raise Postponed
-                found = observation.find(to_key_text(trigger.cls, trigger.key))
-                owner = surroundings.machine.pending_requests.owner(trigger.cls)
-                # Until a restarted controller has discovered, the resources are those of its previous settings.
-                if found and owner and owner.has_discovered:
-                    return found[0]
-                if observation.listed_at >= started_at:
-                    break
-                surroundings.runner.feed(DiscoverClass(trigger.cls, started_at))
-                await asyncio.sleep(TARGET_POLL_SECONDS)
-    if observation.problem or observation.listed_at < started_at:
-        raise Failed(observation.problem or "its class has not been discovered in time")
-    raise ResourceNotFound("this node has no such resource")
+    started_at = now()
+    while True:
+        observation = surroundings.observe(trigger.cls)
+        if observation.expects_controller:
+            raise Postponed
+        found = observation.find(to_key_text(trigger.cls, trigger.key))
+        supervisor = surroundings.supervisor_of(trigger.cls)
+        # Until a restarted controller has discovered, the resources are those of its previous settings.
+        if found and supervisor and supervisor.has_discovered:
+            return found[0]
+        is_listing_current = observation.listed_at >= started_at
+        if is_listing_current and not observation.problem:
+            raise ResourceNotFound("this node has no such resource")
+        if is_listing_current or now() >= started_at + TARGET_WAIT_SECONDS:
+            raise Failed(observation.problem or "its class has not been discovered in time")
+        surroundings.discover(trigger.cls, started_at)
+        await asyncio.sleep(TARGET_POLL_SECONDS)

@@ -1,29 +1,22 @@
-"""Follows the declarations, runs a reconciler for each declared class, and reports on this node's resources."""
+"""Follows the declarations, and runs the tasks that make this node match them."""
 
 from __future__ import annotations
 
 import asyncio
-import copy
 import logging
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
-
-import msgspec
 
 from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import wait_for_event
 from ....controllers.api.base import Node
-from ....controllers.schema.key_notation import UNIT_CLASS, key_text, to_key_text
 from ....controllers.schema.queries import Row
 from ....errors import CoveyError, Timeout
-from ...interfaces.cluster_file import NOT_REMOVABLE
-from ...interfaces.hold import HELD
 from ...interfaces.resources import (
     ActionOutcome,
     DeclaredChange,
@@ -32,13 +25,12 @@ from ...interfaces.resources import (
     DeclaredStatus,
     DeclaredValues,
 )
-from ...interfaces.rollouts import FAILED_STATES
-from ...registry.client import NODES_PREFIX, read_prefix
 from ...resources.effects import EffectRunner
 from ...resources.machine import ResourcesMachine
-from ...resources.messages import ChangeRequest, ClassesDeclared, DiscoverClass
+from ...resources.messages import ChangeRequest, ClassesDeclared
 from ...resources.rpc.class_variants import ClassVariants
-from ..model.declaration import Declaration, Target, source_name
+from ..model.declaration import Declaration
+from ..model.removals import Removal
 from ..rollouts.driver import RolloutDriver
 from ..rollouts.mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, DeclarationMirror
 from ..rollouts.stored import Applied
@@ -46,22 +38,26 @@ from ..store.content_store import ContentStore
 from ..store.removals import drop_removals
 from ..store.unit_record import UnitRecord
 from . import reports
-from .controller_checks import is_unremovable, read_unlisted
 from .controller_view import ControllerView
-from .convergence import CLOCK_TICK_SECONDS, Convergence, Job, Step
-from .entries import Entry, Observation
+from .convergence import Convergence, Step
+from .declared_class import DeclaredClass
+from .entries import CLOCK_TICK_SECONDS
 from .follow_up import Postponed, run_job
+from .jobs import Job
 from .journal import Journal
-from .planner import ClassPlanner
-from .reconciler import RETRY_SECONDS, ClassReconciler, Surroundings
+from .previews import NodePreview
+from .reconciler import ClassReconciler
+from .sender import ChangeSender
+from .status import NodeStatus
+from .surroundings import RETRY_SECONDS, Surroundings, now
 
 log = logging.getLogger(__name__)
 
 MAX_REMEMBERED_CORRECTIONS = 20
 """The corrections of drift that a status lists."""
 
-MAX_LISTED_ADJUSTMENTS = 100
-"""The values that a status lists because a controller has returned others than were declared."""
+DESCRIBE_WAIT_SECONDS = 5.0
+"""How long the description of a declaration waits for the current declarations."""
 
 
 class DeclaredResources:
@@ -75,36 +71,31 @@ class DeclaredResources:
         variants: ClassVariants,
         contents: ContentStore,
     ) -> None:
+        bus, local = context.bus, context.local
         self._context = context
-        self._machine = machine
-        self._runner = runner
-        self._mirror = DeclarationMirror(context.bus, context.local.node, context.local.definition_id)
-        self.rollouts = RolloutDriver(context.bus, context.local.node, machine.versions, self._mirror)
+        self._node_name = local.node_name
+        self._mirror = DeclarationMirror(bus, local.node, local.definition_id)
+        self._journal = Journal(Path(local.folder))
+        self._progressed = asyncio.Event()
+        units = UnitRecord(bus, variants)
+        self._surroundings = Surroundings(
+            bus, machine, runner, self._mirror, self._journal, units, contents, self._progressed
+        )
+        self._convergence = Convergence(self._journal.records, self._new_class, self._surroundings.observe)
+        self._workload = self._convergence.workload
+        self._status = NodeStatus(self._surroundings, self._workload, local.node, local.definition_id)
         self._reconcilers: dict[str, ClassReconciler] = {}
         self._corrected: deque[DeclaredCorrection] = deque(maxlen=MAX_REMEMBERED_CORRECTIONS)
-        self._observed = asyncio.Event()
-        self._tasks = asyncio.TaskGroup()
-        self._node_name = context.local.node_name
-        self._journal = Journal(Path(context.local.folder))
-        self._progressed = asyncio.Event()
-        self._surroundings = Surroundings(
-            context.bus,
-            machine,
-            runner,
-            self._mirror,
-            self._applied,
-            self._corrected.append,
-            self._journal,
-            self._progressed,
-            UnitRecord(context.bus, variants),
-            contents,
-        )
-        self._convergence = Convergence(self._journal.records, self._new_planner, self._surroundings.observe)
+        self._checks: list[tuple[Job, asyncio.Task[None]]] = []
         self._removal_finished = asyncio.Event()
-        self.view = ControllerView(
-            lambda cls: runner.feed(DiscoverClass(cls, asyncio.get_running_loop().time())), self._surroundings.units
-        )
+        self._tasks = asyncio.TaskGroup()
+        self.rollouts = RolloutDriver(bus, local.node, machine.versions, self._mirror)
+        self.view = ControllerView(lambda cls: self._surroundings.discover(cls, now()), units)
         runner.on("class_observed", self._on_class_observed)
+
+    def _new_class(self) -> DeclaredClass:
+        """Return a class without declarations."""
+        return DeclaredClass(self._context.local.node, self._node_name, self._surroundings.machine.settings.backoff)
 
     async def run(self) -> None:
         """Apply the declarations until cancelled."""
@@ -115,134 +106,78 @@ class DeclaredResources:
             self._tasks.create_task(self._drop_finished_removals())
             await self._mirror.follow(self._on_registry_change)
 
+    # --- requests ---
+
     async def status(self, fresh: bool, wait: float) -> DeclaredStatus:
         """Compare the resources with their declarations. Raises CoveyError if these are not known to be current."""
         if fresh:
             await asyncio.sleep(CLOCK_TICK_SECONDS)
-        now = asyncio.get_running_loop().time()
+        asked_at = now()
         try:
-            async with asyncio.timeout_at(now + wait):
+            async with asyncio.timeout_at(asked_at + wait):
                 await self._mirror.catch_up()
         except TimeoutError:
             raise Timeout("this node has not received the current declarations yet") from None
         if self._mirror.declarations and await self._refresh_node_name():
             self._distribute()
-        items = [item async for item in self._find_orphans()]
-        items += self._describe_removals()
-        for name, problem in self._mirror.undecodable.items():
-            items.append(DeclaredDifference(name, "", "", "invalid", [], problem, "upgrade this node"))
-        if fresh:
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(now + wait):
-                    await self._rediscover(now)
-        count, adjusted = 0, list[DeclaredCorrection]()
-        for cls, reconciler in list(self._reconcilers.items()):
-            observation = await self._surroundings.observe_with_secrets(cls, reconciler.planner)
-            if fresh and not observation.problem and observation.listed_at < now:
-                observation = replace(observation, problem=f"the discovery did not finish within {wait:g} s")
-            exempt = self._exempt(cls, reconciler.planner)
-            count += len(reconciler.planner.entries.keys() - self._mirror.tombstones.keys()) - len(exempt)
-            found = reports.differences(now, reconciler.planner, observation)
-            items += [item for item in found if item.name not in exempt]
-            adjusted += reports.adjustments(reconciler.planner)
+        items = await self._status.list_unenforced()
+        status = await self._status.compare(asked_at if fresh else None, wait)
+        items += status.items
         items += self.rollouts.withheld(self._node_name)
-        if self._mirror.held:  # The usual hint promises a correction.
-            items = [
-                each if each.state in reports.HINTS else msgspec.structs.replace(each, hint=HELD) for each in items
-            ]
-        return DeclaredStatus(count, items, [*adjusted[:MAX_LISTED_ADJUSTMENTS], *self._corrected])
+        if self._mirror.held:
+            items = reports.with_hold_hint(items)
+        return DeclaredStatus(status.count, items, [*status.corrected, *self._corrected])
 
-    async def describe(self, cls: str, resource_id: str, wait: float) -> DeclaredValues | None:
+    async def describe(self, cls: str, resource_id: str) -> DeclaredValues | None:
         """Return the declaration that this node enforces for a resource, if there is one."""
-        planner = self._convergence.planners.get(cls)
-        name = planner.names_by_id.get(resource_id) if planner else None
-        if (
-            planner is None
-            or name is None
-            or name in self._mirror.tombstones
-            or (target := planner.entries[name].target) is None
-        ):
+        declared = self._workload.classes.get(cls)
+        entry = declared.entry_of(resource_id) if declared else None
+        if declared is None or entry is None or entry.target is None or entry.declaration.tombstone:
             return None
-        differences = (await self.status(False, wait)).items
+        name, values = declared.names_by_id[resource_id], entry.target.values
+        items = (await self.status(False, DESCRIBE_WAIT_SECONDS)).items
+        difference = next((item for item in items if item.name == name), None)
         rollout = await self.rollouts.status()
         for row in rollout.nodes:  # After a failed turn, the node enforces the previous values, which match.
             if (row.number, row.declaration, row.state) == (self._context.local.node, name, "failed"):
                 message = f"the rollout of new values has failed here: {row.message}"
-                differences = [DeclaredDifference(name, cls, "", "failed", [], message, rollout.hint)]
-        return DeclaredValues(name, target.values, next((each for each in differences if each.name == name), None))
+                difference = DeclaredDifference(name, cls, "", "failed", [], message, rollout.hint)
+        return DeclaredValues(name, values, difference)
 
     async def preview(self, before: dict[str, Declaration], after: dict[str, Declaration]) -> list[DeclaredChange]:
         """Return what this node would do if `after` were all declarations, and `before` the replaced ones."""
         if await self._refresh_node_name() and self._mirror.settled:
             self._distribute()
-        rows: list[DeclaredChange] = []
-        old_by_class, new_by_class = self._group_by_class(before), self._group_by_class(after)
-        for cls in sorted(old_by_class.keys() | new_by_class.keys()):
-            old, new = self._new_planner(), self._new_planner()
-            if running := self._reconcilers.get(cls):
-                new.entries = {name: copy.copy(entry) for name, entry in running.planner.entries.items()}
-                new.records = running.planner.records
-            old.declare(0.0, old_by_class.get(cls, {}), {})
-            new.declare(0.0, new_by_class.get(cls, {}), {})
-            observation = await self._with_unlisted(new, await self._surroundings.observe_with_secrets(cls, new))
-            old.describe(observation.description)
-            exempt = self._exempt(cls, old) | self._exempt(cls, new)
-            found = [row for row in reports.preview(old, new, observation) if row.name not in exempt]
-            released = [row for row in found if row.action == "release"]
-            if released and await is_unremovable(self._context.bus, observation.description):
-                released = [msgspec.structs.replace(row, note=NOT_REMOVABLE) for row in released]
-            rows += [row for row in found if row.action != "release"] + released
-        return rows + await self._find_missing_units(after)
-
-    async def _with_unlisted(self, planner: ClassPlanner, observation: Observation) -> Observation:
-        """Add the resources that their controller would discover if they were declared."""
-        # A node of an older release lets an operator plan any class, and a controller must not read that user's keys.
-        approved = [each for each in planner.entries.values() if each.declaration.approval]
-        entries = [each for each in approved if observation.attributes(each.id) is None]
-        targets = {each.id: each.target for each in entries if each.target and not observation.problem}
-        found = await read_unlisted(self._context.bus, observation.description, targets)
-        return replace(observation, attributes=lambda identity: found.get(identity, observation.attributes(identity)))
-
-    async def _find_missing_units(self, after: Mapping[str, Declaration]) -> list[DeclaredChange]:
-        """Return the units that `on_change` names, and that neither exist nor have a declared file."""
-        files = {str(each.values.get("Path")).rpartition("/")[2] for each in after.values()}
-        observation = self._surroundings.observe(UNIT_CLASS)
-        named = [
-            (to_key_text(UNIT_CLASS, trigger.key).removeprefix("Name="), each.approval)
-            for each in after.values()
-            for trigger in each.on_change
-            if trigger.cls == UNIT_CLASS
-        ]
-        # A unit that only an operator names does not become a resource, so it counts as missing unless it is one.
-        units = {unit for unit, approval in named if approval or observation.find(unit)}
-        targets = {unit: Target({"Name": unit}, {}, {}) for unit in units - files}
-        found = await read_unlisted(self._context.bus, observation.description, targets)
-        missing = [unit for unit, state in found.items() if state is None or state.get("LoadState") == "not-found"]
-        missing += sorted({unit for unit, _ in named} - units - files)
-        return [DeclaredChange("", UNIT_CLASS, unit, "missing", "") for unit in missing]
+        preview = NodePreview(self._surroundings, self._workload, self._new_class, self._node_name)
+        return await preview.list_changes(before, after)
 
     def start_over(self) -> None:
         """Compare all declarations with a new discovery, and retry failed changes now."""
-        self._convergence.start_over(asyncio.get_running_loop().time())
+        self._convergence.start_over(now())
         self._progressed.set()
 
     def note_manual_change(self, change: ChangeRequest, outcome: Row | ActionOutcome) -> list[str]:
-        """Return the warnings about an operator's completed change."""
-        if (reconciler := self._reconcilers.get(change.cls)) is None:
+        """Take account of an operator's completed change, and return the warnings about it."""
+        reconciler = self._reconcilers.get(change.cls)
+        if reconciler is None:
             return []
-        planner = reconciler.planner
+        declared = reconciler.declared
         if change.what in ("define", "undefine"):
-            planner.note_removed(asyncio.get_running_loop().time(), outcome.id)
+            declared.note_replaced_by_hand(now(), outcome.id)
             reconciler.wake.set()
-        warning = reports.manual_change_warning(
-            planner, self._surroundings.observe(change.cls, planner), change, outcome
-        )
-        if warning and change.what != "undefine":
-            planner.forget_secrets(outcome.id)
+        self._surroundings.observe_for(change.cls, declared)
+        warning = reports.manual_change_warning(declared, change, outcome)
+        if not warning:
+            return []
+        if change.what != "undefine":
+            declared.forget_secrets(outcome.id)
             reconciler.wake.set()
-        return [warning] if warning else []
+        return [warning]
+
+    # --- assignments ---
 
     async def _on_registry_change(self, is_first: bool) -> None:
+        """Act on new declarations, or on a step of the rollout. `is_first` marks the listing at the start."""
         if self._mirror.declarations:
             with suppress(CoveyError):  # The next status, plan or apply tries again.
                 await self._refresh_node_name()
@@ -250,159 +185,122 @@ class DeclaredResources:
 
     async def _refresh_node_name(self) -> bool:
         """Return whether this node was renamed, which does not restart its components."""
-        previous, self._node_name = self._node_name, (await self._context.refresh()).node_name
-        return previous != self._node_name
+        previous = self._node_name
+        self._node_name = (await self._context.refresh()).node_name
+        return self._node_name != previous
 
     def _distribute(self, is_first: bool = False) -> None:
-        """Give each class's reconciler the declarations that concern this node."""
-        # The discoveries of a join are recent enough for the declarations that exist at that time.
-        now = asyncio.get_running_loop().time()
-        since = -math.inf if is_first and not self.view.too_early else now + CLOCK_TICK_SECONDS
+        """Pass this node's present assignment to the controllers and to the reconcilers."""
+        since = now() + CLOCK_TICK_SECONDS
+        if is_first and not self.view.too_early:
+            since = -math.inf  # The discoveries of a join are recent enough for the declarations that exist then.
         assignment = self._mirror.assignment(self._node_name)
         if self._mirror.held:  # The time of a turn must not run while nothing may be changed.
             assignment = assignment._replace(turn=None)
         self.view.update(assignment.declarations | self._mirror.tombstones)
-        digests = self._mirror.applied.digests if is_first else {}
         if self._mirror.has_lost_removals:
-            self._convergence.settle_removals()
-        self._convergence.assign(now, self._node_name, assignment, since, digests)
-        for cls in self._convergence.planners.keys() - self._reconcilers.keys():
-            self._reconcilers[cls] = ClassReconciler(cls, self._convergence, self._surroundings)
-            self._tasks.create_task(self._reconcilers[cls].run())
-        for reconciler in self._reconcilers.values():
-            reconciler.wake.set()
-        if self._reconcilers:
-            self._runner.feed(ClassesDeclared(frozenset(self._active_classes())))
+            self._convergence.settle_removals(now())
+        applied = self._mirror.applied.digests if is_first else {}
+        self._convergence.assign(now(), self._node_name, assignment, since, applied)
+        self._wake_reconcilers()
         self._progressed.set()
 
-    def _active_classes(self) -> list[str]:
-        return [cls for cls, planner in self._convergence.planners.items() if planner.entries or planner.records]
+    def _wake_reconcilers(self) -> None:
+        """Have each class planned, and start a reconciler for each new one."""
+        for cls, declared in self._workload.classes.items():
+            if cls not in self._reconcilers:
+                sender = ChangeSender(cls, declared, self._surroundings, self._corrected.append)
+                on_idle = partial(self._mirror.save_applied, self._applied)
+                self._reconcilers[cls] = ClassReconciler(cls, self._convergence, self._surroundings, sender, on_idle)
+                self._tasks.create_task(self._reconcilers[cls].run())
+            self._reconcilers[cls].wake.set()
+        if self._reconcilers:
+            self._surroundings.runner.feed(ClassesDeclared(frozenset(self._workload.classes_in_use())))
+
+    def _on_class_observed(self, cls: str) -> None:
+        """React to a discovery, a report or a change of a controller's state."""
+        self._status.note_observation()
+        if cls in self._reconcilers:
+            self._reconcilers[cls].wake.set()
+
+    # --- actions, checks and outcomes ---
 
     async def _follow_up(self) -> None:
-        """Start the actions and checks that are due, and report how a turn went."""
-        checks: list[tuple[Job, asyncio.Task[None]]] = []
+        """Start the actions and checks that are due, and report how a turn went, until cancelled."""
         while True:
             self._progressed.clear()
-            step = Step() if self._mirror.held else self._convergence.step(asyncio.get_running_loop().time())
+            step = Step() if self._mirror.held else self._convergence.step(now())
             for reconciler in self._reconcilers.values():
-                if reconciler.planner.needs_plan:
+                if reconciler.declared.needs_plan:
                     reconciler.wake.set()
             await self._journal.save()
             if self._convergence.finished_removals():
                 self._removal_finished.set()
             if step.report:
                 self._mirror.report(*step.report)
-            started = [(job, self._tasks.create_task(self._run_job(job))) for job in step.jobs]
-            checks = [(job, task) for job, task in checks + started if job.trigger is None and not task.done()]
-            for job, task in checks:
-                if not job.current:
-                    task.cancel()
-                    self._convergence.finish(0.0, job, "")
+            for job in step.jobs:
+                task = self._tasks.create_task(self._run_job(job))
+                if job.trigger is None:
+                    self._checks.append((job, task))
+            self._cancel_outdated_checks()
             await wait_for_event(self._progressed, until=step.next_at if step.next_at < math.inf else None)
 
-    async def _drop_finished_removals(self) -> None:
-        """Take this node out of the removals that it has carried out, until cancelled."""
-
-        async def drop() -> None:
-            names, node = set(self._convergence.finished_removals()), self._context.local.node
-            await drop_removals(self._context.bus, lambda item, each: each == node and item.tombstone_name in names)
-
-        report = partial(log.info, "cannot store the finished removals yet: %s")
-        while await self._removal_finished.wait():
-            self._removal_finished.clear()
-            await RetryDelay(*RETRY_SECONDS).until_success(drop, report)
-
-    def _describe_removals(self) -> Iterator[DeclaredDifference]:
-        rollout, convergence = self._mirror.rollout, self._convergence
-        is_in_turn = bool(rollout.progress.active_turn(self._context.local.definition_id))
-        for name, tombstone in self._mirror.tombstones.items():
-            entry = convergence.entries.get(name)
-            record = convergence.record_of(name) if entry else None
-            state = "halted" if name in rollout.parked else rollout.progress.state
-            is_blocked = (is_in_turn or not entry) and state in (*FAILED_STATES, "waiting")
-            is_done = (
-                entry and record and record.removed == entry.version and (record.is_verified or record.phase == "idle")
-            )
-            if is_done and not (is_in_turn and record and record.is_guarded):  # A failed turn would undo it.
-                continue
-            obstacle = f"the rollout is {state}" if is_blocked else ""
-            if self._mirror.held:
-                obstacle = HELD
-            yield reports.removal_item(name, tombstone, entry, record, obstacle)
+    def _cancel_outdated_checks(self) -> None:
+        """End the checks whose results no record needs any more. An action is never interrupted."""
+        self._checks = [(job, task) for job, task in self._checks if not task.done()]
+        for job, task in self._checks:
+            if not job.current:
+                task.cancel()
+                self._convergence.jobs.finish(now(), job, "")
 
     async def _run_job(self, job: Job) -> None:
+        """Run an action or one try of a check, and note its result."""
         local = self._context.local
         node = Node(local.node, self._node_name, local.cluster_name, local.state_dir)
         try:
             error = await run_job(job, self._surroundings, node)
         except Postponed:
-            self._convergence.postpone(asyncio.get_running_loop().time(), job)
-            self._progressed.set()
-            return
-        for record in job.current if error else ():
-            if not record.attempts.failures:
-                log.warning("resources/%s: %s failed: %s", record.name, job.trigger or "a try of the check", error)
-        self._convergence.finish(asyncio.get_running_loop().time(), job, error)
+            self._convergence.jobs.postpone(now(), job)
+        else:
+            for record in job.current:
+                if error and not record.attempts.failures:
+                    log.warning("resources/%s: %s failed: %s", record.name, job.trigger or "a try of the check", error)
+            self._convergence.jobs.finish(now(), job, error)
         self._progressed.set()
 
-    def _on_class_observed(self, cls: str) -> None:
-        self._observed.set()
-        self._observed = asyncio.Event()
-        if cls in self._reconcilers:
-            self._reconcilers[cls].wake.set()
+    # --- what the node stores in the registry ---
 
-    async def _rediscover(self, now: float) -> None:
-        """Discover the declared classes, and wait for those whose controllers work."""
-        classes = self._active_classes()
-        for cls in classes:
-            self._runner.feed(DiscoverClass(cls, now))
-        while any(not each.problem and each.listed_at < now for each in map(self._surroundings.observe, classes)):
-            await self._observed.wait()
+    async def _drop_finished_removals(self) -> None:
+        """Take this node out of the pending removals that it has carried out, until cancelled."""
+        report = partial(log.info, "cannot store the finished removals yet: %s")
+        while await self._removal_finished.wait():
+            self._removal_finished.clear()
+            await RetryDelay(*RETRY_SECONDS).until_success(self._store_finished_removals, report)
 
-    async def _find_orphans(self) -> AsyncIterator[DeclaredDifference]:
-        """Yield the declarations that no node would report. One node does so for the cluster."""
-        versions, local = self._machine.versions, self._context.local
-        if not self._mirror.rollout.wanted or local.node != min(versions.nodes, default=local.node):
-            return
-        definitions = [item.value for item in await read_prefix(self._context.bus, NODES_PREFIX)]
-        offline = {each["definition_id"]: each["name"] for each in definitions if each["number"] not in versions.nodes}
-        for name, each in self._mirror.rollout.wanted.items():
-            for node in (node for node in each.nodes if each.tombstone and node in offline):
-                message = f"{each.cls} '{key_text(each.for_node(node).values)}' is still on {offline[node]}"
-                hint = "an offline node removes it when it returns"
-                yield DeclaredDifference(source_name(name), each.cls, "", "different", [], message, hint, True)
-        classes = versions.variants()
-        for name, declaration in self._mirror.declarations.items():
-            entry = Entry(declaration, 0.0)
-            if not declaration.nodes and declaration.cls not in classes and not versions.unreported_nodes:
-                message = "cannot be checked: no online node has the class"
-                yield reports.status_item(name, entry, "unknown", message, "see `covey plugin ls`")
+    async def _store_finished_removals(self) -> None:
+        """Make one attempt at `_drop_finished_removals`. Raises CoveyError."""
+        finished = set(self._convergence.finished_removals())
 
-    def _exempt(self, cls: str, planner: ClassPlanner) -> set[str]:
-        """Return the declarations without `nodes` if this node does not have their class."""
-        if self._machine.may_have_class(cls):
-            return set()
-        return {name for name, entry in planner.entries.items() if not entry.declaration.nodes}
+        def is_over(removal: Removal, node: int) -> bool:
+            return node == self._context.local.node and removal.tombstone_name in finished
 
-    def _group_by_class(self, declarations: Mapping[str, Declaration]) -> dict[str, dict[str, Declaration]]:
-        by_class: dict[str, dict[str, Declaration]] = {}
-        for name, declaration in declarations.items():
-            if declaration.concerns(self._node_name):
-                by_class.setdefault(declaration.cls, {})[name] = declaration.for_node(self._node_name)
-        return by_class
-
-    def _new_planner(self) -> ClassPlanner:
-        return ClassPlanner(self._context.local.node, self._node_name, self._machine.settings.backoff)
+        await drop_removals(self._context.bus, is_over)
 
     def _applied(self) -> Applied:
-        planners = [reconciler.planner for reconciler in self._reconcilers.values()]
-        digests = {name: digest for planner in planners for name, digest in planner.applied_digests().items()}
-        reasons, entries = self._convergence.given_up(), self._convergence.entries
-        given_up = dict.fromkeys(reasons, "see `covey cluster drift`") | _shorten(reasons)
-        given_up_digests = {name: entries[name].declaration.digest for name in reasons.keys() & entries.keys()}
-        failing = self._convergence.failing(asyncio.get_running_loop().time())
-        return Applied(digests, given_up, given_up_digests, _shorten(failing))
+        """Return what the cluster must know about this node's work outside its turns."""
+        digests: dict[str, str] = {}
+        for declared in self._workload.classes.values():
+            digests |= declared.applied_digests()
+        reasons = self._convergence.given_up()
+        entries = self._workload.entries
+        return Applied(
+            digests=digests,
+            given_up=dict.fromkeys(reasons, "see `covey cluster drift`") | _shorten(reasons),
+            given_up_digests={name: entries[name].declaration.digest for name in reasons.keys() & entries.keys()},
+            failing=_shorten(self._convergence.failing(now())),
+        )
 
 
 def _shorten(reasons: Mapping[str, str]) -> dict[str, str]:
+    """Return the first few reasons, each cut to the length that the registry keeps."""
     return {name: reasons[name][:MAX_MESSAGE_LENGTH] for name in sorted(reasons)[:MAX_EXPLAINED]}

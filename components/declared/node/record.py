@@ -1,168 +1,178 @@
-"""What a node must remember about a declared resource across a crash. Pure: no I/O.
-
-Only the methods of a record change its phase. `README.md` has the table of phases.
-"""
+"""What a node must remember about a declared resource across a crash. Pure: no I/O."""
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 
 from ..model.assignment import NEW_AND_STAYING
-from ..model.declaration import Declaration, RolloutPolicy, Trigger
-from ..model.units import Units
-
-ABSENT = {"Type": "absent"}
-"""The values that undo the creation of a file."""
+from ..model.declaration import RolloutPolicy, Trigger
+from . import transitions
+from .states import Change, GivenUp, SetBack, Settled, State, Undefine, Undo, Undoing
+from .transitions import (
+    ChangeAbandoned,
+    ChangeFailed,
+    ChangeWithdrawn,
+    Closed,
+    Event,
+    Opened,
+    Released,
+    RemovedByHand,
+    ResourceChanged,
+    UndoEnded,
+)
 
 
 @dataclass(eq=False)
 class Attempts:
-    """The tries of a record's current step, which a restart forgets. A result for a replaced instance is outdated."""
+    """The tries of a record's present step, which a restart forgets.
+
+    Each step has a new instance, so the result of an action or a check is outdated if the record has another by then.
+    """
 
     since: float = -math.inf
+    """When the resource was last changed, or the change has failed."""
     retry_at: float = -math.inf
     failures: int = 0
     passes: int = 0
-    was_interrupted: bool = False
-    """Whether the controller has stopped during an action, which did not count as a failure."""
+    """How often in a row the check has succeeded."""
     deadline: float = math.inf
+    """When the check has run out of time."""
     observe_at: float = math.inf
     """A discovery that begins after this time decides whether the change has taken effect."""
+    was_interrupted: bool = False
+    """Whether the controller has stopped during an action, which did not count as a failure."""
 
 
 class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
-    """The journal's entry for one resource. It has no secrets."""
+    """The journal's entry for one resource: its state, which only `handle` changes, and what outlasts a change."""
 
     name: str
-    phase: Literal["idle", "open", "failed", "returning", "given_up"] = "idle"
-    version: str = ""
-    """Identifies the declaration that was applied. A failure blocks no other."""
-    is_guarded: bool = False
-    """Whether a failure sets `found` back."""
-    is_new: bool = False
-    """Whether the resource was defined by a change that has not succeeded as a whole."""
-    found: dict[str, Any] = {}
-    units: Units = {}
-    """Those of the numbers in `found`, since a plugin may be upgraded before they are set back."""
-    staying: list[str] = []
-    """The attributes whose previous values are secret or unknown."""
-    is_pending: bool = False
-    """Whether a change of the attributes `unconfirmed` may have begun, and has not succeeded."""
-    unconfirmed: list[str] = []
-    on_change: tuple[Trigger, ...] = ()
-    owed: list[Trigger] = []
-    check: RolloutPolicy | None = None
-    """The policy whose check has not passed yet."""
-    error: str = ""
-    """Why the last change or action failed, which will be retried."""
-    failure: str = ""
-    """Why the change is given up."""
-    turn: str = ""
-    """The turn that has failed with it."""
-    left: str = ""
-    """Identifies the values and the secret files after the return."""
+    """The declaration that was last applied to the resource."""
+    state: State = Settled()
+    is_created: bool = False
+    """Whether covey has created the resource, as opposed to having found it."""
+    is_original_saved: bool = False
+    """Whether the controller has saved the resource as it was before covey's first change."""
     secrets: str = ""
     """Identifies the secret files that were last sent, by their modification times."""
     normal: dict[str, tuple[Any, Any]] = {}
-    """The declared value and the controller's normal form of it, where they differ. `normal_at` is when it told."""
+    """The declared value and the controller's normal form of it, for each attribute where they differ."""
     normal_at: str = ""
-    is_unseen: bool = False
-    """Whether a discovery has yet to show the change."""
-    missed: str = ""
-    """What a discovery has shown instead of the change. `on_change` does not run again until the change appears."""
-    has_passed: bool = False
-    """Whether its turn has succeeded here. It stays open until the rollout has stored that."""
-    is_created: bool = False
-    """Whether covey has created the resource, as opposed to having found it."""
+    """When the controller returned those forms."""
     removed: str = ""
     """The version of the tombstone that has been carried out."""
     note: str = ""
-    """Why that has left the resource in place."""
+    """Why that tombstone has left the resource in place."""
 
     @cached_property
     def attempts(self) -> Attempts:
+        """The tries of the present step. They are not stored."""
         return Attempts()
+
+    def handle(self, now: float, event: Event) -> None:
+        """Move on to the state that follows an event, and update what depends on that."""
+        self.state = transitions.transition(self.state, event)
+        match event:
+            case Opened() | ResourceChanged() | ChangeAbandoned() | ChangeFailed():
+                self.attempts = Attempts(now)
+            case ChangeWithdrawn():
+                self.attempts = Attempts()
+            case RemovedByHand(version):
+                self.attempts = Attempts(now)
+                self.removed = version
+            case UndoEnded(has_changed=True):
+                self.attempts = Attempts(now)
+                if isinstance(self.undo, Undefine):
+                    self._forget_origin()
+            case Released():
+                self.removed = ""
+            case Closed() if self.removed:
+                self._forget_origin()
+
+    def _forget_origin(self) -> None:
+        """Note that the resource is no longer covey's, so that the next change finds a new original."""
+        self.is_created = False
+        self.is_original_saved = False
+
+    @property
+    def change(self) -> Change | None:
+        """The change that is in progress or has failed."""
+        return None if isinstance(self.state, Settled) else self.state.change
+
+    @property
+    def undo(self) -> Undo | None:
+        """How to take the change back, or None if there is no guarded change."""
+        return None if isinstance(self.state, Settled) else self.state.change.undo
+
+    @property
+    def has_something_to_undo(self) -> bool:
+        """Whether a failure would alter the resource again. A guarded change may have replaced no known value."""
+        return bool(self.undo.values) if isinstance(self.undo, SetBack) else self.undo is not None
+
+    @property
+    def unknown_attributes(self) -> tuple[str, ...]:
+        """The attributes that an undo leaves as they are, because their previous values are not known."""
+        return self.undo.unknown if isinstance(self.undo, SetBack) else ()
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the resource was created by a change that has not succeeded as a whole."""
+        return self.change is not None and self.change.is_new
 
     @property
     def has_failed(self) -> bool:
-        return self.phase in ("failed", "returning", "given_up")
+        """Whether a guarded change is being undone, or has been."""
+        return isinstance(self.state, Undoing)
 
     @property
-    def is_verified(self) -> bool:
-        """Whether an open change lacks nothing."""
-        return self.phase == "open" and not (self.has_steps or self.is_unseen or self.missed)
+    def failed_turn(self) -> str | None:
+        """The id of the turn with which the change has failed. It is "" outside a turn, and None without a failure."""
+        return self.state.failure.turn if isinstance(self.state, Undoing) else None
 
     @property
-    def has_steps(self) -> bool:
-        """Whether the change itself, an action or the check is unfinished."""
-        return bool(self.is_pending or self.owed or self.check)
+    def actions(self) -> tuple[Trigger, ...]:
+        """The actions that have yet to run."""
+        return transitions.actions_of(self.state)
 
-    def open(self, now: float, declaration: Declaration, version: str, is_guarded: bool) -> None:
-        """Begin to apply a declaration, or continue with a further change. Its check is owed."""
-        self.missed = self.missed if version == self.version else ""
-        self.phase, self.version, self.on_change, self.has_passed = "open", version, declaration.triggers, False
-        self.is_guarded |= is_guarded
-        self.check = declaration.rollout if declaration.rollout and declaration.rollout.check else None
-        self.attempts = Attempts(now)
+    @property
+    def check(self) -> RolloutPolicy | None:
+        """The policy whose check has yet to pass."""
+        return transitions.check_of(self.state)
 
-    def confirm(self, now: float) -> None:
-        """Note that the resource has changed, so that `on_change` is owed."""
-        self.is_pending, self.unconfirmed, self.error, self.is_unseen = False, [], "", True
-        if not self.missed:
-            self.owed = self.owed + [trigger for trigger in self.on_change if trigger not in self.owed]
-        self.attempts = Attempts(now)
+    @property
+    def error(self) -> str:
+        """Why the last try of the present step has failed, or ""."""
+        return transitions.error_of(self.state)
 
-    def fail(self, now: float, failure: str, turn: str) -> None:
-        """Give up an open change."""
-        self.phase, self.failure, self.turn = "failed", failure, turn
-        self.check, self.error, self.missed = None, "", ""
-        self.attempts = Attempts(now)
-        if self.is_new:
-            self.owed = []  # An action might make the resource live.
-
-    def begin_return(self, attributes: list[str]) -> None:
-        """Begin to set the found values of some attributes back."""
-        self.phase, self.unconfirmed = "returning", attributes
-
-    def end_return(self, now: float, has_changed: bool) -> None:
-        """Leave the resource as it is, until something changes or a turn comes."""
-        if has_changed:
-            self.confirm(now)
-        if has_changed and self.found == ABSENT and self.is_new:
-            self.is_new = self.is_created = False
-        self.phase, self.is_pending, self.unconfirmed, self.is_unseen = "given_up", False, [], False
-
-    def release(self) -> None:
-        """Allow changes again. The actions that are owed remain so."""
-        self.phase, self.is_guarded, self.is_pending, self.has_passed = "open", False, False, False
-        self.found, self.units, self.staying, self.unconfirmed = {}, {}, [], []
-        self.failure = self.turn = self.left = self.error = self.removed = ""
-
-    def close(self) -> None:
-        """Forget a change that has succeeded."""
-        removed, self.is_created = self.removed, self.is_created and not self.removed
-        self.release()
-        self.phase, self.version, self.is_new, self.on_change, self.removed = "idle", "", False, (), removed
+    @property
+    def is_blank(self) -> bool:
+        """Whether there is nothing to remember."""
+        return self == Record(name=self.name, normal_at=self.normal_at, note=self.note)
 
     def describe_failure(self) -> str:
-        """Return why the change was given up, and what has become of the resource."""
-        parts = [self.failure]
-        if self.phase != "given_up":
+        """Return why the change has failed, and what has become of the resource."""
+        assert isinstance(self.state, Undoing)
+        parts = [self.state.failure.message]
+        if not isinstance(self.state, GivenUp):
             parts.append("the previous values are not back yet")
         elif self.is_new:
             parts.append(NEW_AND_STAYING)
-        elif self.found:
+        elif self.has_something_to_undo:
             parts.append("the previous values are back")
-        if self.staying:
-            parts.append(f"the previous value of {', '.join(self.staying)} is not known, so the new one stays")
-        parts.append("the same error occurred during the return" if self.error == self.failure else self.error)
-        return "; ".join(filter(None, parts))
+        if self.unknown_attributes:
+            names = ", ".join(self.unknown_attributes)
+            parts.append(f"the previous value of {names} is not known, so the new one stays")
+        if self.error == self.state.failure.message:
+            parts.append("the same error occurred during the return")
+        elif self.error:
+            parts.append(self.error)
+        return "; ".join(parts)
 
 
 Records = dict[str, dict[str, Record]]
-"""By class and resource id."""
+"""By class and resource id. Those of a class are in the order in which their changes began."""

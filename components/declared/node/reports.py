@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -10,9 +10,11 @@ from msgspec.structs import replace
 from ....config.known_secrets import scrub
 from ....config.secret_text import hide_private_keys
 from ....config.text_diff import is_long_text, unified_diff
+from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.key_notation import key_text
 from ....controllers.schema.queries import Row
 from ....controllers.schema.values import format_value
+from ...interfaces.hold import HELD
 from ...interfaces.resources import (
     NOT_REMOVED,
     REMOVING,
@@ -22,168 +24,237 @@ from ...interfaces.resources import (
     DeclaredDifference,
 )
 from ...resources.messages import ChangeRequest
-from ..model.declaration import Declaration, source_name
-from .entries import Entry, Observation
-from .planner import KEEPS_CHANGING, NOT_WRITABLE, ClassPlanner
+from ..model.declaration import Declaration, Target, source_name
+from .changes import secret_problem
+from .comparison import NOT_WRITABLE, assess
+from .declared_class import DeclaredClass
+from .entries import Assessment, Entry, Observation
 from .record import Record
+from .states import Changing, GivenUp, RunningActions
+from .transitions import is_unverified
 
 HINTS = {
     "invalid": "change the declaration, or install the same plugin version on all nodes",
     "unknown": "see `covey plugin ls` on that node",
 }
 
+CORRECTING_HINT = "covey is correcting it"
 GIVEN_UP_HINT = "it is tried again when the declaration or the resource changes, or after `covey cluster apply`"
+KEEPS_CHANGING = "it was corrected three times in five minutes, so something else keeps changing it"
 
 MAX_NODE_DIFF_LINES = 50
+
+
+# --- drift ---
 
 
 def status_item(
     name: str, entry: Entry, state: str, message: str, hint: str, attributes: tuple[str, ...] = ()
 ) -> DeclaredDifference:
-    """Return an item of `resources.declared`."""
-    subject = f"{entry.declaration.cls} '{entry.key}'" if entry.key else f"the declared {entry.declaration.cls}"
-    return DeclaredDifference(
-        name, entry.declaration.cls, entry.key, state, list(attributes), f"{subject} {message}", hint
-    )
+    """Return an item of `resources.declared`. The message continues a sentence about the resource."""
+    cls = entry.declaration.cls
+    subject = f"{cls} '{entry.key}'" if entry.key else f"the declared {cls}"
+    return DeclaredDifference(name, cls, entry.key, state, list(attributes), f"{subject} {message}", hint)
 
 
-def differences(now: float, planner: ClassPlanner, observation: Observation) -> Iterator[DeclaredDifference]:
+def differences(now: float, declared: DeclaredClass, observation: Observation) -> Iterator[DeclaredDifference]:
     """Yield an item for each resource that is not known to match its declaration."""
-    for name, entry in planner.entries.items():
+    for name, entry in declared.entries.items():
         if entry.declaration.tombstone:
             continue
-        found = planner.assess(entry, observation)
-        state, message, hint = str(found.state), found.message, HINTS.get(found.state, "covey is correcting it")
-        record = planner.record_of(entry)
-        if record.has_failed:
-            state, message, hint = "failed", f"was given up: {record.describe_failure()}", GIVEN_UP_HINT
-        elif record.error and not record.is_pending:
-            state, message, hint = "failed", f"was changed, but {record.error}", "it will be retried"
-        elif found.state == "ok" and (record.owed or record.check or record.is_unseen):
-            step = "on_change" if record.owed else "check" if record.check else "next discovery"
-            state, message = "unknown", f"awaits its {step}"
-        elif found.state == "ok":
+        found = assess(declared, entry, observation)
+        record = declared.record_of(entry)
+        explanation = _explain_record(record, found)
+        if explanation is None and found.state == "ok":
             continue
-        elif found.action and entry.wait:
-            hint = f"it {entry.wait}"
-        elif found.obstacle:
-            hint = f"it is not corrected, because {found.obstacle}"
-        elif found.action and entry.error is not None:
-            state, message = "failed", f"{message}; {found.action} failed: {entry.error.message}"
-            hint = "; ".join(filter(None, [entry.error.hint, f"attempt {entry.attempts + 1} will follow"]))
-        elif record.error or entry.fights_until > now:
-            state, message = "failed", f"{message}; {record.error or KEEPS_CHANGING}"
+        state, message, hint = explanation or _explain_difference(now, entry, record, found)
         item = status_item(name, entry, state, message, hint, found.attributes)
-        is_left = state != "failed" and found.obstacle not in ("", NOT_WRITABLE)
-        yield replace(item, is_left=True) if is_left else item
+        is_meant_to_differ = state != "failed" and found.obstacle not in ("", NOT_WRITABLE)
+        yield replace(item, is_left=True) if is_meant_to_differ else item
 
 
-def adjustments(planner: ClassPlanner) -> Iterator[DeclaredCorrection]:
+def _explain_record(record: Record, found: Assessment) -> tuple[str, str, str] | None:
+    """Return the state, the message and the hint for a change that has failed or has steps left, if there is one."""
+    if record.has_failed:
+        return "failed", f"was given up: {record.describe_failure()}", GIVEN_UP_HINT
+    if isinstance(record.state, RunningActions) and record.error:
+        return "failed", f"was changed, but {record.error}", "it will be retried"
+    if found.state != "ok":
+        return None
+    if record.actions:
+        return "unknown", "awaits its on_change", CORRECTING_HINT
+    if record.check:
+        return "unknown", "awaits its check", CORRECTING_HINT
+    if is_unverified(record.state):
+        return "unknown", "awaits its next discovery", CORRECTING_HINT
+    return None
+
+
+def _explain_difference(now: float, entry: Entry, record: Record, found: Assessment) -> tuple[str, str, str]:
+    """Return the state, the message and the hint for a resource that does not match or cannot be compared."""
+    hint = HINTS.get(found.state, CORRECTING_HINT)
+    if found.action and entry.wait:
+        return found.state, found.message, f"it {entry.wait}"
+    if found.obstacle:
+        return found.state, found.message, f"it is not corrected, because {found.obstacle}"
+    if found.action and entry.error is not None:
+        hints = filter(None, [entry.error.hint, f"attempt {entry.attempts + 1} will follow"])
+        return "failed", f"{found.message}; {found.action} failed: {entry.error.message}", "; ".join(hints)
+    if isinstance(record.state, Changing) and record.error:
+        return "failed", f"{found.message}; {record.error}", hint
+    if entry.fights_until > now:
+        return "failed", f"{found.message}; {KEEPS_CHANGING}", hint
+    return found.state, found.message, hint
+
+
+def with_hold_hint(items: Iterable[DeclaredDifference]) -> list[DeclaredDifference]:
+    """Replace the hints that promise a correction, since a held cluster makes none."""
+    return [item if item.state in HINTS else replace(item, hint=HELD) for item in items]
+
+
+def adjustments(declared: DeclaredClass) -> Iterator[DeclaredCorrection]:
     """Yield the declared values that a controller has replaced by others. It may have ignored or limited them."""
-    for name, entry in planner.entries.items():
-        record = planner.record_of(entry)
-        for message in _adjustments(entry, record):
+    for name, entry in declared.entries.items():
+        record = declared.record_of(entry)
+        for message in _describe_adjustments(entry, record):
             item = status_item(name, entry, "", message, "")
             yield DeclaredCorrection(name, item.cls, item.key, item.message, record.normal_at)
 
 
-def _adjustments(entry: Entry, record: Record) -> Iterator[str]:
-    for attribute, (declared, normal) in record.normal.items():
-        if entry.target and entry.target.values.get(attribute) == declared:
-            text = f"{attribute} is {format_value(normal)}, not the declared {format_value(declared)}"
+def _describe_adjustments(entry: Entry, record: Record) -> Iterator[str]:
+    """Yield a message for each value of the present declaration that the controller has returned in another form."""
+    for attribute, (wanted, normal) in record.normal.items():
+        if entry.target and entry.target.values.get(attribute) == wanted:
+            text = f"{attribute} is {format_value(normal)}, not the declared {format_value(wanted)}"
             yield f"was adjusted by its controller: {text}"
 
 
 def turn_warnings(name: str, entry: Entry, record: Record) -> list[str]:
     """Return how a resource that has passed its turn is not quite as declared."""
-    messages = [record.note] if entry.declaration.tombstone else list(_adjustments(entry, record))
+    messages = [record.note] if entry.declaration.tombstone else list(_describe_adjustments(entry, record))
     return [f"resources/{source_name(name)} {message}" for message in messages if message]
 
 
 def removal_item(
-    name: str, tombstone: Declaration, entry: Entry | None, record: Record | None, obstacle: str
+    name: str, tombstone: Declaration, obstacle: str, entry: Entry | None = None, record: Record | None = None
 ) -> DeclaredDifference:
-    """Describe a pending removal. `obstacle` says why the rollout does not go on, if it does not."""
-    cls, key, summary, error = tombstone.cls, key_text(tombstone.values), "is not removed yet", obstacle
-    if entry and record and record.has_failed:
-        error = record.describe_failure() if record.error or (record.phase == "given_up" and not record.owed) else ""
-    elif entry and record and record.removed == entry.version and record.error:
-        summary, error = "is removed, but on_change failed", record.error.removeprefix("on_change failed: ")
-    elif entry and entry.wait and entry.wait.standing in ("failed", "unknown"):
-        error = f"it {entry.wait}"
-    elif entry and entry.standing in ("failed", "unknown"):
-        error = entry.error.message if entry.error else entry.reason
-    state, message = (NOT_REMOVED, f"{summary}: {error}") if error else (REMOVING, "is being removed")
+    """Describe a pending removal. `obstacle` says why the rollout does not go on, if it does not.
+
+    The entry and the record are given once the rollout has assigned the removal to this node.
+    """
+    failure = f"is not removed yet: {obstacle}" if obstacle else ""
+    if entry is not None and record is not None:
+        failure = _describe_removal_failure(entry, record, failure)
+    cls, key = tombstone.cls, key_text(tombstone.values)
+    state = NOT_REMOVED if failure else REMOVING
+    message = f"{cls} '{key}' {failure or 'is being removed'}"
     hint = f"see `covey cluster rollout status`; `covey resource keep {cls} {key}` gives up"
-    return DeclaredDifference(source_name(name), cls, key, state, [], f"{cls} '{key}' {message}", hint)
+    return DeclaredDifference(source_name(name), cls, key, state, [], message, hint)
 
 
-def preview(before: ClassPlanner, after: ClassPlanner, observation: Observation) -> Iterator[DeclaredChange]:
-    """Yield what the node would do if the declarations of `after` replaced those of `before`."""
+def _describe_removal_failure(entry: Entry, record: Record, default: str) -> str:
+    """Return why a node's removal has not succeeded, "" while its undo is running, or else `default`."""
+    if record.has_failed:
+        is_undone = isinstance(record.state, GivenUp) and not record.actions
+        return f"is not removed yet: {record.describe_failure()}" if is_undone or record.error else ""
+    if record.removed == entry.version and record.error:
+        return f"is removed, but on_change failed: {record.error.removeprefix('on_change failed: ')}"
+    if entry.wait and entry.wait.standing in ("failed", "unknown"):
+        return f"is not removed yet: it {entry.wait}"
+    if entry.standing in ("failed", "unknown"):
+        return f"is not removed yet: {entry.error.message if entry.error else entry.reason}"
+    return default
 
-    def row(name: str, entry: Entry, action: str, note: str) -> DeclaredChange:
-        diffs = _text_diffs(entry, observation) if action in ("set", "skip") else {}
-        return DeclaredChange(name, entry.declaration.cls, entry.key, action, note, diffs or UNSET)
 
-    for name, entry in after.entries.items():
-        found = after.assess(entry, observation)
-        if found.action:
-            unusable = after.secret_problem(entry, observation.secrets)
-            note = "" if found.action == "define" else found.message.removeprefix("differs: ")
-            yield row(name, entry, found.action, f"will fail: {unusable.message}" if unusable else note)
-        elif found.state != "ok":
-            note = f"{found.message}, but {found.obstacle}" if found.obstacle else found.message
-            yield row(name, entry, "unknown" if found.state == "unknown" else "skip", f"it {note}")
-    for name, entry in before.entries.items():
-        if entry.target is not None and entry.id in after.names_by_id:
+# --- plans ---
+
+
+def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterator[DeclaredChange]:
+    """Yield a row for each declaration whose resource does not match it."""
+    for name, entry in declared.entries.items():
+        found = assess(declared, entry, observation)
+        if found.state == "ok":
             continue
-        if observation.problem and (entry.target is not None or name not in after.entries):
-            yield row(name, entry, "unknown", f"it cannot be checked: {observation.problem}")
-        elif entry.target is not None and observation.attributes(entry.id) is not None:
-            record = after.records.get(entry.id)
-            is_failed = record is not None and record.is_new and record.has_failed
-            is_adopted = not (record and (record.is_created or record.is_new))
-            yield replace(row(name, entry, "release", ""), is_failed=is_failed or UNSET, is_adopted=is_adopted or UNSET)
+        action, note = _describe_action(found)
+        if found.action and (problem := secret_problem(declared, entry, observation.secrets)):
+            note = f"will fail: {problem.message}"
+        diffs = _text_diffs(entry, observation) if action in ("set", "skip") else {}
+        yield DeclaredChange(name, entry.declaration.cls, entry.key, action, note, diffs or UNSET)
+
+
+def _describe_action(found: Assessment) -> tuple[str, str]:
+    """Return the action and the note that a plan shows for a resource that does not match."""
+    if found.action == "define":
+        return "define", ""
+    if found.action:
+        return found.action, found.message.removeprefix("differs: ")
+    if found.obstacle:
+        return "skip", f"it {found.message}, but {found.obstacle}"
+    return "unknown" if found.state == "unknown" else "skip", f"it {found.message}"
+
+
+def preview_releases(before: DeclaredClass, after: DeclaredClass, observation: Observation) -> Iterator[DeclaredChange]:
+    """Yield a row for each resource that `before` declares and `after` does not, if it exists or cannot be checked."""
+    for name, entry in before.entries.items():
+        is_identified = entry.target is not None
+        is_still_declared = entry.id in after.names_by_id if is_identified else name in after.entries
+        if is_still_declared:
+            continue
+        cls = entry.declaration.cls
+        if observation.problem:
+            yield DeclaredChange(name, cls, entry.key, "unknown", f"it cannot be checked: {observation.problem}")
+        elif is_identified and observation.attributes(entry.id) is not None:
+            record = after.records.get(entry.id, Record(name=name))
+            is_failed = record.is_new and record.has_failed
+            is_adopted = not (record.is_created or record.is_new)
+            yield DeclaredChange(name, cls, entry.key, "release", "", UNSET, is_failed or UNSET, is_adopted or UNSET)
 
 
 def _text_diffs(entry: Entry, observation: Observation) -> dict[str, list[str]]:
     """Return a diff for each long text that differs. A content is only a reference here, so it has none."""
     if entry.target is None or observation.description is None:
         return {}
-    actual, diffs = observation.attributes(entry.id) or {}, {}
+    actual = observation.attributes(entry.id) or {}
+    diffs = {}
     for name, wanted in entry.target.values.items():
-        found, attribute = actual.get(name), observation.description.attribute(name)
-        is_text = isinstance(found, str) and attribute is not None and attribute.type == "string"
-        if is_text and isinstance(wanted, str) and found != wanted and (is_long_text(found) or is_long_text(wanted)):
+        found = actual.get(name)
+        attribute = observation.description.attribute(name)
+        if attribute is None or attribute.type != "string" or not isinstance(found, str) or not isinstance(wanted, str):
+            continue
+        if found != wanted and (is_long_text(found) or is_long_text(wanted)):
             diffs[name] = unified_diff(scrub(hide_private_keys(found)), hide_private_keys(wanted), MAX_NODE_DIFF_LINES)
     return diffs
 
 
-def manual_change_warning(
-    planner: ClassPlanner, observation: Observation, change: ChangeRequest, outcome: Row | ActionOutcome
-) -> str:
+# --- manual changes ---
+
+
+def manual_change_warning(declared: DeclaredClass, change: ChangeRequest, outcome: Row | ActionOutcome) -> str:
     """Return the warning for an operator whose completed change conflicts with a declaration, or ""."""
-    name = planner.names_by_id.get(outcome.id)
-    if name is None or (target := (entry := planner.entries[name]).target) is None or not observation.description:
+    entry = declared.entry_of(outcome.id)
+    if entry is None or entry.target is None or entry.declaration.tombstone or declared.description is None:
         return ""
-    if entry.declaration.tombstone:
-        return ""
-    declared = [*target.values, *target.files]
     if change.what == "undefine":
         subject, consequence = "this resource", "define it again"
-    else:
-        if isinstance(outcome, ActionOutcome):
-            action = observation.description.action(change.action)
-            touched = set(action.effects if action else ())
-        else:
-            touched = {name for name, value in target.values.items() if outcome.attributes.get(name, value) != value}
-            touched |= target.files.keys() & set(map(observation.description.current_name, change.values))
-        if not (names := [name for name in dict.fromkeys(declared) if name in touched]):
-            return ""
+    elif names := _touched_attributes(declared.description, entry.target, change, outcome):
         subject, consequence = ", ".join(names), "restore what is declared"
+    else:
+        return ""
+    fact = f"the cluster file declares {subject} in resources/{declared.names_by_id[outcome.id]}"
     if entry.declaration.drift == "report":
-        return f"the cluster file declares {subject} in resources/{name}, so `covey cluster drift` reports the change"
-    return (
-        f"the cluster file declares {subject} in resources/{name}, so covey will {consequence}; "
-        "to keep the change, edit that entry and run `covey cluster apply`"
-    )
+        return f"{fact}, so `covey cluster drift` reports the change"
+    return f"{fact}, so covey will {consequence}; to keep the change, edit that entry and run `covey cluster apply`"
+
+
+def _touched_attributes(
+    description: ClassDescription, target: Target, change: ChangeRequest, outcome: Row | ActionOutcome
+) -> list[str]:
+    """Return the declared attributes that a manual `set`, `define` or action has or may have changed."""
+    if isinstance(outcome, ActionOutcome):
+        action = description.action(change.action)
+        touched = set(action.effects if action else ())
+    else:
+        touched = {name for name, value in target.values.items() if outcome.attributes.get(name, value) != value}
+        # A sensitive value cannot be compared, so it counts as changed whenever it was set.
+        touched |= target.files.keys() & set(map(description.current_name, change.values))
+    return [name for name in target.values | target.files if name in touched]

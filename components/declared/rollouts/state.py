@@ -22,7 +22,8 @@ import msgspec
 from msgspec.structs import replace
 
 from ..model.assignment import Assignment, Turn
-from ..model.declaration import FILE_CLASS, Declaration
+from ..model.compatibility import is_reversible
+from ..model.declaration import Declaration
 
 RolloutState = Literal["none", "running", "stuck", "halted", "waiting", "complete"]
 """A *stuck* rollout has a node that keeps retrying, and a *halted* one has a turn that has failed for good.
@@ -241,7 +242,7 @@ class Rollout:
         if not all(self.has_wanted(name, node) for name in others):
             return removals
         if any(name in self.progress.unchecked for name in others):
-            return [name for name in removals if declarations[name].cls != FILE_CLASS]
+            return [name for name in removals if not is_reversible(declarations[name])]
         return []
 
     def _may_withhold(self, removal: str, node: Node) -> bool:

@@ -1,4 +1,4 @@
-"""The lifecycle of set, define, undefine and run requests.
+"""The lifecycle of set, define, undefine, restore and run requests.
 
 Changes to one resource are serialized, and persistent changes complete once they are in the registry. Each request gets
 exactly one reply. A late controller response still updates the local state.
@@ -233,6 +233,11 @@ class ChangeQueue:
                 raise ResourceExists(f"{query.cls} '{key_text(change.key)}' already exists", "nothing was defined")
             arguments: dict[str, Any] = {"cls": query.cls, "key": change.key, "values": change.values}
             return Change(change.call_id, "define", deadline, arguments)
+        if query.what == "restore":  # The resource need not exist.
+            change.key = query.values
+            stored = polled.resource.attributes if polled else None
+            arguments = {"cls": query.cls, "key": change.key, "point": query.action, "stored": stored}
+            return Change(change.call_id, "restore", deadline, arguments)
         if polled is None:
             raise ResourceNotFound(f"there is no {query.cls} with the id {query.id}")
         change.key = polled.resource.key
@@ -263,7 +268,8 @@ class ChangeQueue:
         message: Changed,
     ) -> None:
         """Apply the controller's result to the local state, from which the writer updates the registry."""
-        if change.query.what == "undefine":
+        is_restore = change.query.what == "restore"
+        if change.query.what == "undefine" or (is_restore and message.attributes is None):
             supervisor.handle_undefined(now, change.path, message.at)
             return
         persistent, dynamic, warnings = validate_change_result(
@@ -274,7 +280,8 @@ class ChangeQueue:
         before: Mapping[str, Any] = polled.resource.attributes if polled is not None else {}
         attributes = {**before, **persistent}
         resource = Resource(change.query.cls, change.resource_id, change.key, attributes, description.version)
-        change.warnings += (*warnings, *supervisor.apply_change(now, resource, dynamic, change.query.values))
+        names = _writable_among(description, persistent) if is_restore else change.query.values
+        change.warnings += (*warnings, *supervisor.apply_change(now, resource, dynamic, names))
 
     def _finish_action(
         self, now: float, change: PendingChange, supervisor: ControllerSupervisor, message: Changed
@@ -339,6 +346,10 @@ class ChangeQueue:
 def was_unavailable(error: CoveyError) -> bool:
     """Return whether a change has not begun, because its controller was stopping or not running."""
     return "unavailable" in error.details
+
+
+def _writable_among(description: ClassDescription, values: Mapping[str, Any]) -> list[str]:
+    return [attribute.name for attribute in description.attributes if attribute.writable and attribute.name in values]
 
 
 def _require_action(description: ClassDescription, query: ChangeRequest) -> Action:

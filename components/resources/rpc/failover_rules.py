@@ -88,6 +88,23 @@ def controls_unit(cls: str, values: Mapping[str, Any]) -> bool:
     return cls == UNIT_CLASS and ("ShouldRun" in values or values.get("StartAtBoot", False) not in (False, "false"))
 
 
+def is_unit_class(cls: str) -> bool:
+    """Return whether the resources of a class are systemd units, for which failover has rules of their own."""
+    return cls == UNIT_CLASS
+
+
+def unit_conflict(attributes: Mapping[str, Any], values: Mapping[str, Any], managed: Iterable[ManagedResource]) -> str:
+    """Return why a declaration may not set `values` on the systemd unit with these attributes, or "".
+
+    An apply refuses the same contradiction, but it knows no aliases, and a node may have an earlier declaration.
+    """
+    units = affected_units(attributes)
+    services = [resource.service for resource in managed if is_among_units(resource.key, units)]
+    if services and controls_unit(UNIT_CLASS, values):
+        return f"the failover service {services[0]} starts and stops this unit"
+    return ""
+
+
 def managed_resources(cls: str, items: Iterable[RegistryEntry]) -> list[ManagedResource]:
     """Return the resources of a class that failover starts and stops, given the items under both prefixes.
 

@@ -21,15 +21,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ....errors import Cancelled, Gone
+from ....errors import Cancelled, CoveyError
+from ...api.abilities import Preview, Previewable, Proposal, Restorable, SavePoint
 from ...api.base import Controller, Failed, Found, Resource, Retry, action
 from ...api.progress import cancelled
 from ...api.reporter import Reporter
 from ...runtime.lifecycle import discovery_deadline, setup, task, validator
 from ...schema.content import (
     FOUND_PREFIX,
-    LAST_REMOVED,
-    ORIGINAL,
     OUTDATED_PREFIX,
     content_reference,
     is_content_reference,
@@ -70,7 +69,7 @@ class _Entry:
     reported: dict[str, Any] | None = None
 
 
-class File(Controller):
+class File(Controller, Restorable, Previewable):
     """Files, directories and links, as declared in the cluster file."""
 
     description = "file.yaml"
@@ -148,13 +147,24 @@ class File(Controller):
         messages |= self._templates.check({index: spec for index, spec in specs.items() if spec.body == "Template"})
         return [messages.get(index, "") for index in range(len(resources))]
 
-    def read(self, resource: Resource) -> dict[str, Any]:
+    def preview(self, resource: Resource, proposal: Proposal) -> Preview:
         """Compare a path with the values that a plan would declare."""
         spec = parse_spec(resource.key["Path"], resource.attributes)
-        rendering = self._wanted_data(spec) if spec.body == "Template" and os.path.lexists(spec.path) else None
-        if (found := self._describe(spec.path, _Entry(spec=spec, rendering=rendering))) is None:
-            raise Gone(f"{spec.path} does not exist")
-        return found
+        attributes = self._preview_attributes(spec) if proposal.wants_attributes else {}
+        diffs = {}
+        if proposal.wants_diffs and spec.body == "Template":
+            lines = self.diff(resource)["Diff"].removesuffix("\n").split("\n")
+            diffs["Template"] = lines[2:] or lines  # The first two name the file, unless there is only a note.
+        return Preview(attributes=attributes, diffs=diffs)
+
+    def _preview_attributes(self, spec: Spec) -> dict[str, Any] | None:
+        rendering = None
+        if spec.body == "Template" and os.path.lexists(spec.path):
+            try:
+                rendering = self._wanted_data(spec)
+            except CoveyError:  # A new template reaches this node only with the request for diffs.
+                return {}
+        return self._describe(spec.path, _Entry(spec=spec, rendering=rendering))
 
     def define(self, resource: Resource, values: dict[str, Any]) -> dict[str, Any]:
         """Create a file, a directory or a link."""
@@ -170,6 +180,21 @@ class File(Controller):
         with self._changing(path) as entry:
             self._changer.remove(path, is_release=True)
             entry.reported = None
+
+    def save(self, resource: Resource, point: SavePoint) -> None:
+        """Nothing is saved in advance, because each change saves what it replaces. That also covers a last edit."""
+
+    def restore(self, resource: Resource, point: SavePoint) -> dict[str, Any] | None:
+        """Give a path back as covey has found it, or undo its removal."""
+        path = resource.key["Path"]
+        with self._changing(path) as entry:
+            if point == "original":
+                self._changer.give_back(path)
+            else:
+                self._changer.undo_release(path)
+            with self._lock:
+                entry.reported = self._describe(path, entry)
+                return entry.reported
 
     @action("File", "Diff")
     def diff(self, resource: Resource) -> dict[str, str]:
@@ -204,11 +229,7 @@ class File(Controller):
         with self._changing(path) as entry:
             was_absent = entry.declared.get("Type") == "absent" and not os.path.lexists(path)
             found_id = _parse_found_id(bodies)
-            if bodies.get("Content") == ORIGINAL:
-                self._changer.give_back(path)
-            elif bodies.get("Content") == LAST_REMOVED:
-                self._changer.undo_release(path)
-            elif values.get("Type") == "absent":
+            if values.get("Type") == "absent":
                 if os.path.lexists(parse_spec(path, values).path):
                     self._changer.remove(path)
             elif found_id or (was_absent and not bodies and values.get("Type")):

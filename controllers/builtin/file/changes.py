@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from ....errors import CoveyError, ResourceNotFound
+from ....errors import CoveyError, ResourceStays
 from ...api.base import Failed, Node
 from .location import Location, Snapshot, locate
 from .spec import PATH_PLACEHOLDER, Spec
@@ -107,7 +107,7 @@ class Changer:
             self._remove(path, location, is_release)
 
     def give_back(self, path: str) -> None:
-        """Release a path as covey has found it. Raises ResourceNotFound, and leaves it, if the original is gone."""
+        """Release a path as covey has found it. Raises ResourceStays, and leaves it, if the original is gone."""
         with self._changing(path) as location:
             history, old = self._store.history(path), location.read()
             if history.release and history.release[0] != self._identify(path, old):
@@ -120,7 +120,7 @@ class Changer:
                 try:
                     saved = self._store.find_copy(path, history.original)
                 except Failed:
-                    raise ResourceNotFound(f"the copy of the original {path} is gone") from None
+                    raise ResourceStays(f"the copy of the original {path} is gone") from None
                 self._record_replacement(path, old)
                 self._store.record_release(path, (self._identify(path, old), history.original))
                 location.replace(_with_permissions(saved, permissions))

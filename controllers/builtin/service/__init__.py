@@ -21,6 +21,7 @@ from ....config.loading.error_messages import validation_error
 from ....config.loading.findings import quoted
 from ....config.node import as_written
 from ....errors import Cancelled, Gone, ResourceNotFound, Retry, Unsupported
+from ...api.abilities import Preview, Previewable, Proposal
 from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource, action
 from ...api.progress import cancelled
 from ...api.reporter import Reporter
@@ -90,7 +91,7 @@ class ServiceOptions(CommandOptions):
     )
 
 
-class Service(Controller):
+class Service(Controller, Previewable):
     """systemd services, and the sockets, mounts and timers that are configured by name."""
 
     description = "service.yaml"
@@ -163,6 +164,16 @@ class Service(Controller):
         if unit is None or (unit["LoadState"] == "not-found" and not is_kept):
             raise Gone(f"systemd unit {name} not found")
         return self._attributes(units, name)
+
+    def preview(self, resource: Resource, proposal: Proposal) -> Preview:
+        """Tell a plan about a unit that is not listed. A discovery omits most of the units that are not declared."""
+        if not proposal.wants_attributes:
+            return Preview()
+        try:
+            attributes = self.read(resource)
+        except Gone:
+            return Preview(attributes=None)
+        return Preview(attributes=None if attributes.get("LoadState") == "not-found" else attributes)
 
     def set(self, resource: Resource, values: dict[str, Any]) -> None:
         """Start or stop the unit, and enable or disable it. What is already so is left alone."""

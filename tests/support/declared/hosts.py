@@ -5,14 +5,16 @@ A site's text decides how it works: see `Text`. The server reads its sites when 
 
 import math
 
-import msgspec
 from covey.components.declared.model.assignment import Assignment
+from covey.components.declared.node.changes import PlannedChange
+from covey.components.declared.node.comparison import assess
 from covey.components.declared.node.convergence import Convergence
-from covey.components.declared.node.planner import ClassPlanner, Observation
-from covey.components.declared.node.record import Records
+from covey.components.declared.node.declared_class import DeclaredClass
+from covey.components.declared.node.entries import Observation
+from covey.components.declared.node.journal import decode_records, encode_records
+from covey.components.declared.node.undo import note_undo, undo_request
 from covey.components.declared.rollouts.state import Node, Report
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
-from covey.controllers.schema.content import LAST_REMOVED, ORIGINAL
 
 
 class Text:
@@ -27,14 +29,18 @@ class Text:
     """`set` returns, and the file stays as it was."""
 
 
-def _describe(name, controller, *more):
+def _describe(name, controller, *more, **abilities):
     key = Attribute(name="Path", type="string", kind="persistent")
     fields = [Attribute(name=each, type=kind, kind="persistent", writable=True, optional=True) for each, kind in more]
-    return ClassDescription(name=name, version=1, controller=controller, key=("Path",), attributes=(key, *fields))
+    return ClassDescription(
+        name=name, version=1, controller=controller, key=("Path",), attributes=(key, *fields), **abilities
+    )
 
 
 CLASSES = {
-    "File": _describe("File", "file", ("Type", "string"), ("Content", "string"), ("Template", "content")),
+    "File": _describe(
+        "File", "file", ("Type", "string"), ("Content", "string"), ("Template", "content"), is_restorable=True
+    ),
     "Database": _describe("Database", "database", ("Content", "string")),
 }
 
@@ -53,7 +59,7 @@ class Host:
         self.originals = {"config": resources["File"]["config"]}
         self.live = None
         self.is_online = True
-        self.disk = msgspec.msgpack.encode({})
+        self.disk = encode_records({})
         self.report = None
         self.given_up = {}
         self.boot()
@@ -67,11 +73,11 @@ class Host:
         return {path: text for path, text in self.resources["File"].items() if path.startswith("site")}
 
     def boot(self):
-        self.records = msgspec.msgpack.decode(self.disk, type=Records)
+        self.records = decode_records(self.disk)
         self.seen, self.listed_at, self.paths, self.plan_at = {}, {}, {}, {}
         for cls in CLASSES:
             self.discover(cls)
-        self.convergence = Convergence(self.records, lambda: ClassPlanner(1, self.name, lambda n: n * 2), self.observe)
+        self.convergence = Convergence(self.records, lambda: DeclaredClass(1, self.name, lambda n: n * 2), self.observe)
         self.assignment, self.wake_at, self.jobs = None, -math.inf, []
 
     def load(self):
@@ -105,19 +111,19 @@ class Host:
     def run(self):
         """Do one second of work. An action or a check ends in the next one."""
         for job in self.jobs:
-            self.convergence.finish(self.world.now, job, self._perform(job))
+            self.convergence.jobs.finish(self.world.now, job, self._perform(job))
         self.jobs, self.wake_at = [], math.inf
         for _ in range(3):
-            is_busy = any([self._reconcile(cls, planner) for cls, planner in self.convergence.planners.items()])  # noqa: C419
+            is_busy = any([self._reconcile(cls, planner) for cls, planner in self.convergence.workload.classes.items()])  # noqa: C419
             step = self.convergence.step(self.world.now)
             self.jobs += step.jobs
             if step.report:
                 turn, outcome = step.report
                 self.report = Report(turn.id, outcome.failed, outcome.message, outcome.is_final, tuple(outcome.absent))
-            if not (is_busy := is_busy or any(each.needs_plan for each in self.convergence.planners.values())):
+            if not (is_busy := is_busy or any(each.needs_plan for each in self.convergence.workload.classes.values())):
                 break
         self.wake_at = -math.inf if is_busy or self.jobs else min(self.wake_at, step.next_at)
-        self.disk, self.given_up = msgspec.msgpack.encode(self.records), self.convergence.given_up()
+        self.disk, self.given_up = encode_records(self.records), self.convergence.given_up()
 
     def _reconcile(self, cls, planner):
         """Plan only if the real reconciler would have been woken."""
@@ -129,32 +135,35 @@ class Host:
         now, observation = self.world.now, self.observe(cls)
         work = self.convergence.plan(now, cls, observation)
         self.wake_at = min(self.wake_at, work.next_at or math.inf)
-        for identity in work.returns:
-            self._change(planner.return_request(cls, identity, observation))
-            planner.record_return(now, planner.records[identity], None)
-        for entry in [] if work.returns else map(planner.entries.get, work.due):
-            assessment = planner.assess(entry, observation)
-            planner.begin(now, entry, assessment, observation)
-            if request := planner.change(entry, assessment, {}):
+        for identity in work.undos:
+            self._change(undo_request(cls, identity, planner.records[identity]))
+            note_undo(now, planner, planner.records[identity], None)
+        for name in [] if work.undos else work.due:
+            change = PlannedChange(planner, name, assess(planner, planner.entries[name], observation))
+            for point in change.save_points():
+                change.note_saved(point)
+            change.begin(now, observation)
+            if request := change.request({}):
                 self._change(request)
-            planner.record_attempt(now, entry, observation, None, assessment.action)
+            change.finish(now, observation, None)
         if work.discover_since is not None:
             self.world.now += 1e-4
             self.discover(cls)
-        is_busy = bool(work.due or work.returns or work.discover_since is not None)
+        is_busy = bool(work.due or work.undos or work.discover_since is not None)
         self.plan_at[cls] = -math.inf if is_busy else work.next_at or math.inf
         return is_busy
 
     def _change(self, request):
         resources, path = self.resources[request.cls], request.values.get("Path") or self.paths[request.id]
         text = request.values.get("Content")
-        if text == ORIGINAL and path in self.originals:
+        is_original = request.action == "original"
+        if is_original and path in self.originals:
             self.removed[path] = resources.get(path)
             resources[path] = text = self.originals[path]
-        elif request.what == "undefine" or request.values.get("Type") == "absent" or text == ORIGINAL:
+        elif request.what == "undefine" or request.values.get("Type") == "absent" or is_original:
             self.removed[path], text = resources.pop(path, None), None
             self.world.note_removal(self, request.cls)
-        elif text == LAST_REMOVED:
+        elif request.what == "restore":
             if text := self.removed.get(path) or resources.get(path):
                 resources[path] = text
         elif kind(text) != Text.IGNORED:

@@ -513,9 +513,9 @@ def test_what_is_written_between_two_declarations_is_the_original(host: Host, fi
     if by_hand:
         host.path.write_text(by_hand)
     host.apply(Content="two")
-    host.set({"Content": "found:original"})
+    host.controller.restore(host.resource, "original")
     assert (host.path.read_text() if host.path.exists() else None) == (by_hand or first)
-    host.set({"Content": "found:removed"})
+    host.controller.restore(host.resource, "removal")
     assert host.path.read_text() == "two"
 
 

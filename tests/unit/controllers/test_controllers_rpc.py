@@ -298,6 +298,9 @@ def test_each_method_requires_its_role() -> None:
         "undefine": Role.COMPONENT,
         "validate": Role.COMPONENT,
         "can_undefine": Role.COMPONENT,
+        "save": Role.COMPONENT,
+        "restore": Role.COMPONENT,
+        "preview": Role.COMPONENT,
         "action": Role.COMPONENT,
     }
 

@@ -9,9 +9,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from covey.components.cluster_file import declared_units
 from covey.components.declared.model.declaration import Declaration, Trigger
+from covey.components.declared.node.comparison import assess
 from covey.components.declared.node.controller_view import ControllerView
+from covey.components.declared.node.declared_class import DeclaredClass
 from covey.components.declared.node.entries import Observation
-from covey.components.declared.node.planner import ClassPlanner
 from covey.components.declared.store.unit_record import UnitRecord
 from covey.components.resources.messages import ChangeRequest
 from covey.components.resources.rpc.failover_rules import ManagedResource, needs_check
@@ -82,7 +83,7 @@ def test_a_manual_set_that_starts_or_stops_a_managed_unit_is_refused_on_the_owne
 @pytest.mark.parametrize(("values", "action"), [({"ShouldRun": True}, ""), ({"StartAtBoot": False}, "set")])
 def test_a_node_only_disables_a_managed_unit_that_is_declared_by_an_alias(values: dict[str, Any], action: str) -> None:
     (description,) = bind("service", Service).classes
-    planner = ClassPlanner(1, "n1", float)
+    planner = DeclaredClass(1, "n1", float)
     planner.declare(
         0.0, {"db": Declaration(cls="Service", values={"Name": "mysql", **values}, approval="required")}, {}
     )
@@ -90,7 +91,7 @@ def test_a_node_only_disables_a_managed_unit_that_is_declared_by_an_alias(values
     actual = {"ShouldRun": False, "StartAtBoot": True, "Aliases": ["mariadb.service"]}
     managed = [ManagedResource("shop", "mariadb", "Start", "Stop", {"active": True, "owner": "n2"})]
     assert (
-        planner.assess(planner.entries["db"], Observation(description, "", 1, lambda _: actual, {}, managed)).action
+        assess(planner, planner.entries["db"], Observation(description, "", 1, lambda _: actual, {}, managed)).action
         == action
     )
 

@@ -9,15 +9,19 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-import msgspec
 import pytest
 from covey.components.declared.model.assignment import Assignment, Outcome, Turn
 from covey.components.declared.model.declaration import Declaration, RolloutPolicy, Trigger
-from covey.components.declared.node.convergence import Convergence, Job
+from covey.components.declared.node.changes import PlannedChange
+from covey.components.declared.node.comparison import assess
+from covey.components.declared.node.convergence import Convergence
+from covey.components.declared.node.declared_class import DeclaredClass
 from covey.components.declared.node.entries import Observation
-from covey.components.declared.node.planner import ClassPlanner
-from covey.components.declared.node.record import Records
+from covey.components.declared.node.jobs import Job
+from covey.components.declared.node.journal import decode_records, encode_records
 from covey.components.declared.node.reports import differences
+from covey.components.declared.node.states import Settled
+from covey.components.declared.node.undo import note_undo, undo_request
 from covey.components.resources.rpc.failover_rules import ManagedResource
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
 from covey.errors import Failed
@@ -52,7 +56,7 @@ class Host:
     outcomes: list[Outcome] = field(default_factory=list)
     assignment: Assignment = field(default_factory=lambda: Assignment({}))
     live: str = "old"
-    disk: bytes = msgspec.msgpack.encode({})
+    disk: bytes = encode_records({})
     writes: int = 0
     points: int = 0
     now: float = 0.0
@@ -61,10 +65,10 @@ class Host:
         self.boot()
 
     def boot(self) -> None:
-        self.records = msgspec.msgpack.decode(self.disk, type=Records)
+        self.records = decode_records(self.disk)
         self.listed_at = dict.fromkeys(CLASSES, self.now)
         self.seen = copy.deepcopy(self.resources)
-        self.node = Convergence(self.records, lambda: ClassPlanner(1, "n1", lambda count: 2.0**count / 2), self.observe)
+        self.node = Convergence(self.records, lambda: DeclaredClass(1, "n1", lambda n: 2.0**n / 2), self.observe)
         self.node.assign(self.now, "n1", self.assignment, -math.inf, {})
 
     def assign(self, declarations: dict[str, Declaration], turn: str = "") -> None:
@@ -78,7 +82,7 @@ class Host:
         return Observation(CLASSES[cls], problem, self.listed_at[cls], by_id.get, {}, managed)
 
     def items(self) -> dict[str, str]:
-        planners = self.node.planners.items()
+        planners = self.node.workload.classes.items()
         found = [item for cls, planner in planners for item in differences(self.now, planner, self.observe(cls))]
         return {item.name: f"{item.state}: {item.message}; {item.hint}" for item in found}
 
@@ -86,7 +90,7 @@ class Host:
         for _ in range(int(seconds / TICK_SECONDS)):
             self.now += TICK_SECONDS
             try:
-                for cls, planner in self.node.planners.items():
+                for cls, planner in self.node.workload.classes.items():
                     self.reconcile(cls, planner)
                 self.follow_up()
             except Crash:
@@ -100,7 +104,7 @@ class Host:
             raise Crash
 
     def save(self) -> None:
-        if (data := msgspec.msgpack.encode(self.records)) != self.disk:
+        if (data := encode_records(self.records)) != self.disk:
             self.may_crash()
             self.disk, self.writes = data, self.writes + 1
 
@@ -118,20 +122,21 @@ class Host:
         self.seen[name] = dict(self.resources[name])
         return None
 
-    def reconcile(self, cls: str, planner: ClassPlanner) -> None:
+    def reconcile(self, cls: str, planner: DeclaredClass) -> None:
         planner.describe(CLASSES[cls])
         work = self.node.plan(self.now, cls, observation := self.observe(cls))
-        due = [(entry, planner.assess(entry, observation)) for entry in map(planner.entries.get, work.due)]
-        for entry, assessment in due:
-            planner.begin(self.now, entry, assessment, observation)
-        if due or work.returns:
+        due = [PlannedChange(planner, name, assess(planner, planner.entries[name], observation)) for name in work.due]
+        for change in due:
+            change.begin(self.now, observation)
+        if due or work.undos:
             self.save()
-        for record in map(planner.records.get, work.returns):
-            error = self.write("return", record.name, {name: record.found[name] for name in record.unconfirmed})
-            planner.record_return(self.now, record, error)
-        for entry, assessment in due:
-            error = self.write(assessment.action, entry.key, planner.change(entry, assessment, {}).values)
-            planner.record_attempt(self.now, entry, observation, error, assessment.action)
+        for identity in work.undos:
+            record = planner.records[identity]
+            error = self.write("return", record.name, undo_request(cls, identity, record).values)
+            note_undo(self.now, planner, record, error)
+        for change in due:
+            error = self.write(change.assessment.action, change.entry.key, change.request({}).values)
+            change.finish(self.now, observation, error)
         if work.discover_since is not None and f"slow {cls}" not in self.faults:
             self.discover(cls)
 
@@ -144,7 +149,7 @@ class Host:
         for job in step.jobs:
             self.may_crash()
             with suppress(TimeoutError):
-                self.node.finish(self.now, job, self.perform(job))
+                self.node.jobs.finish(self.now, job, self.perform(job))
             self.may_crash()
 
     def perform(self, job: Job) -> str:
@@ -185,8 +190,8 @@ def test_a_fresh_host_gets_the_file_then_the_unit_then_the_action_and_two_checks
     host.assign(site("new"))
     host.run(1)
     assert (host.outcomes, host.items()) == ([Outcome()], {})
-    assert {(each.phase, each.is_created) for records in host.records.values() for each in records.values()} == {
-        ("idle", True)
+    assert {(each.state, each.is_created) for records in host.records.values() for each in records.values()} == {
+        (Settled(), True)
     }
 
 
@@ -244,7 +249,7 @@ def test_a_turn_without_a_policy_fails_only_when_it_stops_making_progress() -> N
     host.run(1)
     host.assign(site("new", rollout=None), "t1")
     host.run(50)
-    host.node.entries["site"].changed_at = host.now - 1
+    host.node.workload.entries["site"].changed_at = host.now - 1
     host.run(50)
     assert not host.outcomes
     host.run(15)
@@ -343,7 +348,7 @@ def test_a_failure_holds_its_dependants_and_nothing_else() -> None:
     host.faults.clear()
     host.run(30)
     assert (host.log[-2:], host.items()) == (["define next", "define grant"], {})
-    assert host.listed_at["Grant"] >= host.node.entries["next"].changed_at
+    assert host.listed_at["Grant"] >= host.node.workload.entries["next"].changed_at
 
 
 def test_a_failed_action_is_reported_and_retried_until_the_declaration_drops_it() -> None:

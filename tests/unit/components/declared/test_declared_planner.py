@@ -6,8 +6,11 @@ from typing import Any
 
 import pytest
 from covey.components.declared.model.declaration import Declaration, interpret, resolve
-from covey.components.declared.node.entries import Observation
-from covey.components.declared.node.planner import ClassPlanner
+from covey.components.declared.node.changes import PlannedChange
+from covey.components.declared.node.comparison import assess
+from covey.components.declared.node.declared_class import DeclaredClass
+from covey.components.declared.node.entries import Assessment, Observation
+from covey.components.declared.node.planner import plan
 from covey.components.resources.rpc.failover_rules import ManagedResource
 from covey.controllers.schema.classes import Attribute, ClassDescription, Field
 from covey.errors import BadAttribute
@@ -27,8 +30,8 @@ LAMP = ClassDescription(
 )
 
 
-def planner_for(**values: Any) -> ClassPlanner:
-    planner = ClassPlanner(1, "n1", lambda attempts: 2.0 ** (attempts - 1))
+def planner_for(**values: Any) -> DeclaredClass:
+    planner = DeclaredClass(1, "n1", lambda attempts: 2.0 ** (attempts - 1))
     planner.declare(0.0, {"desk": Declaration(cls="Lamp", values={"Name": "desk", **values})}, {})
     planner.describe(LAMP)
     return planner
@@ -53,27 +56,28 @@ def observed(listed_at: float, attributes: dict[str, Any], state: dict[str, Any]
 def test_a_resource_under_failover_is_corrected_only_on_its_running_owner(state: dict[str, Any], obstacle: str) -> None:
     planner = planner_for(Level=5)
     held = observed(1.0, {"Level": 1}, state)
-    assert planner.plan(2.0, held).due == []
-    assert planner.assess(planner.entries["desk"], held).obstacle == f"the failover service light {obstacle}"
+    assert plan(2.0, planner, held).due == []
+    assert assess(planner, planner.entries["desk"], held).obstacle == f"the failover service light {obstacle}"
 
     owning = {"owner": "n1", "active": True}
-    work = planner.plan(3.0, observed(1.0, {"Level": 1}, owning))
+    work = plan(3.0, planner, observed(1.0, {"Level": 1}, owning))
     assert (work.due, work.discover_since) == ([], 3.0)
-    assert planner.plan(4.0, observed(3.0, {"Level": 1}, owning)).due == ["desk"]
+    assert plan(4.0, planner, observed(3.0, {"Level": 1}, owning)).due == ["desk"]
 
 
 def test_a_value_that_keeps_changing_back_is_corrected_ever_more_slowly() -> None:
     planner, attempts = planner_for(Level=5), []
     for now in range(40):
-        if planner.plan(now, observed(now, {"Level": 1})).due:
-            planner.record_attempt(now, planner.entries["desk"], observed(now, {}), None)
+        if plan(now, planner, observed(now, {"Level": 1})).due:
+            change = PlannedChange(planner, "desk", Assessment("different", action="set"))
+            change.finish(now, observed(now, {}), None)
             attempts.append(now)
     assert attempts == [0, 1, 3, 7, 15, 31]
 
 
 def test_a_value_that_cannot_be_read_is_unknown_and_left_alone() -> None:
     planner = planner_for(Power=5)
-    assessment = planner.assess(planner.entries["desk"], observed(1.0, {}))
+    assessment = assess(planner, planner.entries["desk"], observed(1.0, {}))
     assert (assessment.state, assessment.action, assessment.message) == ("unknown", "", "has no known value of Level")
 
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 from unittest.mock import AsyncMock, Mock
 
 from covey.components.declared.model.declaration import Declaration, RolloutPolicy
+from covey.components.declared.node.changes import PlannedChange
+from covey.components.declared.node.comparison import assess
 from covey.components.declared.node.controller_view import ControllerView
+from covey.components.declared.node.declared_class import DeclaredClass
 from covey.components.declared.node.entries import Observation
-from covey.components.declared.node.planner import ClassPlanner
+from covey.components.declared.node.planner import plan
 from covey.controllers.schema.classes import Attribute, ClassDescription
 
 DECLARATIONS = {"ann": Declaration(cls="Role", values={"Name": "ann", "Timeout": 40}, rollout=RolloutPolicy())}
@@ -28,15 +31,15 @@ async def test_a_controller_reads_its_declarations_in_the_new_unit() -> None:
 
 
 def test_found_values_are_set_back_in_the_new_unit() -> None:
-    planner = ClassPlanner(1, "n1", lambda _: 1.0)
+    planner = DeclaredClass(1, "n1", lambda _: 1.0)
     planner.declare(0.0, DECLARATIONS, {})
     planner.describe(with_unit("s"), {"Timeout": "s"})
     entry, before = planner.entries["ann"], Observation(with_unit("s"), "", 1.0, lambda _: {"Timeout": 30})
-    planner.begin(1.0, entry, planner.assess(entry, before), before)
+    PlannedChange(planner, "ann", assess(planner, entry, before)).begin(1.0, before)
     record = planner.record_of(entry)
-    planner.record_error(2.0, record, "set failed")
+    planner.note_error(2.0, record, "set failed")
 
     planner.describe(with_unit("ms"))
     after = Observation(with_unit("ms"), "", 3.0, lambda _: {"Timeout": 40_000})
     for now in (3.0, 4.0):
-        assert (planner.plan(now, after).returns, record.found) == ([entry.id], {"Timeout": 30_000})
+        assert (plan(now, planner, after).undos, record.undo.values) == ([entry.id], {"Timeout": 30_000})

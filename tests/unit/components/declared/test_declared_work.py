@@ -10,8 +10,8 @@ from covey.bus.machine import Address, Asked, Notify, Received, Reply, Send
 from covey.components.declared.model.assignment import Assignment
 from covey.components.declared.model.declaration import Declaration
 from covey.components.declared.node.convergence import Convergence
+from covey.components.declared.node.declared_class import DeclaredClass
 from covey.components.declared.node.entries import Observation, Wait
-from covey.components.declared.node.planner import ClassPlanner
 from covey.components.declared.rollouts.state import Change, Node, Progress, Rollout, TurnRecord
 from covey.components.resources import messages
 from msgspec.structs import replace
@@ -59,17 +59,17 @@ def test_a_request_with_a_run_id_is_announced_in_its_own_step(rig: Any) -> None:
 
 
 def test_a_step_follows_the_order_of_only_those_declarations_that_have_one() -> None:
-    node = Convergence({}, lambda: ClassPlanner(1, "n1", float), lambda cls: Observation(None))
+    node = Convergence({}, lambda: DeclaredClass(1, "n1", float), lambda cls: Observation(None))
     others = {f"note{number}": note() for number in range(100)} | {"first": note()}
     node.assign(0.0, "n1", Assignment(others | {"second": note(after=("first",))}), -math.inf, {})
-    with count_calls(ClassPlanner, "follow") as visits:
+    with count_calls(DeclaredClass, "follow") as visits:
         node.step(0.0)
     assert visits.call_count == 2
-    assert node.entries["second"].wait == Wait("first", "busy")
+    assert node.workload.entries["second"].wait == Wait("first", "busy")
 
     node.assign(0.0, "n1", Assignment(others | {"second": note()}), -math.inf, {})
     node.step(0.0)
-    assert node.entries["second"].wait is None
+    assert node.workload.entries["second"].wait is None
 
 
 def rollout_on(nodes: list[Node]) -> Rollout:

@@ -1,0 +1,160 @@
+"""What released formats and older nodes need. Pure: no I/O.
+
+Up to 0.5.0, covey knew the classes `File` and `Service` by name instead of asking their controllers. So what those
+releases have stored or send does not say that a file can be restored, and only this module supplies that.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from ....controllers.schema.catalog import FILE_CLASS
+from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.key_notation import UNIT_CLASS
+from .declaration import Declaration, RolloutPolicy, Tombstone, Trigger
+from .units import Units
+
+_UNDO_OF_CREATION = {"Type": "absent"}
+_REMOVED_CONTENT = "found:removed"
+"""A released journal sets these values to undo the creation of a file, and this `Content` to undo its removal."""
+
+
+def is_restorable(description: ClassDescription) -> bool:
+    """Return whether a class can be saved and restored, given a description that an older node may have sent."""
+    return description.is_restorable or _is_built_in_file(description)
+
+
+def is_previewable(description: ClassDescription) -> bool:
+    """Return whether a class can preview a change, given a description that an older node may have sent."""
+    return description.is_previewable or _is_built_in_file(description)
+
+
+def _is_built_in_file(description: ClassDescription) -> bool:
+    """Tell covey's own class from a plugin's with the same name, which is allowed to replace it."""
+    template = description.attribute("Template")
+    has_templates = template is not None and template.type == "content"
+    return description.name == FILE_CLASS and description.controller == "file" and has_templates
+
+
+def is_reversible(declaration: Declaration) -> bool:
+    """Return whether a declaration is a removal that can be undone. An older node does not mark that of a file."""
+    tombstone = declaration.tombstone
+    return tombstone is not None and (tombstone.is_reversible or declaration.cls == FILE_CLASS)
+
+
+def released_part(tombstone: Tombstone) -> Tombstone:
+    """Return a tombstone without the field that an older node drops when it rewrites the pending removals."""
+    return replace(tombstone, is_reversible=False)
+
+
+def is_never_undefined(cls: str) -> bool:
+    """Return whether `--undefine` leaves the resources of a class alone, where it would refuse any other such class."""
+    return cls == UNIT_CLASS
+
+
+class ReleasedRecord(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """A record of the journal formats 1 and 2. Format 1 calls the phase `given_up` `held`, and lacks some fields."""
+
+    name: str
+    phase: Literal["idle", "open", "failed", "returning", "given_up", "held"] = "idle"
+    version: str = ""
+    is_guarded: bool = False
+    is_new: bool = False
+    found: dict[str, Any] = {}
+    units: Units = {}
+    staying: list[str] = []
+    is_pending: bool = False
+    unconfirmed: list[str] = []
+    on_change: tuple[Trigger, ...] = ()
+    owed: list[Trigger] = []
+    check: RolloutPolicy | None = None
+    error: str = ""
+    failure: str = ""
+    turn: str = ""
+    left: str = ""
+    secrets: str = ""
+    normal: dict[str, tuple[Any, Any]] = {}
+    normal_at: str = ""
+    is_unseen: bool = False
+    missed: str = ""
+    has_passed: bool = False
+    is_created: bool = False
+    removed: str = ""
+    note: str = ""
+
+
+class ReleasedJournal(msgspec.Struct):
+    """The journal of 0.4.0 (format 1) or 0.5.0 (format 2), with its records by class and resource id."""
+
+    format: Literal[1, 2]
+    records: dict[str, dict[str, ReleasedRecord]]
+
+
+def upgrade_journal(journal: ReleasedJournal) -> dict[str, Any]:
+    """Return the records of a released journal as the plain data of today's, which `node/states.py` defines."""
+    upgraded = {
+        cls: {resource_id: _upgrade_record(cls, record) for resource_id, record in records.items()}
+        for cls, records in journal.records.items()
+    }
+    plain: dict[str, Any] = msgspec.to_builtins(upgraded)
+    return plain
+
+
+def _upgrade_record(cls: str, record: ReleasedRecord) -> dict[str, Any]:
+    """Return one record in today's format. The controller of files has always saved the originals by itself."""
+    unchanged = ("name", "is_created", "secrets", "normal", "normal_at", "removed", "note")
+    fields = {name: getattr(record, name) for name in unchanged}
+    return fields | {"state": _upgrade_state(cls, record), "is_original_saved": cls == FILE_CLASS}
+
+
+def _upgrade_state(cls: str, record: ReleasedRecord) -> dict[str, Any]:
+    """Return the state of a record, with the fields of all states. Decoding ignores those that its type lacks."""
+    return {
+        "type": _state_tag(record),
+        "change": {
+            "version": record.version,
+            "on_change": record.on_change,
+            "undo": _upgrade_undo(cls, record),
+            "is_new": record.is_new,
+        },
+        "failure": {"message": record.failure, "turn": record.turn},
+        "attributes": record.unconfirmed,
+        "actions": record.owed,
+        "check": record.check,
+        "must_verify": record.is_unseen,
+        "missed": record.missed,
+        "error": record.error,
+        "is_reported": record.has_passed,
+        "was_changing": record.is_pending,
+        "left": record.left,
+    }
+
+
+def _state_tag(record: ReleasedRecord) -> str:
+    """Return which state a record is in. The phase `open` stood for the first step that was unfinished."""
+    other_phases = {"idle": "settled", "failed": "failed", "returning": "reverting"}
+    if record.phase != "open":
+        return other_phases.get(record.phase, "given_up")
+    if record.is_pending:
+        return "changing"
+    if record.owed:
+        return "running_actions"
+    if record.check:
+        return "checking"
+    if record.is_unseen:
+        return "verifying"
+    return "ineffective" if record.missed else "passed"
+
+
+def _upgrade_undo(cls: str, record: ReleasedRecord) -> dict[str, Any] | None:
+    """Return the undo of a record. A released one could only set values, some of which had a special meaning."""
+    if not record.is_guarded:
+        return None
+    if cls == FILE_CLASS and record.is_new and record.found == _UNDO_OF_CREATION:
+        return {"type": "undefine"}
+    if cls == FILE_CLASS and record.found.get("Content") == _REMOVED_CONTENT:
+        return {"type": "restore", "key": {"Path": record.found["Path"]}}
+    return {"type": "set_back", "values": record.found, "units": record.units, "unknown": record.staying}

@@ -1,0 +1,237 @@
+"""Step 1 of a change: what to save first, what the journal needs, the request, and its outcome. Pure: no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from ....controllers.api.abilities import SavePoint
+from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.conformance import checked_changes
+from ....controllers.schema.content import is_content_reference
+from ....errors import BadAttribute, CoveyError
+from ...resources.messages import ChangeRequest
+from ..model.declaration import Secrets, resolve
+from ..model.units import units_in_use
+from .declared_class import DeclaredClass
+from .entries import Assessment, Entry, Observation
+from .record import Record
+from .states import Changing, Failed, Restore, SetBack, Settled, State, Undefine, Undo
+from .transitions import ChangeBegun, ChangeWithdrawn, ResourceChanged
+
+
+class PlannedChange:
+    """The action that an assessment asks for on one resource.
+
+    The caller has the controller save the `save_points`, calls `begin`, writes the journal, and sends the `request`.
+    It ends with `finish`, or with `withdraw` if nothing was sent.
+    """
+
+    def __init__(self, declared: DeclaredClass, name: str, assessment: Assessment) -> None:
+        self.name = name
+        self.entry = declared.entries[name]
+        self.assessment = assessment
+        self._declared = declared
+        self._previous_state: State | None = None
+        self._has_saved_original = False
+
+    @property
+    def key(self) -> dict[str, Any]:
+        """The key of the resource."""
+        assert self.entry.target is not None
+        return self.entry.target.key
+
+    @property
+    def may_be_made(self) -> bool:
+        """Whether the declaration waits for no other, and no earlier change of the resource has failed."""
+        return not self.entry.wait and not self._declared.record_of(self.entry).has_failed
+
+    @property
+    def needs_journal(self) -> bool:
+        """Whether a crash without the journal would lose the undo or the actions."""
+        change = self._declared.record_of(self.entry).change
+        return change is not None and (change.undo is not None or bool(change.on_change))
+
+    def save_points(self) -> list[SavePoint]:
+        """Return the copies that the controller must make first. One that an interrupted try has made must stay."""
+        record = self._declared.record_of(self.entry)
+        points: list[SavePoint] = []
+        if not self._declared.is_restorable or self.assessment.is_resend:
+            return points
+        # A resource that covey has created before its class became restorable has no original.
+        if not record.is_original_saved and not record.is_created:
+            points.append("original")
+        if self._removes_something and self._declared.is_guarded(self.entry) and not isinstance(record.undo, Restore):
+            points.append("removal")
+        return points
+
+    def note_saved(self, point: SavePoint) -> None:
+        """Note that the controller has made a copy."""
+        if point == "original":
+            self._declared.keep_record(self.entry).is_original_saved = True
+            self._has_saved_original = True
+
+    @property
+    def _restores_original(self) -> bool:
+        """Whether this is the removal by a rollback, which gives the resource back as covey has found it."""
+        tombstone = self.entry.declaration.tombstone
+        return tombstone is not None and tombstone.restores and self._declared.is_restorable
+
+    @property
+    def _removes_something(self) -> bool:
+        """Whether this is a removal that may alter the host. One of a missing resource only runs its actions."""
+        exists = self.assessment.state != "missing"
+        return self.assessment.action == "undefine" and (exists or self._restores_original)
+
+    def begin(self, now: float, observation: Observation) -> None:
+        """Record that the change is about to be made, and how to undo it. Sending the same secrets is no change."""
+        if self.assessment.is_resend:
+            return
+        self._previous_state = self._declared.record_of(self.entry).state
+        record = self._declared.open(now, self.entry)
+        attributes = self.assessment.attributes or self._declared.writable_attributes(self.entry)
+        undo = self._extend_undo(record, attributes, observation)
+        is_new = {"define": True, "set": record.is_new, "undefine": False}[self.assessment.action]
+        record.handle(now, ChangeBegun(attributes, undo, is_new))
+        if self.assessment.action == "undefine":
+            record.note = ""
+
+    def _extend_undo(self, record: Record, attributes: tuple[str, ...], observation: Observation) -> Undo | None:
+        """Return what takes back both this change and the earlier ones that the record's undo covers."""
+        assert self._declared.description is not None
+        undo, action = record.undo, self.assessment.action
+        if undo is None:
+            return None
+        if self._removes_something:
+            return Restore(self.key)
+        if action == "define" and self._declared.is_restorable:
+            # A resource that somebody has deleted stays once it is back, since it has worked before.
+            has_existed = self.entry.was_seen or record.is_created
+            return SetBack(unknown=record.unknown_attributes) if has_existed else Undefine()
+        if action == "set" and isinstance(undo, SetBack) and not record.is_new:
+            actual = observation.attributes(self.entry.id) or {}
+            return _with_replaced_values(undo, self._declared.description, attributes, actual)
+        return undo
+
+    def withdraw(self, now: float) -> None:
+        """Take back `begin` for a change that was never sent, unless its turn has failed meanwhile."""
+        record = self._declared.records.get(self.entry.id)
+        if self._previous_state is None or record is None or not isinstance(record.state, Changing):
+            return
+        record.handle(now, ChangeWithdrawn(self._previous_state))
+        if isinstance(record.state, Settled) and record.is_blank:
+            del self._declared.records[self.entry.id]
+
+    def request(self, secrets: Secrets) -> ChangeRequest | None:
+        """Return the request for the controller, if one is needed. Raises CoveyError for a bad secret file."""
+        assert self._declared.description is not None
+        if self.assessment.action == "undefine":
+            return self._removal_request()
+        cls = self.entry.declaration.cls
+        values = resolve(self._declared.description, self._declared.declared_values(self.entry), secrets)
+        if self.assessment.action == "define":
+            return ChangeRequest("define", cls, "", values)
+        return ChangeRequest("set", cls, self.entry.id, {name: values[name] for name in self.assessment.attributes})
+
+    def _removal_request(self) -> ChangeRequest | None:
+        """Return the request that carries out a tombstone, with the role of the user who has confirmed it."""
+        declaration = self.entry.declaration
+        assert declaration.tombstone is not None
+        if self._restores_original and (request := self.original_request()):
+            return request
+        if self.assessment.state == "missing":
+            return None
+        return ChangeRequest("undefine", declaration.cls, self.entry.id, role=declaration.tombstone.role)
+
+    def original_request(self) -> ChangeRequest | None:
+        """Return the request with which a tombstone restores the original of its resource, if that was saved."""
+        declaration = self.entry.declaration
+        assert declaration.tombstone is not None
+        if not (self._declared.is_restorable and self._declared.record_of(self.entry).is_original_saved):
+            return None
+        role = declaration.tombstone.role
+        return ChangeRequest("restore", declaration.cls, self.entry.id, self.key, "original", role=role)
+
+    def note_staying(self, reason: str) -> None:
+        """Note why the controller has left the resource of a tombstone in place. The removal is over all the same."""
+        self._declared.keep_record(self.entry).note = f"stays: {reason}"
+
+    def learn_normal_forms(self, names: Collection[str], returned: Mapping[str, Any], at: str) -> None:
+        """Note in which other form the controller has returned the attributes `names`. This precedes `finish`."""
+        record = self._declared.records.get(self.entry.id)
+        if self.entry.target is None or record is None:
+            return
+        normal = {name: forms for name, forms in record.normal.items() if name not in names}
+        for name, wanted in self.entry.target.values.items():
+            if name not in names or returned.get(name, wanted) == wanted:
+                continue
+            has_one_form = isinstance(wanted, bool) or is_content_reference(wanted)
+            was_once_exact = self.entry.applied and name not in record.normal
+            if not has_one_form and not was_once_exact:
+                normal[name] = (wanted, returned[name])
+        if normal != record.normal:
+            record.normal = normal
+            record.normal_at = at
+
+    def finish(self, now: float, observation: Observation, error: CoveyError | None) -> None:
+        """Note the outcome of the change."""
+        entry = self.entry
+        if error is None and self.assessment.is_refresh:
+            entry.attempts = 0  # The back-off is for fights with other programs, and must not delay the next input.
+        entry.count_attempt(now, error, self._declared.backoff)
+        if error is None:
+            entry.applied = True
+            entry.changed_at = now
+            entry.sent_secrets = {path: observation.secrets.get(path, "") for path in entry.secret_files}
+        if record := self._declared.records.get(entry.id):
+            self._finish_record(now, record, observation, error)
+
+    def _finish_record(self, now: float, record: Record, observation: Observation, error: CoveyError | None) -> None:
+        """Note what the change has done to the resource, and end step 1."""
+        action = self.assessment.action
+        if error is None:
+            record.removed = self.entry.version if action == "undefine" else ""
+            if action == "define" and not self.entry.was_seen:
+                record.is_created = True
+        elif action == "define" and self._has_saved_original:
+            record.is_original_saved = False  # Somebody else may create the resource before the next attempt.
+        if isinstance(record.state, Failed):
+            record.attempts.since = now  # The turn has failed meanwhile, and the undo needs a discovery after this.
+        elif isinstance(record.state, Changing) and error is not None:
+            self._declared.note_error(now, record, f"{action} failed: {error.message}")
+        elif isinstance(record.state, Changing):
+            record.secrets = self.entry.stamp(observation)
+            record.handle(now, ResourceChanged())
+
+
+def secret_problem(declared: DeclaredClass, entry: Entry, secrets: Secrets) -> CoveyError | None:
+    """Return why a secret file of a declaration cannot be used, if that is so."""
+    if declared.description is None or not entry.secret_files:
+        return None
+    try:
+        resolve(declared.description, declared.declared_values(entry), secrets)
+    except CoveyError as error:
+        return error
+    return None
+
+
+def _with_replaced_values(
+    undo: SetBack, description: ClassDescription, attributes: Collection[str], actual: Mapping[str, Any]
+) -> SetBack:
+    """Add the present values of some attributes to an undo. The values that it has already are older, and stay."""
+    known = {name: actual[name] for name in attributes if can_set_back(description, name, actual)}
+    values = known | undo.values
+    unknown = {*undo.unknown, *(name for name in attributes if name not in values)}
+    return SetBack(values, units_in_use([description], [known]) | undo.units, tuple(sorted(unknown)))
+
+
+def can_set_back(description: ClassDescription, name: str, actual: Mapping[str, Any]) -> bool:
+    """Return whether the present value of an attribute is known, is no secret, and would be accepted by `set`."""
+    attribute = description.attribute(name)
+    if attribute is None or attribute.has_secrets or name not in actual:
+        return False
+    try:
+        checked_changes(description, {name: actual[name]})
+    except BadAttribute:
+        return False
+    return True

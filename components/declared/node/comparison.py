@@ -1,0 +1,154 @@
+"""Compares a resource with its declaration, and finds what may be done about a difference. Pure: no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ....config.known_secrets import scrub
+from ....config.secret_text import hide_private_keys
+from ....config.text_diff import differing_excerpts
+from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.content import FOUND_PREFIX, OUTDATED_PREFIX, is_content_reference
+from ....controllers.schema.key_notation import names_resource
+from ....controllers.schema.values import format_value
+from ...resources.rpc.failover_rules import ManagedResource, is_unit_class, unit_conflict
+from ..model.declaration import Secrets, Target
+from .declared_class import DeclaredClass
+from .entries import Assessment, Entry, Observation
+from .states import Changing
+
+MAX_WHOLE_TEXT_CHARACTERS = 75
+"""Of a longer text, a message quotes only the part that differs."""
+
+NOT_WRITABLE = "only a new resource can get that value"
+DRIFT_IS_REPORTED = "its declaration has `drift: report`"
+
+MATCHES = Assessment("ok")
+
+
+def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> Assessment:
+    """Compare a resource with its declaration."""
+    if entry.invalid:
+        return Assessment("invalid", entry.invalid)
+    if observation.problem or entry.target is None or declared.description is None:
+        return Assessment("unknown", f"cannot be checked: {observation.problem}")
+    actual = observation.attributes(entry.id)
+    if entry.declaration.tombstone:
+        return _assess_removal(declared, entry, exists=actual is not None)
+    if actual is not None:
+        return _assess_values(declared, entry, actual, observation)
+    if obstacle := _find_obstacle(declared, entry, observation):
+        return Assessment("missing", "does not exist", obstacle=obstacle)
+    return Assessment("missing", "does not exist", action="define")
+
+
+def _assess_removal(declared: DeclaredClass, entry: Entry, exists: bool) -> Assessment:
+    """Assess a tombstone. It acts exactly once, since a resource that is defined later is another one."""
+    if declared.record_of(entry).removed == entry.version:
+        return MATCHES
+    return Assessment("different" if exists else "missing", "is not removed yet", action="undefine")
+
+
+def _assess_values(
+    declared: DeclaredClass, entry: Entry, actual: Mapping[str, Any], observation: Observation
+) -> Assessment:
+    """Assess a resource that exists and has the attributes `actual`."""
+    assert entry.target is not None
+    visible = _find_differences(declared, entry, actual)
+    differences = dict(visible)
+    for name in unsent_secrets(declared, entry, observation.secrets):
+        differences.setdefault(name, f"{name} has not been set from its file")
+    if not differences:
+        if unreadable := [name for name in entry.target.values if name not in actual]:
+            return Assessment("unknown", f"has no known value of {', '.join(unreadable)}")
+        return MATCHES
+
+    message = "differs: " + "; ".join(differences.values())
+    writable = tuple(filter(declared.is_writable, differences))
+    if not writable:
+        return Assessment("different", message, tuple(differences), obstacle=NOT_WRITABLE)
+    is_first_sending = not visible and entry.sent_secrets is None
+    is_resend = is_first_sending and declared.record_of(entry).secrets == entry.stamp(observation)
+    is_refresh = all(str(actual.get(name)).startswith(OUTDATED_PREFIX) for name in differences)
+    obstacle = _find_obstacle(declared, entry, observation, is_refresh)
+    return Assessment("different", message, writable, "" if obstacle else "set", obstacle, is_resend, is_refresh)
+
+
+def _find_differences(declared: DeclaredClass, entry: Entry, actual: Mapping[str, Any]) -> dict[str, str]:
+    """Describe each attribute that differs, or whose last change has not succeeded."""
+    assert entry.target is not None
+    record = declared.record_of(entry)
+    differences = {}
+    for name, wanted in entry.target.values.items():
+        if name not in actual or actual[name] == wanted:
+            continue
+        is_normal_form = record.normal.get(name) == (wanted, actual[name])
+        if not is_normal_form:
+            differences[name] = _describe_difference(name, actual[name], wanted)
+    if isinstance(record.state, Changing):
+        for name in record.state.attributes:
+            if name in entry.target.values or name in entry.target.files:
+                differences.setdefault(name, f"{name} has not been set successfully")
+    return differences
+
+
+def unsent_secrets(declared: DeclaredClass, entry: Entry, secrets: Secrets) -> list[str]:
+    """Return the writable attributes whose secret files have contents that the controller may not have."""
+    if entry.target is None or not entry.target.files:
+        return []
+    files = {name: paths for name, paths in entry.target.files.items() if declared.is_writable(name)}
+    sent = entry.sent_secrets
+    if sent is not None:
+        return [name for name, paths in files.items() if any(sent.get(path) != secrets.get(path) for path in paths)]
+    # This run has sent nothing yet. With `drift: report`, what an earlier run has applied is not set again.
+    if entry.applied and entry.declaration.drift == "report":
+        return []
+    return list(files)
+
+
+def _find_obstacle(declared: DeclaredClass, entry: Entry, observation: Observation, is_refresh: bool = False) -> str:
+    """Return why a difference must be left alone, or ""."""
+    assert entry.target is not None and declared.description is not None
+    if entry.applied and entry.declaration.drift == "report" and not is_refresh:
+        return DRIFT_IS_REPORTED
+    actual = observation.attributes(entry.id)
+    if is_unit_class(entry.declaration.cls):
+        return unit_conflict({**(actual or {}), **entry.target.key}, entry.target.values, observation.managed)
+    record = declared.record_of(entry)
+    is_being_defined = actual is None or (record.is_new and isinstance(record.state, Changing))
+    for resource in observation.managed:
+        if not names_resource(resource.key, entry.id, entry.target.key):
+            continue
+        if is_being_defined and _can_define_anywhere(declared.description, entry.target, resource):
+            continue
+        if reason := resource.why_not_running_on(declared.node_name):
+            return f"the failover service {resource.service} {reason}"
+    return ""
+
+
+def _can_define_anywhere(description: ClassDescription, target: Target, resource: ManagedResource) -> bool:
+    """Return whether a failover service's resource may be created on a node that does not run the service.
+
+    The service could not start where its resource is missing. But a declared value that the start or stop action also
+    changes might start it on every node.
+    """
+    if resource.state.get("paused") or resource.state.get("blocked"):
+        return False
+    actions = map(description.action, (resource.start_action, resource.stop_action))
+    effects = {name for action in actions if action for name in action.effects}
+    return effects.isdisjoint(target.values)
+
+
+def _describe_difference(name: str, actual: Any, wanted: Any) -> str:
+    """Say how an attribute differs, without quoting a structure, a content or a private key."""
+    if str(actual).startswith(OUTDATED_PREFIX):
+        return f"{name} now gives another result"
+    if isinstance(wanted, list | dict) or is_content_reference(wanted) or str(actual).startswith(FOUND_PREFIX):
+        return f"{name} is not as declared"
+    actual = hide_private_keys(actual)
+    wanted = hide_private_keys(wanted)
+    are_texts = isinstance(actual, str) and isinstance(wanted, str)
+    if are_texts and max(len(actual), len(wanted)) > MAX_WHOLE_TEXT_CHARACTERS:
+        return "{} has {!r}, not {!r}".format(name, *differing_excerpts(scrub(actual), wanted))
+    return f"{name} is {format_value(actual)}, not {format_value(wanted)}"

@@ -1,0 +1,244 @@
+"""The declarations of one class on this node, and the records of their resources. Pure: no I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+from ....controllers.schema.classes import ClassDescription, resource_id
+from ....errors import BadAttribute
+from ..model.compatibility import is_reversible
+from ..model.declaration import Declaration, Target, interpret
+from ..model.units import Units, with_units
+from .entries import Entry, Wait
+from .record import Record
+from .states import Applying, Failure, Settled
+from .transitions import ChangeFailed, Closed, ErrorNoted, Opened, RemovedByHand, RetryAllowed
+
+_NO_RECORD = Record(name="")
+
+
+class DeclaredClass:
+    """Connects each declaration, by its name, with the record of its resource, by its id."""
+
+    def __init__(self, node: int, node_name: str, backoff: Callable[[int], float]) -> None:
+        self.entries: dict[str, Entry] = {}
+        self.records: dict[str, Record] = {}
+        self.names_by_id: dict[str, str] = {}
+        self.description: ClassDescription | None = None
+        self.guarded: Mapping[str, str] = {}
+        """The declarations of a guarded turn, each with the turn's id."""
+        self.awaited: Collection[str] = ()
+        """The declarations that a later turn brings to this node, or removes from it. Their records are kept."""
+        self.needs_plan = False
+        """Whether something has happened since the last plan that may make a change due."""
+        self.awaits_contents = False
+        """Whether the contents of the due changes are being transferred to this node."""
+        self.node_name = node_name
+        self.backoff = backoff
+        self._node = node
+        self._units: Units = {}
+
+    # --- declarations ---
+
+    def declare(self, now: float, declarations: Mapping[str, Declaration], applied: Mapping[str, str]) -> None:
+        """Replace the declarations. `applied` has the digests of those that were applied in an earlier run."""
+        before = self.entries
+        self.entries = {}
+        for name, declaration in sorted(declarations.items()):
+            entry = before.get(name)
+            if entry is None or entry.declaration.values != declaration.values:
+                entry = Entry(declaration, now, applied=name in applied and applied[name] == declaration.digest)
+            entry.declaration = declaration
+            self.entries[name] = entry
+        self._index()
+
+    def describe(self, description: ClassDescription | None, units: Units | None = None) -> None:
+        """Interpret the declarations for this version of the class, and for the recorded `units` if they are given."""
+        if units is None:
+            units = self._units
+        if description is self.description and units == self._units:
+            return
+        self.description = description
+        self._units = units
+        for entry in self.entries.values():
+            entry.target = None
+        self._index()
+
+    def _index(self) -> None:
+        """Find the resource of each declaration, or why it is invalid. A declaration goes before a removal."""
+        self.names_by_id = {}
+        for name, entry in sorted(self.entries.items(), key=lambda item: bool(item[1].declaration.tombstone)):
+            entry.invalid = ""
+            if self.description is None:
+                continue
+            try:
+                self._interpret(entry, self.description)
+            except BadAttribute as error:
+                entry.invalid = f"does not fit this node's class: {error.message}"
+                continue
+            first = self.names_by_id.setdefault(entry.id, name)
+            if first != name:
+                entry.invalid = f"is also declared as {first}"
+            elif entry.declaration.lacks_approval(self.description):
+                entry.invalid = "is left alone until an admin applies its declaration, as its class requires"
+
+    def _interpret(self, entry: Entry, description: ClassDescription) -> None:
+        """Give an entry its target and the id of its resource, unless it has them. Raises BadAttribute."""
+        if entry.target is not None:
+            return
+        if entry.declaration.tombstone:
+            entry.target = Target(entry.declaration.values, {}, {})  # A tombstone's values are only the key.
+        else:
+            entry.target = interpret(description, self.declared_values(entry))
+        entry.id = resource_id(self._node, entry.target.key)
+
+    def declared_values(self, entry: Entry) -> dict[str, Any]:
+        """Return a declaration's values, with the unit of each number that the class would take for another."""
+        assert self.description is not None
+        return with_units(self.description, entry.declaration.values, self._units)
+
+    @property
+    def is_restorable(self) -> bool:
+        """Whether the controller can save and restore the resources."""
+        return self.description is not None and self.description.is_restorable
+
+    def is_writable(self, name: str) -> bool:
+        """Return whether the class can set an attribute of an existing resource."""
+        attribute = self.description.attribute(name) if self.description else None
+        return attribute is not None and attribute.writable
+
+    def writable_attributes(self, entry: Entry) -> tuple[str, ...]:
+        """Return the declared attributes that can be set, including the sensitive ones."""
+        assert entry.target is not None
+        return tuple(filter(self.is_writable, entry.target.values | entry.target.files))
+
+    def secret_files(self) -> set[str]:
+        """Return the paths that an observation must have in `secrets`."""
+        return {path for entry in self.entries.values() for path in entry.secret_files}
+
+    def applied_digests(self) -> dict[str, str]:
+        """Return what must outlast this run: the applied declarations whose drift is only reported."""
+        return {
+            name: entry.declaration.digest
+            for name, entry in self.entries.items()
+            if entry.applied and entry.declaration.drift == "report"
+        }
+
+    def follow(self, entry: Entry, wait: Wait | None, changed_at: float) -> None:
+        """Note what a declaration waits for, and when a predecessor of another class was last changed."""
+        if wait != entry.wait:
+            entry.wait = wait
+            self.needs_plan = True
+        if wait is None and changed_at > entry.declared_at:
+            # The predecessor may have created or altered this resource, so the last discovery is too old.
+            entry.declared_at = changed_at
+            entry.grace_until = None
+            entry.standing = "busy"
+            self.needs_plan = True
+
+    def start_over(self, now: float, names: Collection[str]) -> None:
+        """Ask for a new discovery, and retry some declarations at once, except for those that were given up."""
+        self.needs_plan = True
+        for name, entry in self.entries.items():
+            if name in names:
+                entry.start_over(now)
+        for record in self.records.values():
+            if record.name in names and record.error:
+                record.attempts.retry_at = -math.inf
+
+    def begin_turn(self, now: float, names: Collection[str], turn_id: str) -> None:
+        """Try the declarations of a turn afresh, so that the failures of earlier attempts do not decide it."""
+        self.start_over(now, names)
+        for name, entry in self.entries.items():
+            if name in names:
+                entry.error = None
+        for record in self.records.values():
+            if record.name not in names:
+                continue
+            if record.error:
+                record.handle(now, ErrorNoted(""))
+            # After a restart, the node resumes the turn that has failed, and must not try it a second time.
+            if record.has_failed and record.failed_turn != turn_id:
+                record.handle(now, RetryAllowed())
+
+    # --- records ---
+
+    def record_of(self, entry: Entry) -> Record:
+        """Return the record of a declaration's resource, or a blank one that must not be changed."""
+        if entry.target is None or entry.invalid:
+            return _NO_RECORD
+        return self.records.get(entry.id, _NO_RECORD)
+
+    def entry_of(self, resource_id: str) -> Entry | None:
+        """Return the declaration of a resource, if it has one."""
+        return self.entries.get(self.names_by_id.get(resource_id, ""))
+
+    def is_outdated(self, resource_id: str) -> bool:
+        """Return whether a record is about something other than the present declaration of its resource."""
+        entry = self.entry_of(resource_id)
+        change = self.records[resource_id].change
+        return entry is None or change is None or change.version != entry.version
+
+    def keep_record(self, entry: Entry) -> Record:
+        """Return the record of a declaration's resource, and add it to the journal if it is not there."""
+        name = self.names_by_id[entry.id]
+        if entry.id not in self.records:
+            self.records[entry.id] = Record(name=name)
+        record = self.records[entry.id]
+        record.name = name
+        return record
+
+    def open(self, now: float, entry: Entry) -> Record:
+        """Begin to apply a declaration, or continue with a further change, and return the record."""
+        record = self.keep_record(entry)
+        if isinstance(record.state, Settled):
+            self.records[entry.id] = self.records.pop(entry.id)  # A new change goes to the end of the undo log.
+        policy = entry.declaration.rollout
+        check = policy if policy and policy.check else None
+        record.handle(now, Opened(entry.version, entry.declaration.triggers, check, self.is_guarded(entry)))
+        return record
+
+    def is_guarded(self, entry: Entry) -> bool:
+        """Return whether a change for a declaration would be undone if it failed."""
+        if entry.declaration.tombstone and not (self.is_restorable and is_reversible(entry.declaration)):
+            return False
+        return entry.declaration.rollout is not None or self.names_by_id[entry.id] in self.guarded
+
+    def note_error(self, now: float, record: Record, message: str) -> None:
+        """Note that a step has failed. A guarded change is then undone, and anything else is retried later."""
+        if isinstance(record.state, Applying) and record.undo is not None:
+            entry = self.entries.get(record.name)
+            is_current = entry is not None and entry.version == record.state.change.version
+            turn_id = self.guarded.get(record.name, "") if is_current else ""
+            self.fail(now, record, Failure(message, turn_id))
+            return
+        record.handle(now, ErrorNoted(message))
+        record.attempts.failures += 1
+        record.attempts.retry_at = now + self.backoff(record.attempts.failures)
+        self.needs_plan = True
+
+    def fail(self, now: float, record: Record, failure: Failure) -> None:
+        """Have a guarded change undone."""
+        record.handle(now, ChangeFailed(failure))
+        self.needs_plan = True
+
+    def close(self, now: float, resource_id: str) -> None:
+        """Forget a change that has passed, together with its undo."""
+        record = self.records[resource_id]
+        record.handle(now, Closed())
+        if record.is_blank:
+            del self.records[resource_id]
+
+    def note_replaced_by_hand(self, now: float, resource_id: str) -> None:
+        """Note that somebody has removed or defined a resource, which is then not the one that a tombstone means."""
+        entry = self.entry_of(resource_id)
+        if entry is None or not entry.declaration.tombstone or self.record_of(entry).removed == entry.version:
+            return
+        self.keep_record(entry).handle(now, RemovedByHand(entry.version, entry.declaration.triggers))
+        entry.error = None
+
+    def forget_secrets(self, resource_id: str) -> None:
+        """Note that somebody else may have replaced the sensitive values of a resource."""
+        self.entries[self.names_by_id[resource_id]].sent_secrets = {}

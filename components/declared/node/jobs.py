@@ -1,0 +1,252 @@
+"""Steps 2 and 3 of a change: decides when to run which action or check, and notes the results. Pure: no I/O.
+
+Many changes usually share one action, such as a reload, and one check. So a job waits for the changes that are related
+to it, and then runs once on behalf of all their records.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from ....controllers.schema.key_notation import to_key_text
+from ..model.declaration import Trigger
+from .declared_class import DeclaredClass
+from .record import Attempts, Record
+from .states import Changing, Checking, Failed, GivenUp, Reverting, RunningActions
+from .transitions import ActionsLeft, CheckOver, ErrorNoted
+from .turn import LocalTurn
+from .workload import Workload
+
+CHECK_INTERVAL_SECONDS = 1.0
+
+CHECK_PASSES = 2
+"""Successes in a row. A reload is often asynchronous, so the first may come from the old configuration."""
+
+CHECK_FAILURES = 4
+"""The failures after which a change is given up."""
+
+MAX_RUNNING_ACTIONS = 16
+MAX_RUNNING_CHECKS = 4
+
+UNRELATED_WAIT_SECONDS = 5.0
+"""How long an action or a check waits for changes that have nothing to do with it."""
+
+
+class Job(NamedTuple):
+    """The action `trigger`, or without one a try of the check `command`, on behalf of some records."""
+
+    trigger: Trigger | None
+    command: tuple[str, ...]
+    timeout: float
+    records: list[tuple[Record, Attempts]]
+
+    @property
+    def current(self) -> list[Record]:
+        """The records that have not moved on since the job began."""
+        return [record for record, attempts in self.records if record.attempts is attempts]
+
+
+class _Unfinished(NamedTuple):
+    """Some declarations with work left, the actions that they trigger, and the classes and keys of their resources."""
+
+    names: set[str]
+    triggers: set[str]
+    resources: set[tuple[str, str]]
+    includes_turn: bool
+
+
+class JobScheduler:
+    """The actions and checks that are running on this node."""
+
+    def __init__(self, workload: Workload) -> None:
+        self._workload = workload
+        self._running: list[Job] = []
+
+    def start_due(self, now: float, turn: LocalTurn | None) -> tuple[list[Job], float]:
+        """Return the jobs to start now, and when another may become due."""
+        taken = {id(record) for job in self._running for record in job.current}
+        waiting = [record for record in self._workload.active_records() if _needs_job(record)]
+        waiting = [record for record in waiting if id(record) not in taken]
+        if not waiting:
+            return [], math.inf
+        changing = self._describe_unfinished(self._changing_names(), turn)
+        acting = self._describe_unfinished(self._acting_names(), turn)
+        ready, next_at = [], math.inf
+        for record in waiting:
+            earlier_steps = [changing] if record.actions else [changing, acting]
+            not_before = self._earliest_start(record, earlier_steps, turn)
+            if not_before > now:
+                next_at = min(next_at, not_before)
+            elif self._skip_stopped(now, record, turn):
+                next_at = now
+            else:
+                ready.append(record)
+        return self._start(now, ready, waiting), next_at
+
+    def _changing_names(self) -> set[str]:
+        """Return the declarations whose resources are about to be changed, or to have a change undone."""
+        names = {name for name, entry in self._workload.entries.items() if entry.is_busy}
+        for record in self._workload.active_records():
+            if isinstance(record.state, Failed | Reverting) and not record.error:
+                names.add(record.name)
+        return names
+
+    def _acting_names(self) -> set[str]:
+        """Return the declarations whose actions are about to run, and have not failed."""
+        records = (record for record in self._workload.active_records() if record.actions and not record.error)
+        return {record.name for record in records if not isinstance(record.state, Changing)}
+
+    def _describe_unfinished(self, names: set[str], turn: LocalTurn | None) -> _Unfinished:
+        """Collect what `_is_related` needs to know about some declarations."""
+        triggers: set[str] = set()
+        resources: set[tuple[str, str]] = set()
+        for name in names & self._workload.entries.keys():
+            entry = self._workload.entries[name]
+            triggers.update(map(str, entry.declaration.on_change))
+            resources.add((entry.declaration.cls, to_key_text(entry.declaration.cls, entry.key)))
+        return _Unfinished(names, triggers, resources, includes_turn=bool(turn and names & turn.names))
+
+    def _earliest_start(self, record: Record, earlier_steps: list[_Unfinished], turn: LocalTurn | None) -> float:
+        """Return when a record's next job may start. That is infinite while it waits for something other than time."""
+        unfinished = [step for step in earlier_steps if step.names]
+        is_in_turn = turn is not None and record.name in turn.names
+        # In a turn, an action fails while its service is paused, so that the rollout does not hang.
+        if not is_in_turn and self._acts_on_paused_service(record):
+            return math.inf
+        if any(_is_related(record, is_in_turn, step) for step in unfinished):
+            return math.inf
+        if unfinished and not record.has_failed:
+            return max(record.attempts.retry_at, record.attempts.since + UNRELATED_WAIT_SECONDS)
+        return record.attempts.retry_at
+
+    def _acts_on_paused_service(self, record: Record) -> bool:
+        """Return whether a record's `on_change` names a resource of a failover service that is paused on this node."""
+        assert record.change is not None
+        for trigger in record.change.on_change:
+            for resource in self._workload.observe(trigger.cls).managed:
+                is_paused_here = resource.state.get("paused") and not resource.is_stopped_on(self._workload.node_name)
+                if is_paused_here and resource.key == to_key_text(trigger.cls, trigger.key):
+                    return True
+        return False
+
+    def _skip_stopped(self, now: float, record: Record, turn: LocalTurn | None) -> bool:
+        """Drop the actions and the check that concern something stopped. Return whether there were any."""
+        before = record.state
+        if record.check and self._workload.proves_nothing(record.name):
+            record.handle(now, CheckOver())
+        actions = tuple(each for each in record.actions if not self._workload.is_stopped(each.cls, each.key))
+        if actions != record.actions:
+            if not actions:
+                record.handle(now, ErrorNoted(""))
+            record.handle(now, ActionsLeft(actions))
+        has_skipped = record.state is not before
+        if has_skipped and turn:
+            turn.skipped.add(record.name)
+        return has_skipped
+
+    def _start(self, now: float, ready: list[Record], waiting: list[Record]) -> list[Job]:
+        """Start the next job of each ready record, within the limits. An action also serves the other waiting ones."""
+        started = []
+        served: set[int] = set()
+        # The longest list goes first, since a shorter one may begin with an action that the longer one has last.
+        for record in sorted(ready, key=lambda each: -len(each.actions)):
+            if id(record) in served or not self._has_capacity(is_check=not record.actions):
+                continue
+            if record.actions:
+                trigger = record.actions[0]
+                job = Job(trigger, (), 0.0, [(each, each.attempts) for each in waiting if trigger in each.actions])
+            else:
+                job = _check_job(now, [each for each in ready if not each.actions and each.check == record.check])
+            served.update(map(id, job.current))
+            self._running.append(job)
+            started.append(job)
+        return started
+
+    def _has_capacity(self, is_check: bool) -> bool:
+        """Return whether one more check, or else one more action, may run."""
+        checks = sum(job.trigger is None for job in self._running)
+        if is_check:
+            return checks < MAX_RUNNING_CHECKS
+        return len(self._running) - checks < MAX_RUNNING_ACTIONS
+
+    def finish(self, now: float, job: Job, error: str) -> None:
+        """Note the result of a job. `error` is empty after a success."""
+        self._running = [each for each in self._running if each is not job]
+        current = set(map(id, job.current))
+        for declared, _, record in self._workload.active():
+            if id(record) not in current:
+                continue
+            if record.has_failed:
+                declared.needs_plan = True
+            if job.trigger is None and isinstance(record.state, Checking):
+                _finish_check(now, declared, record, error)
+            elif job.trigger is not None and job.trigger in record.actions:
+                _finish_action(now, declared, record, job.trigger, error)
+
+    def postpone(self, now: float, job: Job) -> None:
+        """Try an action again shortly, because its controller is starting or stopping."""
+        self._running = [each for each in self._running if each is not job]
+        for record in job.current:
+            record.attempts.retry_at = now + CHECK_INTERVAL_SECONDS
+
+
+def _needs_job(record: Record) -> bool:
+    """Return whether a record's present step is an action or a check."""
+    if isinstance(record.state, GivenUp):
+        return bool(record.state.actions)
+    return isinstance(record.state, RunningActions | Checking)
+
+
+def _is_related(record: Record, is_in_turn: bool, unfinished: _Unfinished) -> bool:
+    """Return whether some unfinished work must precede a record's job, however long it takes.
+
+    The actions after an undo bring a service back, so they wait only for work that would run them again anyway.
+    """
+    assert record.change is not None
+    on_change = record.change.on_change
+    if record.name in unfinished.names:
+        return True
+    if any(str(trigger) in unfinished.triggers for trigger in on_change):
+        return True
+    if record.has_failed:
+        return False
+    if is_in_turn and unfinished.includes_turn:
+        return True
+    return any((trigger.cls, to_key_text(trigger.cls, trigger.key)) in unfinished.resources for trigger in on_change)
+
+
+def _check_job(now: float, records: list[Record]) -> Job:
+    """Return one try of the check that these records share. The first try starts the timeout of each."""
+    policy = records[0].check
+    assert policy is not None
+    for record in records:
+        record.attempts.deadline = min(record.attempts.deadline, now + policy.timeout_seconds)
+    remaining = min(record.attempts.deadline for record in records) - now
+    timeout = max(remaining, CHECK_INTERVAL_SECONDS)
+    return Job(None, policy.check, timeout, [(record, record.attempts) for record in records])
+
+
+def _finish_action(now: float, declared: DeclaredClass, record: Record, trigger: Trigger, error: str) -> None:
+    """Go on to a record's next action or step, or note that this action has failed."""
+    if error:
+        declared.note_error(now, record, f"on_change failed: {trigger}: {error}")
+        return
+    record.handle(now, ErrorNoted(""))
+    record.handle(now, ActionsLeft(tuple(each for each in record.actions if each != trigger)))
+    record.attempts = Attempts(record.attempts.since)
+
+
+def _finish_check(now: float, declared: DeclaredClass, record: Record, error: str) -> None:
+    """Count one try of a check, and end the step after enough passes in a row, enough failures, or the timeout."""
+    attempts = record.attempts
+    attempts.retry_at = now + CHECK_INTERVAL_SECONDS
+    if not error:
+        attempts.passes += 1
+        if attempts.passes >= CHECK_PASSES:
+            record.handle(now, CheckOver())
+        return
+    attempts.passes = 0
+    attempts.failures += 1
+    if attempts.failures >= CHECK_FAILURES or attempts.retry_at >= attempts.deadline:
+        declared.note_error(now, record, f"the check failed: {error}")

@@ -1,0 +1,235 @@
+"""Tells a plan what this node would do under declarations that are not stored yet."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace as replace_fields
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from ....bus.rpc.client import Client
+from ....controllers.runtime.interface import ReportedPreview, call_controller
+from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.key_notation import key_text
+from ....controllers.schema.queries import AssignedResource
+from ....errors import CoveyError
+from ...interfaces.cluster_file import NOT_REMOVABLE
+from ...interfaces.resources import DeclaredChange
+from ..model.compatibility import is_never_undefined
+from ..model.declaration import Declaration, interpret
+from . import reports
+from .controller_view import parse_key
+from .declared_class import DeclaredClass
+from .entries import Entry, Observation
+from .status import find_exempt
+from .surroundings import Surroundings
+from .workload import Workload
+
+PREVIEW_TIMEOUT_SECONDS = 3.0
+"""How long a controller may take for one request about a class. A plan has 10 s for the whole node."""
+
+DIFF_TIMEOUT_SECONDS = 10.0
+
+UNCHECKED_WARNING = "it could not be checked, because its controller did not respond in time"
+
+
+class NodePreview:
+    """One plan's view of this node. It works on copies, and changes nothing."""
+
+    def __init__(
+        self, surroundings: Surroundings, workload: Workload, new_class: Callable[[], DeclaredClass], node_name: str
+    ) -> None:
+        self._surroundings = surroundings
+        self._bus = surroundings.bus
+        self._workload = workload
+        self._new_class = new_class
+        self._node_name = node_name
+
+    async def list_changes(
+        self, before: Mapping[str, Declaration], after: Mapping[str, Declaration]
+    ) -> list[DeclaredChange]:
+        """Return a row for each resource that would be changed or released, and each missing target of an action."""
+        old_by_class = self._group_by_class(before)
+        new_by_class = self._group_by_class(after)
+        rows = []
+        for cls in sorted(old_by_class.keys() | new_by_class.keys()):
+            rows += await self._preview_class(cls, old_by_class.get(cls, {}), new_by_class.get(cls, {}))
+        for cls in sorted({trigger.cls for declaration in after.values() for trigger in declaration.on_change}):
+            rows += await self._find_missing_targets(cls, after.values())
+        return rows
+
+    def _group_by_class(self, declarations: Mapping[str, Declaration]) -> dict[str, dict[str, Declaration]]:
+        """Return the declarations that concern this node, with its own values."""
+        by_class: dict[str, dict[str, Declaration]] = {}
+        for name, declaration in declarations.items():
+            if declaration.concerns(self._node_name):
+                by_class.setdefault(declaration.cls, {})[name] = declaration.for_node(self._node_name)
+        return by_class
+
+    async def _preview_class(
+        self, cls: str, before: Mapping[str, Declaration], after: Mapping[str, Declaration]
+    ) -> list[DeclaredChange]:
+        """Return the rows of one class, with its controller's warnings."""
+        old = self._new_class()
+        old.declare(0.0, before, {})
+        new = self._copy_class(cls)
+        new.declare(0.0, after, {})
+        observation = await self._with_unlisted(new, await self._surroundings.observe_with_secrets(cls, new))
+        old.describe(observation.description)
+        exempt = find_exempt(self._surroundings, cls, old) | find_exempt(self._surroundings, cls, new)
+        changes = [row for row in reports.preview_changes(new, observation) if row.name not in exempt]
+        releases = [row for row in reports.preview_releases(old, new, observation) if row.name not in exempt]
+        changes = await self._with_warnings(changes, new, new)
+        releases = await self._with_warnings(releases, old, new)
+        if releases and await self._is_unremovable(observation.description):
+            return changes + [replace(row, note=NOT_REMOVABLE) if row.action == "release" else row for row in releases]
+        return changes + releases
+
+    def _copy_class(self, cls: str) -> DeclaredClass:
+        """Return a class that knows what the running one has achieved. Its records are shared, and only read."""
+        declared = self._new_class()
+        if running := self._workload.classes.get(cls):
+            declared.entries = {name: copy.copy(entry) for name, entry in running.entries.items()}
+            declared.records = running.records
+        return declared
+
+    async def _with_unlisted(self, declared: DeclaredClass, observation: Observation) -> Observation:
+        """Add the resources that exist, but that their controller discovers only once they are declared."""
+        description = observation.description
+        if description is None or not description.is_previewable or observation.problem:
+            return observation
+        entries = [each for each in declared.entries.values() if _may_be_shown(each)]
+        unlisted = [each for each in entries if observation.attributes(each.id) is None]
+        previews = await _ask(self._bus, description, _as_items(unlisted), wants_attributes=True)
+        found = {entry.id: preview.attributes for entry, preview in zip(unlisted, previews, strict=True)}
+        return replace_fields(observation, attributes=lambda each: found.get(each, observation.attributes(each)))
+
+    async def _with_warnings(
+        self, rows: list[DeclaredChange], source: DeclaredClass, new: DeclaredClass
+    ) -> list[DeclaredChange]:
+        """Add the controller's warnings to rows about the declarations of `source`.
+
+        Unless that is `new`, which has the declarations after the apply, they are about removing the resources.
+        """
+        if new.description is None or not new.description.is_previewable:
+            return rows
+        names = [row.name for row in rows if _may_be_shown(source.entries[row.name])]
+        items = _as_items(source.entries[name] for name in names)
+        declared = _as_items(filter(_may_be_shown, new.entries.values()))
+        previews = await _ask(self._bus, new.description, items, declared, is_removal=source is not new)
+        warnings = {name: _warnings_of(preview) for name, preview in zip(names, previews, strict=True)}
+        return [replace(row, warnings=warnings.get(row.name) or UNSET) for row in rows]
+
+    async def _is_unremovable(self, description: ClassDescription | None) -> bool:
+        """Return whether `--undefine` would try to remove a resource of a class, and could never succeed."""
+        if description is None or is_never_undefined(description.name):
+            return False
+        service = f"controller.{description.controller}"
+        controller = call_controller(self._bus, service=service, timeout=PREVIEW_TIMEOUT_SECONDS)
+        with suppress(CoveyError):
+            return not await controller.can_undefine(cls=description.name)
+        return False
+
+    async def _find_missing_targets(self, cls: str, declarations: Iterable[Declaration]) -> list[DeclaredChange]:
+        """Return a row for each resource of a previewable class that `on_change` names, and that will not exist."""
+        observation = self._surroundings.observe(cls)
+        if observation.description is None or not observation.description.is_previewable:
+            return []
+        keys, admin_keys = _action_targets(observation.description, list(declarations))
+        # What only an operator names does not become a resource, so it counts as missing unless it is one already.
+        reachable = [text for text in keys if text in admin_keys or observation.find(text)]
+        items = [AssignedResource(keys[text], {}) for text in reachable]
+        previews = await _ask(self._bus, observation.description, items, wants_attributes=True)
+        existing = {text for text, preview in zip(reachable, previews, strict=True) if preview.attributes is not None}
+        return [DeclaredChange("", cls, text, "missing", "") for text in sorted(keys.keys() - existing)]
+
+
+def _action_targets(
+    description: ClassDescription, declarations: Sequence[Declaration]
+) -> tuple[dict[str, dict[str, object]], set[str]]:
+    """Return the keys that `on_change` names in a class, by their texts, and those of the texts that an admin names.
+
+    A key is left out if it is a declared path or the last part of one, since that declaration may create the resource,
+    as a unit's file does.
+    """
+    paths = {value for each in declarations for value in each.values.values() if str(value).startswith("/")}
+    provided = paths | {path.rpartition("/")[2] for path in paths}
+    keys, admin_keys = {}, set()
+    for declaration in declarations:
+        for trigger in declaration.on_change:
+            if trigger.cls != description.name:
+                continue
+            with suppress(CoveyError, ValueError):
+                key = parse_key(description, trigger.key)
+                keys[key_text(key)] = key
+                if declaration.approval:
+                    admin_keys.add(key_text(key))
+    return {text: key for text, key in keys.items() if text not in provided}, admin_keys
+
+
+async def preview_diffs(
+    bus: Client, description: ClassDescription, name: str, declaration: Declaration
+) -> DeclaredChange:
+    """Return a row with the controller's diffs for a declaration, or with why its change would fail."""
+    target = interpret(description, declaration.values)
+    row = DeclaredChange(name, description.name, key_text(target.key), "set", "")
+    [preview] = await _ask(bus, description, [AssignedResource(target.key, target.values)], wants_diffs=True)
+    if preview.failure:
+        return replace(row, note=f"will fail: {preview.failure}")
+    diffs = {attribute: _shorten(lines) for attribute, lines in preview.diffs.items() if any(lines)}
+    return replace(row, diffs=diffs or UNSET)
+
+
+async def _ask(
+    bus: Client,
+    description: ClassDescription,
+    items: list[AssignedResource],
+    declared: Sequence[AssignedResource] = (),
+    *,
+    is_removal: bool = False,
+    wants_attributes: bool = False,
+    wants_diffs: bool = False,
+) -> list[ReportedPreview]:
+    """Return the controller's preview of each item. One for which it has no response says so, and nothing else."""
+    previews: list[ReportedPreview] = []
+    if items and description.is_previewable:
+        timeout = DIFF_TIMEOUT_SECONDS if wants_diffs else PREVIEW_TIMEOUT_SECONDS
+        controller = call_controller(bus, service=f"controller.{description.controller}", timeout=timeout)
+        with suppress(CoveyError):
+            previews = await controller.preview(
+                cls=description.name,
+                items=items,
+                declared=list(declared),
+                is_removal=is_removal,
+                wants_attributes=wants_attributes,
+                wants_diffs=wants_diffs,
+            )
+    return previews + [ReportedPreview(warnings=[UNCHECKED_WARNING])] * (len(items) - len(previews))
+
+
+def _may_be_shown(entry: Entry) -> bool:
+    """Return whether a controller may see a declaration that is not stored: it is valid, and an admin has written it.
+
+    A controller runs as the daemon's user, and a node of an older release lets an operator plan any class.
+    """
+    return entry.target is not None and bool(entry.declaration.approval)
+
+
+def _as_items(entries: Iterable[Entry]) -> list[AssignedResource]:
+    """Return the keys and values of valid declarations, as a controller receives them."""
+    return [AssignedResource(entry.target.key, entry.target.values) for entry in entries if entry.target]
+
+
+def _warnings_of(preview: ReportedPreview) -> list[str]:
+    """Return a controller's warnings, including the one that it expects the change to fail."""
+    return [*preview.warnings, f"it will fail: {preview.failure}"] if preview.failure else preview.warnings
+
+
+def _shorten(lines: list[str]) -> list[str]:
+    """Cut a diff to the length that a plan shows."""
+    if len(lines) <= reports.MAX_NODE_DIFF_LINES:
+        return lines
+    return [*lines[: reports.MAX_NODE_DIFF_LINES], "…"]

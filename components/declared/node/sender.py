@@ -1,0 +1,210 @@
+"""Sends the changes and undos of one class to its controller, and logs how they went."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import get_args
+
+from ....bus.wall_clock import current_timestamp
+from ....controllers.api.abilities import SavePoint
+from ....controllers.runtime.interface import call_controller
+from ....controllers.runtime.rpc import CALL_TIMEOUT_SECONDS
+from ....controllers.schema.key_notation import names_resource
+from ....controllers.schema.queries import AssignedResource
+from ....errors import Busy, CoveyError, Failed, Refused, ResourceStays, ServiceDied
+from ...interfaces.resources import DeclaredCorrection
+from ...resources.local.changes import was_unavailable
+from ...resources.messages import SERVICE, ChangeRequest
+from ...resources.rpc.change_router import audit
+from ...sections.service import revision_of
+from ..model.declaration import source_name
+from ..model.removals import CONTROLLERS_PREFIX
+from .changes import PlannedChange
+from .comparison import assess
+from .declared_class import DeclaredClass
+from .entries import Observation
+from .reports import status_item
+from .states import Reverting
+from .surroundings import Surroundings, now
+from .undo import note_undo, undo_request
+
+log = logging.getLogger(__name__)
+
+SAVE_BATCH_SIZE = 100
+"""The resources that one request asks the controller to save."""
+
+_POSTPONED = "postponed"
+"""The outcome of a change that must be planned again, because its controller has stopped or is about to."""
+
+
+class ChangeSender:
+    """The calls to the controller of one class. `on_correction` is told of each correction of drift."""
+
+    def __init__(
+        self,
+        cls: str,
+        declared: DeclaredClass,
+        surroundings: Surroundings,
+        on_correction: Callable[[DeclaredCorrection], None],
+    ) -> None:
+        self._cls = cls
+        self._declared = declared
+        self._surroundings = surroundings
+        self._on_correction = on_correction
+
+    async def save(self, changes: list[PlannedChange], observation: Observation) -> list[PlannedChange]:
+        """Have the controller make the copies that some changes need. Return the changes for which it has.
+
+        The others count as failed. Raises CoveyError if the controller is unavailable.
+        """
+        for point in get_args(SavePoint):
+            needing = [change for change in changes if point in change.save_points()]
+            for start in range(0, len(needing), SAVE_BATCH_SIZE):
+                failed = await self._save_batch(needing[start : start + SAVE_BATCH_SIZE], point, observation)
+                changes = [change for change in changes if change not in failed]
+        return changes
+
+    async def _save_batch(
+        self, batch: list[PlannedChange], point: SavePoint, observation: Observation
+    ) -> list[PlannedChange]:
+        """Save the resources of some changes with one request, and return the changes for which that has failed."""
+        description = observation.description
+        assert description is not None
+        items = [AssignedResource(each.key, dict(observation.attributes(each.entry.id) or {})) for each in batch]
+        timeout = (description.change_deadline or CALL_TIMEOUT_SECONDS) * len(batch)
+        service = f"controller.{description.controller}"
+        controller = call_controller(self._surroundings.bus, service=service, timeout=timeout)
+        failed = []
+        for change, failure in zip(batch, await controller.save(cls=self._cls, items=items, point=point), strict=True):
+            if failure:
+                self.finish(change, observation, Failed(f"it cannot be saved first: {failure}"))
+                failed.append(change)
+            else:
+                change.note_saved(point)
+        return failed
+
+    async def send(self, batch: Sequence[PlannedChange], observation: Observation, journal_problem: str) -> None:
+        """Make some changes at once, and audit those with the same outcome together. Raises Busy to have a new plan."""
+        outcomes = await asyncio.gather(*(self._send(change, observation, journal_problem) for change in batch))
+        names_by_result: dict[tuple[str, str], list[str]] = {}
+        for change, outcome in zip(batch, outcomes, strict=True):
+            if outcome and outcome != _POSTPONED:
+                names_by_result.setdefault((change.assessment.action, outcome), []).append(source_name(change.name))
+        for (action, outcome), names in names_by_result.items():
+            await self._audit(f"declared_{action}", outcome, names)
+        if _POSTPONED in outcomes:
+            raise Busy("their controller is stopping")
+
+    async def _send(self, change: PlannedChange, observation: Observation, journal_problem: str) -> str:
+        """Make one change if it is still needed and allowed. Return its outcome, or "" if there is nothing to audit."""
+        entry = change.entry
+        if assess(self._declared, entry, observation).action != change.assessment.action or not change.may_be_made:
+            change.withdraw(now())
+            return ""
+        if journal_problem and change.needs_journal:
+            change.withdraw(now())
+            return self.finish(change, observation, Failed(journal_problem))
+        try:
+            await self._call_controller(change, observation)
+        except CoveyError as error:
+            self._surroundings.progressed.set()
+            if was_unavailable(error):
+                change.withdraw(now())
+                return _POSTPONED
+            # The record stays in step 1, as after a crash of the node. A second exit is the change's fault.
+            if isinstance(error, ServiceDied) and not entry.was_interrupted:
+                entry.was_interrupted = True
+                return _POSTPONED
+            return self.finish(change, observation, error)
+        return self.finish(change, observation, None)
+
+    async def _call_controller(self, change: PlannedChange, observation: Observation) -> None:
+        """Send the request of a change through the node's queue. Raises CoveyError."""
+        request = change.request(observation.secrets)
+        if change.entry.declaration.tombstone:
+            await self._require_same_settings(change, observation)
+            if request is not None:
+                await self._remove(change, request)
+        elif request is not None:
+            row = await self._surroundings.runner.request(request)
+            change.learn_normal_forms(request.values, row.attributes, current_timestamp())
+
+    async def _require_same_settings(self, change: PlannedChange, observation: Observation) -> None:
+        """Raise Refused if the controller has other settings than when a removal was confirmed."""
+        tombstone = change.entry.declaration.tombstone
+        assert tombstone is not None and observation.description is not None
+        settings = await revision_of(self._surroundings.bus, CONTROLLERS_PREFIX + observation.description.controller)
+        if settings != tombstone.settings:
+            raise Refused("the settings of its controller have changed, so its key may name another resource")
+
+    async def _remove(self, change: PlannedChange, request: ChangeRequest) -> None:
+        """Carry out a tombstone, unless its resource is in use. Raises CoveyError."""
+        runner = self._surroundings.runner
+        self._refuse_if_used_by_failover(change)
+        if runner.check_change:
+            await runner.check_change(request)
+        try:
+            await runner.request(request)
+        except ResourceStays as error:
+            change.note_staying(error.message)
+            # The resource is not covey's to remove, but what covey has changed about it still goes back.
+            if request.what == "undefine" and (fallback := change.original_request()):
+                with suppress(ResourceStays):
+                    await runner.request(fallback)
+
+    def _refuse_if_used_by_failover(self, change: PlannedChange) -> None:
+        """Raise Refused if a failover service starts, checks or requires the resource of a change."""
+        for item in self._surroundings.mirror.failover_items:
+            for part in ("resources", "checks", "requires"):
+                for used in item.value.get(part, ()):
+                    if used["class"] == self._cls and names_resource(used["key"], change.entry.id, change.key):
+                        raise Refused(f"it belongs to the failover service {item.key.rpartition('/')[2]}")
+
+    def finish(self, change: PlannedChange, observation: Observation, error: CoveyError | None) -> str:
+        """Note and log how a change went. Return the outcome to audit, or "" for the repetition of a failure."""
+        entry, assessment = change.entry, change.assessment
+        was_applied = entry.applied
+        previous_error = entry.error
+        change.finish(now(), observation, error)
+        if error is not None:
+            if previous_error is not None and previous_error.message == error.message:
+                return ""  # Endless retries must not flush the logs.
+            log.warning("resources/%s: %s failed: %s", change.name, assessment.action, error.message)
+            return error.code
+        if was_applied and assessment.is_refresh:
+            log.info("resources/%s: updated, because its inputs have changed", change.name)
+        elif was_applied and not assessment.is_resend and assessment.action != "undefine":
+            self._report_correction(change)
+        return "done"
+
+    def _report_correction(self, change: PlannedChange) -> None:
+        """Count, log and list a correction of drift."""
+        assessment = change.assessment
+        change.entry.count_correction(now())
+        cause = assessment.message.removeprefix("differs: ") if assessment.action == "set" else "it does not exist"
+        item = status_item(change.name, change.entry, assessment.state, f"was corrected: {cause}", "")
+        log.warning("resources/%s: %s", change.name, item.message)
+        self._on_correction(DeclaredCorrection(change.name, item.cls, item.key, item.message, current_timestamp()))
+
+    async def undo(self, resource_id: str) -> None:
+        """Take the change of a reverting record back. Of repeated failures, only the first is logged."""
+        record = self._declared.records[resource_id]
+        if not isinstance(record.state, Reverting):
+            return
+        failure = None
+        try:
+            await self._surroundings.runner.request(undo_request(self._cls, resource_id, record))
+        except CoveyError as error:
+            failure = error
+        note_undo(now(), self._declared, record, failure)
+        if record.has_failed and record.attempts.failures <= 1:
+            log.warning("resources/%s: %s", record.name, record.describe_failure())
+            await self._audit("declared_return", failure.code if failure else "done", [record.name])
+
+    async def _audit(self, action: str, outcome: str, names: list[str]) -> None:
+        """Add a record about some declarations to the audit log."""
+        details = {"class": self._cls, "declarations": names}
+        await audit(self._surroundings.bus, SERVICE, -1, action, outcome, details)

@@ -1,0 +1,182 @@
+"""The states of a declared resource on one node, as the journal stores them. Pure: no I/O.
+
+    Settled -> Changing -> RunningActions -> Checking -> Verifying -> Passed -> Settled
+
+A step with nothing to do is left out. A guarded change that fails, in any of these steps or because its turn does, is
+undone:
+
+    Failed -> Reverting -> GivenUp
+
+Any other change stays in the step that has failed, with an `error`, and that step is retried. If its verification
+fails, it is `Ineffective` until it is made again. A further change leads from any step back to `Changing`.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from ..model.declaration import RolloutPolicy, Trigger
+from ..model.units import Units
+
+
+class _Stored(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A part of the journal, which has no secrets."""
+
+
+class SetBack(_Stored, frozen=True, tag="set_back"):
+    """Undoes a change of attributes by setting the `values` that it has replaced, if there are any.
+
+    `units` are those of the numbers among them, since a plugin may be upgraded meanwhile. The `unknown` attributes keep
+    their new values, because the previous ones are secret or could not be read.
+    """
+
+    values: dict[str, Any] = {}
+    units: Units = {}
+    unknown: tuple[str, ...] = ()
+
+
+class Undefine(_Stored, frozen=True, tag="undefine"):
+    """Undoes the creation of a resource. Only a restorable class has this."""
+
+
+class Restore(_Stored, frozen=True, tag="restore"):
+    """Undoes the removal of the resource with this `key`, from the copy that its controller has saved."""
+
+    key: dict[str, Any]
+
+
+Undo = SetBack | Undefine | Restore
+"""An entry of the undo log."""
+
+
+class Change(_Stored, frozen=True):
+    """The declaration that is being applied to a resource. Every state but `Settled` belongs to one."""
+
+    version: str
+    """Identifies the declaration. It is empty after a failure that may be retried, and then matches no declaration."""
+    on_change: tuple[Trigger, ...] = ()
+    undo: Undo | None = None
+    """How to take the change back, or None if it is not guarded."""
+    is_new: bool = False
+    """Whether the change has created the resource."""
+
+
+class Failure(_Stored, frozen=True):
+    """Why a guarded change is undone, and the id of the turn that has failed with it, if there is one."""
+
+    message: str
+    turn: str = ""
+
+
+class Settled(_Stored, frozen=True, tag="settled"):
+    """No change is in progress. Next: `Changing`, or a later step if a turn checks a resource that matches already."""
+
+
+class Changing(_Stored, frozen=True, tag="changing"):
+    """Step 1: the controller may have begun to change the `attributes`, and has not succeeded yet.
+
+    The `actions` are left from an earlier change, and the `check` is still to come. `missed` is as in `Ineffective`.
+    Next: `RunningActions`, or `Failed`.
+    """
+
+    change: Change
+    attributes: tuple[str, ...] = ()
+    actions: tuple[Trigger, ...] = ()
+    check: RolloutPolicy | None = None
+    missed: str = ""
+    error: str = ""
+
+
+class RunningActions(_Stored, frozen=True, tag="running_actions"):
+    """Step 2: these `actions` of `on_change` have not succeeded yet. Next: `Checking`, or `Failed`."""
+
+    change: Change
+    actions: tuple[Trigger, ...]
+    check: RolloutPolicy | None = None
+    must_verify: bool = False
+    error: str = ""
+
+
+class Checking(_Stored, frozen=True, tag="checking"):
+    """Step 3: the command of this policy has not passed yet. Next: `Verifying`, or `Failed`."""
+
+    change: Change
+    check: RolloutPolicy
+    must_verify: bool = False
+
+
+class Verifying(_Stored, frozen=True, tag="verifying"):
+    """Step 4: a discovery has yet to show the new values. Next: `Passed`, or else `Failed` or `Ineffective`.
+
+    If an earlier attempt was `missed`, the actions were left out, and `RunningActions` follows once the values appear.
+    """
+
+    change: Change
+    missed: str = ""
+
+
+class Ineffective(_Stored, frozen=True, tag="ineffective"):
+    """An unguarded change has succeeded, but a discovery has shown what `missed` describes instead.
+
+    Next: `Changing` again, without repeating the actions, or `Passed` if the values appear by themselves.
+    """
+
+    change: Change
+    missed: str
+
+
+class Passed(_Stored, frozen=True, tag="passed"):
+    """All steps have succeeded, but the undo is kept while the turn may still fail. Next: `Settled`, or `Failed`.
+
+    `is_reported` means that the whole turn has succeeded here, and that the rollout has yet to store that.
+    """
+
+    change: Change
+    is_reported: bool = False
+
+
+class Failed(_Stored, frozen=True, tag="failed"):
+    """A guarded change has failed, and what must be undone is not known yet. Next: `Reverting`, or `GivenUp`.
+
+    `was_changing` means that it has failed in step 1, so that only a discovery can show what it has done.
+    """
+
+    change: Change
+    failure: Failure
+    was_changing: bool = False
+    actions: tuple[Trigger, ...] = ()
+
+
+class Reverting(_Stored, frozen=True, tag="reverting"):
+    """The undo is being carried out. A `SetBack` concerns only these `attributes`. Next: `GivenUp`."""
+
+    change: Change
+    failure: Failure
+    attributes: tuple[str, ...] = ()
+    actions: tuple[Trigger, ...] = ()
+    error: str = ""
+
+
+class GivenUp(_Stored, frozen=True, tag="given_up"):
+    """The undo is over. The `actions` run once more, and otherwise the resource is left alone.
+
+    `left` identifies the values and the secret files that the undo has left behind. Next, once those or the declaration
+    change or a new turn comes: `RunningActions` if any actions remain and otherwise `Passed`, and then a new change.
+    """
+
+    change: Change
+    failure: Failure
+    actions: tuple[Trigger, ...] = ()
+    left: str = ""
+    error: str = ""
+
+
+Applying = Changing | RunningActions | Checking | Verifying | Ineffective | Passed
+"""The states of a change that has not failed."""
+
+Undoing = Failed | Reverting | GivenUp
+"""The states of a guarded change that has failed."""
+
+State = Settled | Applying | Undoing

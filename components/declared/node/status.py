@@ -1,0 +1,144 @@
+"""Collects this node's part of `covey cluster drift`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+
+from ....controllers.schema.key_notation import key_text
+from ...interfaces.hold import HELD
+from ...interfaces.resources import DeclaredCorrection, DeclaredDifference, DeclaredStatus
+from ...interfaces.rollouts import FAILED_STATES
+from ...registry.client import NODES_PREFIX, read_prefix
+from ..model.declaration import source_name
+from . import reports
+from .declared_class import DeclaredClass
+from .entries import Entry
+from .states import Passed, Settled
+from .surroundings import Surroundings, now
+from .workload import Workload
+
+MAX_LISTED_ADJUSTMENTS = 100
+"""The values that a status lists because a controller has returned others than were declared."""
+
+
+class NodeStatus:
+    """Describes what on this node is not as declared."""
+
+    def __init__(self, surroundings: Surroundings, workload: Workload, node: int, definition_id: str) -> None:
+        self._surroundings = surroundings
+        self._mirror = surroundings.mirror
+        self._workload = workload
+        self._node = node
+        self._definition_id = definition_id
+        self._observed = asyncio.Event()
+
+    def note_observation(self) -> None:
+        """Wake the requests that wait for a discovery."""
+        self._observed.set()
+        self._observed = asyncio.Event()
+
+    async def compare(self, fresh_since: float | None, wait: float) -> DeclaredStatus:
+        """Compare the enforced declarations with the last discoveries, or with ones that begin after `fresh_since`."""
+        if fresh_since is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(fresh_since + wait):
+                    await self._rediscover(fresh_since)
+        count = 0
+        items: list[DeclaredDifference] = []
+        adjusted: list[DeclaredCorrection] = []
+        for cls, declared in list(self._workload.classes.items()):
+            observation = await self._surroundings.observe_with_secrets(cls, declared)
+            if fresh_since is not None and observation.listed_at < fresh_since and not observation.problem:
+                observation = replace(observation, problem=f"the discovery did not finish within {wait:g} s")
+            exempt = find_exempt(self._surroundings, cls, declared)
+            count += len(declared.entries.keys() - self._mirror.tombstones.keys()) - len(exempt)
+            items += [item for item in reports.differences(now(), declared, observation) if item.name not in exempt]
+            adjusted += reports.adjustments(declared)
+        return DeclaredStatus(count, items, adjusted[:MAX_LISTED_ADJUSTMENTS])
+
+    async def _rediscover(self, since: float) -> None:
+        """Discover the declared classes, and wait for those whose controllers work."""
+        classes = self._workload.classes_in_use()
+        for cls in classes:
+            self._surroundings.discover(cls, since)
+        while any(not each.problem and each.listed_at < since for each in map(self._surroundings.observe, classes)):
+            await self._observed.wait()
+
+    async def list_unenforced(self) -> list[DeclaredDifference]:
+        """Return the pending removals, and the declarations that no comparison on any node would report."""
+        items = await self._list_orphans()
+        items += self._describe_removals()
+        for name, problem in self._mirror.undecodable.items():
+            items.append(DeclaredDifference(name, "", "", "invalid", [], problem, "upgrade this node"))
+        return items
+
+    async def _list_orphans(self) -> list[DeclaredDifference]:
+        """Return what concerns no online node. The online node with the lowest number reports that for the cluster."""
+        online = self._surroundings.machine.versions.nodes
+        if not self._mirror.rollout.wanted or self._node != min(online, default=self._node):
+            return []
+        definitions = [item.value for item in await read_prefix(self._surroundings.bus, NODES_PREFIX)]
+        offline = {each["definition_id"]: each["name"] for each in definitions if each["number"] not in online}
+        return [*self._describe_offline_removals(offline), *self._describe_classless()]
+
+    def _describe_offline_removals(self, offline: Mapping[str, str]) -> Iterator[DeclaredDifference]:
+        """Yield the removals that wait for the `offline` nodes, whose names are given by definition id."""
+        hint = "an offline node removes it when it returns"
+        for name, declaration in self._mirror.rollout.wanted.items():
+            if not declaration.tombstone:
+                continue
+            for node_id in filter(offline.__contains__, declaration.nodes):
+                key = key_text(declaration.for_node(node_id).values)
+                message = f"{declaration.cls} '{key}' is still on {offline[node_id]}"
+                yield DeclaredDifference(source_name(name), declaration.cls, "", "different", [], message, hint, True)
+
+    def _describe_classless(self) -> Iterator[DeclaredDifference]:
+        """Yield the declarations without `nodes` whose class no online node has."""
+        versions = self._surroundings.machine.versions
+        classes = versions.variants()
+        for name, declaration in self._mirror.declarations.items():
+            if not declaration.nodes and declaration.cls not in classes and not versions.unreported_nodes:
+                message = "cannot be checked: no online node has the class"
+                yield reports.status_item(name, Entry(declaration, 0.0), "unknown", message, "see `covey plugin ls`")
+
+    def _describe_removals(self) -> Iterator[DeclaredDifference]:
+        """Yield the removals that this node has not finished."""
+        for name, tombstone in self._mirror.tombstones.items():
+            entry = self._workload.entries.get(name)
+            if entry is None:
+                yield reports.removal_item(name, tombstone, self._rollout_obstacle(name))
+            elif not self._is_removed(name, entry):
+                obstacle = self._rollout_obstacle(name)
+                yield reports.removal_item(name, tombstone, obstacle, entry, self._workload.record_of(name))
+
+    @property
+    def _is_in_turn(self) -> bool:
+        return bool(self._mirror.rollout.progress.active_turn(self._definition_id))
+
+    def _is_removed(self, name: str, entry: Entry) -> bool:
+        """Return whether a removal has passed all its steps, and no failure of the present turn could undo it."""
+        record = self._workload.record_of(name)
+        if record.removed != entry.version or not isinstance(record.state, Settled | Passed):
+            return False
+        return record.undo is None or not self._is_in_turn
+
+    def _rollout_obstacle(self, name: str) -> str:
+        """Return why the rollout keeps this node from carrying out a removal, or ""."""
+        if self._mirror.held:
+            return HELD
+        rollout = self._mirror.rollout
+        state = "halted" if name in rollout.parked else rollout.progress.state
+        depends_on_rollout = self._is_in_turn or name not in self._workload.entries
+        if depends_on_rollout and state in (*FAILED_STATES, "waiting"):
+            return f"the rollout is {state}"
+        return ""
+
+
+def find_exempt(surroundings: Surroundings, cls: str, declared: DeclaredClass) -> set[str]:
+    """Return the declarations that do not concern this node, because it lacks their class and they name no nodes."""
+    if surroundings.machine.may_have_class(cls):
+        return set()
+    return {name for name, entry in declared.entries.items() if not entry.declaration.nodes}

@@ -1,0 +1,136 @@
+"""The parts of a node through which its declarations are observed and carried out."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from ....bus.rpc.client import Client
+from ....controllers.schema.classes import ClassDescription, resource_path
+from ....controllers.schema.key_notation import names_resource
+from ....errors import BadAttribute, CoveyError
+from ...resources.effects import EffectRunner
+from ...resources.local.supervision import ControllerSupervisor
+from ...resources.machine import ResourcesMachine
+from ...resources.messages import DiscoverClass
+from ...resources.rpc.failover_rules import managed_resources
+from ..model.declaration import Secrets
+from ..rollouts.mirror import DeclarationMirror
+from ..store.content_store import ContentStore
+from ..store.unit_record import UnitRecord
+from .declared_class import DeclaredClass
+from .entries import Observation
+from .journal import Journal
+
+RETRY_SECONDS = (1.0, 8.0)
+"""Back-off in seconds while the registry or a controller is unavailable."""
+
+
+def now() -> float:
+    """Return the time of the event loop, which all deciding modules use."""
+    return asyncio.get_running_loop().time()
+
+
+@dataclass(frozen=True)
+class Surroundings:
+    """What the tasks of a node share."""
+
+    bus: Client
+    machine: ResourcesMachine
+    runner: EffectRunner
+    mirror: DeclarationMirror
+    journal: Journal
+    units: UnitRecord
+    contents: ContentStore
+    progressed: asyncio.Event
+    """Set whenever an action, a check, another class or an outcome may have become due."""
+
+    def supervisor_of(self, cls: str) -> ControllerSupervisor | None:
+        """Return the state of the local controller that has a class."""
+        return self.machine.pending_requests.owner(cls)
+
+    def discover(self, cls: str, since: float) -> None:
+        """Make sure that a discovery of a class begins at `since` or later."""
+        self.runner.feed(DiscoverClass(cls, since))
+
+    def observe(self, cls: str) -> Observation:
+        """Return the present state of a class, without secrets."""
+        supervisor = self.supervisor_of(cls)
+        managed = managed_resources(cls, self.mirror.failover_items)
+        is_expected = self.machine.expects_controller(cls)
+        if supervisor is None or cls not in supervisor.classes:
+            problem = f"no running controller has the class {cls}"
+            is_absent = not self.machine.may_have_class(cls)
+            return Observation(None, problem, managed=managed, is_absent=is_absent, expects_controller=is_expected)
+        description = supervisor.classes[cls].description
+        resources = _LocalResources(supervisor, description)
+        return Observation(
+            description,
+            supervisor.listing_problem(cls),
+            supervisor.listed_at,
+            resources.attributes,
+            managed=managed,
+            find=resources.find,
+            expects_controller=is_expected,
+        )
+
+    def observe_for(self, cls: str, declared: DeclaredClass) -> Observation:
+        """Like `observe`, and interpret the declarations for the version of the class that was observed."""
+        observation = self.observe(cls)
+        declared.describe(observation.description)
+        return observation
+
+    async def observe_with_secrets(self, cls: str, declared: DeclaredClass, record_units: bool = False) -> Observation:
+        """Like `observe_for`, but first read the units of the declared numbers and the secret files."""
+        if description := self.observe_for(cls, declared).description:
+            all_values = [entry.declaration.values for entry in declared.entries.values()]
+            declared.describe(description, await self.units.fetch(description, all_values, record_units))
+        if paths := declared.secret_files():
+            secrets, stamps = await asyncio.to_thread(_read_secrets, paths)
+            return replace(self.observe_for(cls, declared), secrets=secrets, stamps=stamps)
+        return self.observe_for(cls, declared)
+
+
+class _LocalResources:
+    """The resources of one class, as the Resource Manager knows them at the time of each call."""
+
+    def __init__(self, supervisor: ControllerSupervisor, description: ClassDescription) -> None:
+        self._poller = supervisor.poller
+        self._cls = description.name
+        self._nulls = {field.name: None for field in description.attributes if field.kind == "persistent"}
+
+    def attributes(self, resource_id: str) -> Mapping[str, Any] | None:
+        """Return a resource's attributes, or None if it does not exist. Unreadable dynamic ones are left out."""
+        polled = self._poller.resources.get(resource_path(self._cls, resource_id))
+        if polled is None:
+            return None
+        return self._nulls | (polled.resource.attributes if polled.unreadable else polled.attributes)
+
+    def find(self, text: str) -> tuple[str, Mapping[str, Any]] | None:
+        """Return the id and the key of the resource that a text names."""
+        for polled in self._poller.resources.values():
+            resource = polled.resource
+            if resource.cls == self._cls and names_resource(text, resource.id, resource.key):
+                return resource.id, resource.key
+        return None
+
+
+def _read_secrets(paths: Collection[str]) -> tuple[Secrets, dict[str, str]]:
+    """Return the contents of secret files, and for each a stamp that shows a change without revealing it. Blocks."""
+    from ....config.fields.field_types import read_secret_file
+
+    secrets: dict[str, str | CoveyError] = {}
+    stamps = {}
+    for path in paths:
+        with suppress(OSError):
+            status = Path(path).stat()
+            stamps[path] = f"{status.st_ino}:{status.st_mtime_ns}"
+        try:
+            secrets[path] = read_secret_file(Path(path))
+        except ValueError as error:
+            secrets[path] = BadAttribute(str(error))
+    return secrets, stamps

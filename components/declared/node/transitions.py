@@ -1,0 +1,364 @@
+"""The events of a declared resource, and the state to which each leads. Pure: no I/O."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from ....bus.machine import ImpossibleTransition
+from ..model.declaration import RolloutPolicy, Trigger
+from .states import (
+    Applying,
+    Change,
+    Changing,
+    Checking,
+    Failed,
+    Failure,
+    GivenUp,
+    Ineffective,
+    Passed,
+    Restore,
+    Reverting,
+    RunningActions,
+    SetBack,
+    Settled,
+    State,
+    Undefine,
+    Undo,
+    Undoing,
+    Verifying,
+)
+
+
+class Event:
+    """Something that has happened to a resource, to its declaration or to its turn."""
+
+
+@dataclass(frozen=True)
+class Opened(Event):
+    """The node begins to apply a declaration, or continues with a further change. Its `check` is due again."""
+
+    version: str
+    on_change: tuple[Trigger, ...]
+    check: RolloutPolicy | None
+    is_guarded: bool
+
+
+@dataclass(frozen=True)
+class ChangeBegun(Event):
+    """The controller is about to be called. `undo` and `is_new` replace those of the `Change`."""
+
+    attributes: tuple[str, ...]
+    undo: Undo | None
+    is_new: bool
+
+
+@dataclass(frozen=True)
+class ChangeWithdrawn(Event):
+    """The controller was not called after all."""
+
+    previous: State
+
+
+class ResourceChanged(Event):
+    """The resource has changed, or must be treated as if it had, so the actions and a verification are due."""
+
+
+class ChangeAbandoned(Event):
+    """The declaration of an unguarded change was dropped during step 1."""
+
+
+class DeclarationReplaced(Event):
+    """An unguarded change is not about the present declaration, so there is nothing to verify."""
+
+
+@dataclass(frozen=True)
+class RemovedByHand(Event):
+    """Somebody else has done what a tombstone asks for, so only its actions are left."""
+
+    version: str
+    on_change: tuple[Trigger, ...]
+
+
+@dataclass(frozen=True)
+class ActionsLeft(Event):
+    """Only these actions are still due. The others have succeeded, or are no longer wanted."""
+
+    actions: tuple[Trigger, ...]
+
+
+class CheckOver(Event):
+    """The check has passed, or cannot run on this node."""
+
+
+class ValuesSeen(Event):
+    """A discovery shows the declared values."""
+
+
+@dataclass(frozen=True)
+class ValuesMissed(Event):
+    """The discovery after a change shows other values."""
+
+    message: str
+
+
+class VerificationWaived(Event):
+    """The discovery after a change shows a difference for which that change is not to blame."""
+
+
+class DifferenceTolerated(Event):
+    """The resource must be left as it is, so an ineffective change is no longer a failure."""
+
+
+@dataclass(frozen=True)
+class ErrorNoted(Event):
+    """The present step has failed and will be retried. An empty `message` forgets the last error."""
+
+    message: str
+
+
+class TurnPassed(Event):
+    """The node has reported that the turn of this change has succeeded."""
+
+
+class Closed(Event):
+    """Nothing can make the change fail any more."""
+
+
+@dataclass(frozen=True)
+class UndoReplaced(Event):
+    """The undo has been converted to other units, or with None it is no longer wanted."""
+
+    undo: Undo | None
+
+
+@dataclass(frozen=True)
+class ChangeFailed(Event):
+    """A guarded change must be undone."""
+
+    failure: Failure
+
+
+class NeverCreated(Event):
+    """A discovery shows that a failed change has left no resource behind."""
+
+
+@dataclass(frozen=True)
+class UndoBegun(Event):
+    """There is something to undo. For a `SetBack`, these attributes differ from their previous values."""
+
+    attributes: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class UndoEnded(Event):
+    """The undo has succeeded, or is unnecessary or hopeless. If the resource `has_changed`, the actions are due."""
+
+    has_changed: bool
+
+
+@dataclass(frozen=True)
+class LeftBehind(Event):
+    """The first discovery after the undo has shown the values that this digest identifies."""
+
+    digest: str
+
+
+class RetryAllowed(Event):
+    """The failure no longer keeps the same declaration from being tried."""
+
+
+class Released(Event):
+    """A resource that was given up may be changed again."""
+
+
+def transition(state: State, event: Event) -> State:
+    """Return the state that follows an event. Raises ImpossibleTransition."""
+    following: State | None
+    if isinstance(event, RemovedByHand):
+        change = Change(event.version, event.on_change)
+        following = _after_change(change, _Steps(actions=actions_of(state)))
+    elif isinstance(state, Settled):
+        following = _open(Passed(Change("")), event) if isinstance(event, Opened) else None
+    elif isinstance(state, Applying):
+        following = _while_applying(state, event)
+    else:
+        following = _while_undoing(state, event)
+    if following is None:
+        raise ImpossibleTransition(f"{type(event).__name__} while {type(state).__name__}")
+    return following
+
+
+def _while_applying(state: Applying, event: Event) -> State | None:
+    """Return the next state after an event that can interrupt any step of a change, or else go on within the step."""
+    change, steps = state.change, _remaining_steps(state)
+    match event:
+        case Opened():
+            return _open(state, event)
+        case ChangeBegun(attributes, undo, is_new):
+            return _first_step(replace(change, undo=undo, is_new=is_new), steps._replace(attributes=attributes))
+        case ResourceChanged():
+            return _after_change(change, steps)
+        case DeclarationReplaced():
+            return state if isinstance(state, Passed) else _first_step(change, steps.without_verification())
+        case UndoReplaced(undo):
+            return replace(state, change=replace(change, undo=undo))
+        case ChangeFailed(failure):
+            actions = () if change.is_new else steps.actions  # An action might put the new resource to use.
+            return Failed(change, failure, isinstance(state, Changing), actions)
+    return _within_step(state, event)
+
+
+def _within_step(state: Applying, event: Event) -> State | None:
+    """Return the next state after an event of the present step, or None if the event belongs to another step."""
+    change, steps = state.change, _remaining_steps(state)
+    match state, event:
+        case Changing(), ChangeWithdrawn(previous):
+            return previous
+        case Changing(), ChangeAbandoned():
+            # A change that the controller has refused needs no actions. An interrupted one may have happened.
+            on_change = () if steps.error else change.on_change
+            return _after_change(replace(change, on_change=on_change), steps._replace(missed=""))
+        case Changing() | RunningActions(), ErrorNoted(message):
+            return _first_step(change, steps._replace(error=message))
+        case Changing() | RunningActions(), ActionsLeft(actions):
+            return _first_step(change, steps._replace(actions=actions))
+        case RunningActions() | Checking(), CheckOver():
+            return _first_step(change, steps._replace(check=None))
+        case Verifying() | Ineffective(), ValuesSeen() | DifferenceTolerated():
+            return Passed(change)
+        case Verifying(), ValuesMissed(message):
+            return Ineffective(change, message)
+        case Verifying(), VerificationWaived():
+            return _first_step(change, steps._replace(must_verify=False))
+        case Passed(), TurnPassed():
+            return Passed(change, is_reported=True)
+        case Passed(), Closed():
+            return Settled()
+    return None
+
+
+def _while_undoing(state: Undoing, event: Event) -> State | None:
+    """Return the next state of a failed change, or None if the event cannot happen now."""
+    change = state.change
+    match state, event:
+        case Failed(), NeverCreated():
+            undo = SetBack() if isinstance(change.undo, Undefine) else change.undo
+            return replace(state, change=replace(change, undo=undo, is_new=False))
+        case Failed(), UndoBegun(attributes):
+            return Reverting(change, state.failure, attributes, state.actions)
+        case Failed() | Reverting(), UndoEnded(has_changed=False):
+            return GivenUp(change, state.failure, state.actions, error=error_of(state))
+        case Failed() | Reverting(), UndoEnded(has_changed=True):
+            is_new = change.is_new and not isinstance(change.undo, Undefine)
+            return GivenUp(replace(change, is_new=is_new), state.failure, _with_on_change(state.actions, change))
+        case Reverting() | GivenUp() as retrying, ErrorNoted(message):
+            return replace(retrying, error=message)
+        case GivenUp(), ActionsLeft(actions):
+            return replace(state, actions=actions)
+        case GivenUp() as given_up, LeftBehind(digest):
+            return replace(given_up, left=digest)
+        case GivenUp(), Released():
+            return _first_step(replace(change, undo=None), _Steps(actions=state.actions))
+        case _, RetryAllowed():
+            return replace(state, change=replace(change, version=""))
+        case _, UndoReplaced(SetBack() | Undefine() | Restore() as undo):
+            return replace(state, change=replace(change, undo=undo))
+    return None
+
+
+class _Steps(NamedTuple):
+    """What is left to do about a change, in the order of the steps. `error` is that of the first one."""
+
+    attributes: tuple[str, ...] | None = None
+    """The attributes to change, or None if step 1 is over."""
+    actions: tuple[Trigger, ...] = ()
+    check: RolloutPolicy | None = None
+    must_verify: bool = False
+    missed: str = ""
+    error: str = ""
+
+    def without_verification(self) -> _Steps:
+        """Drop step 4, and what an earlier one has missed."""
+        return self._replace(must_verify=False, missed="")
+
+
+def _remaining_steps(state: Applying) -> _Steps:
+    """Return the step that a state stands for, and those after it. This is the inverse of `_first_step`."""
+    match state:
+        case Changing():
+            return _Steps(state.attributes, state.actions, state.check, missed=state.missed, error=state.error)
+        case RunningActions():
+            return _Steps(actions=state.actions, check=state.check, must_verify=state.must_verify, error=state.error)
+        case Checking():
+            return _Steps(check=state.check, must_verify=state.must_verify)
+        case Verifying():
+            return _Steps(must_verify=True, missed=state.missed)
+        case Ineffective():
+            return _Steps(missed=state.missed)
+        case Passed():
+            return _Steps()
+
+
+def _first_step(change: Change, steps: _Steps) -> Applying:
+    """Return the state for the first step that has something to do."""
+    if steps.attributes is not None:
+        return Changing(change, steps.attributes, steps.actions, steps.check, steps.missed, steps.error)
+    if steps.actions:
+        return RunningActions(change, steps.actions, steps.check, steps.must_verify, steps.error)
+    if steps.check:
+        return Checking(change, steps.check, steps.must_verify)
+    if steps.must_verify:
+        return Verifying(change, steps.missed)
+    if steps.missed:
+        return Ineffective(change, steps.missed)
+    return Passed(change)
+
+
+def _open(state: Applying, event: Opened) -> Applying:
+    """Continue a change for the declaration of an event. A guarded change stays so, and keeps its undo."""
+    undo = state.change.undo
+    if undo is None and event.is_guarded:
+        undo = SetBack()
+    steps = _remaining_steps(state)._replace(check=event.check)
+    if event.version != state.change.version:
+        steps = steps._replace(missed="")
+    return _first_step(Change(event.version, event.on_change, undo, state.change.is_new), steps)
+
+
+def _after_change(change: Change, steps: _Steps) -> Applying:
+    """Return the state after step 1. The actions are not repeated for a change that has had no effect before."""
+    actions = steps.actions if steps.missed else _with_on_change(steps.actions, change)
+    return _first_step(change, _Steps(actions=actions, check=steps.check, must_verify=True, missed=steps.missed))
+
+
+def _with_on_change(actions: tuple[Trigger, ...], change: Change) -> tuple[Trigger, ...]:
+    """Append those actions of a change's `on_change` that are not due already."""
+    return (*actions, *(trigger for trigger in change.on_change if trigger not in actions))
+
+
+def actions_of(state: State) -> tuple[Trigger, ...]:
+    """Return the actions that have yet to run."""
+    return state.actions if isinstance(state, Changing | RunningActions | Undoing) else ()
+
+
+def check_of(state: State) -> RolloutPolicy | None:
+    """Return the policy whose check has yet to pass."""
+    return state.check if isinstance(state, Changing | RunningActions | Checking) else None
+
+
+def error_of(state: State) -> str:
+    """Return why the last try of the present step has failed, or ""."""
+    return state.error if isinstance(state, Changing | RunningActions | Reverting | GivenUp) else ""
+
+
+def missed_of(state: State) -> str:
+    """Return what the last verification has shown instead of the declared values, or ""."""
+    return state.missed if isinstance(state, Changing | Verifying | Ineffective) else ""
+
+
+def is_unverified(state: State) -> bool:
+    """Return whether the resource has changed, and step 4 is still to come."""
+    return isinstance(state, Verifying) or (isinstance(state, RunningActions | Checking) and state.must_verify)

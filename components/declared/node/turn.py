@@ -1,0 +1,289 @@
+"""Follows this node's turn in a rollout, and decides its outcome. Pure: no I/O.
+
+A turn has these steps, in this order:
+
+1. The removals that can be undone, so that a successor finds its place free.
+2. The changes, then their actions, their checks and their verification. These are the steps of each record.
+3. The removals that cannot be undone. They are *postponed* until step 2 has passed.
+
+A turn is *guarded* as a whole if one of its declarations has `rollout:`, because that check judges all its changes. The
+first failure in steps 1 and 2 then undoes all of them, and is final. Any other failure is reported and retried.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from ....config.suggestions import format_some
+from ..model.assignment import Outcome, Turn
+from ..model.compatibility import is_reversible
+from ..model.declaration import Declaration, RolloutPolicy
+from .record import Record
+from .reports import turn_warnings
+from .states import Applying, Changing, Failed, Failure, GivenUp, Passed, Undoing
+from .transitions import ResourceChanged, TurnPassed, is_unverified
+from .workload import Workload
+
+UNKNOWN_GRACE_SECONDS = 8.0
+"""How long a turn keeps quiet about a resource that cannot be checked, since the next discovery may succeed."""
+
+MAX_WARNINGS = 8
+"""The resources that the outcome of a turn names because they are not quite as declared."""
+
+MAX_FURTHER_FAILURES = 3
+"""The resources besides the culprit that the outcome of a failed turn describes."""
+
+
+class Problem(NamedTuple):
+    """The declaration that holds a turn up or has made it fail, and why."""
+
+    name: str
+    message: str
+
+
+class LocalTurn:
+    """The turn that this node is taking. A restart begins it anew, from the records in the journal."""
+
+    def __init__(self, now: float, turn: Turn, workload: Workload) -> None:
+        self.turn = turn
+        self.names = turn.names
+        self.failure: Problem | None = None
+        """Why a guarded turn has failed for good."""
+        self.has_passed = False
+        """Whether step 2 is over, and the postponed removals may follow."""
+        self.is_over = False
+        self.skipped: set[str] = set()
+        """The declarations of which an action or the check did not run here."""
+        self._workload = workload
+        declarations = [workload.entries[name].declaration for name in self._assigned_names()]
+        policies = [declaration.rollout for declaration in declarations if declaration.rollout]
+        self._timeout = max(policy.timeout_seconds for policy in policies or [RolloutPolicy()])
+        # A rename removes a resource before its successor is tried, so a failure must bring that back in any case.
+        self._wants_guard = bool(policies) or is_rename(declarations)
+        self._started_at = now
+        self._waited = 0.0
+        self._waiting_since: float | None = None
+        self._scheduled: set[str] = set()
+        self._reported: Outcome | None = None
+
+    @property
+    def is_guarded(self) -> bool:
+        """Whether a failure undoes the turn. Step 3 cannot be undone, so a failure in it is retried instead."""
+        return self._wants_guard and not self.has_passed
+
+    def _assigned_names(self) -> list[str]:
+        """Return the declarations of the turn that this node enforces."""
+        return sorted(self.names & self._workload.entries.keys())
+
+    def _due_names(self) -> frozenset[str]:
+        """Return the declarations of the turn without its postponed removals."""
+        entries = self._workload.entries
+        return self.names.difference(name for name in self._workload.removals if entries[name].is_postponed)
+
+    # --- advancing ---
+
+    def advance(self, now: float) -> None:
+        """Schedule the checks of the turn, or have all its changes undone."""
+        self._count_waiting(now)
+        if self.is_guarded and self.failure is None:
+            self.failure = self._find_failure(now)
+        if self.failure is None:
+            self._schedule_checks(now)
+        else:
+            self._undo_changes(now, self.failure)
+
+    def _count_waiting(self, now: float) -> None:
+        """Stop the turn's clock while it waits for a controller to start or for contents. Those have own deadlines."""
+        if self._waiting_since is not None:
+            self._waited += now - self._waiting_since
+        self._waiting_since = now if any(map(self._is_unavailable, self._needed_classes())) else None
+
+    def _needed_classes(self) -> set[str]:
+        """Return the classes of the turn's declarations, of their actions, and of what they wait for."""
+        entries = self._workload.entries
+        classes = set()
+        for name in self.names & entries.keys():
+            entry = entries[name]
+            classes.add(entry.declaration.cls)
+            for trigger in entry.declaration.on_change:
+                classes.add(trigger.cls)
+            if entry.wait and entry.wait.name in entries:
+                classes.add(entries[entry.wait.name].declaration.cls)
+        return classes
+
+    def _is_unavailable(self, cls: str) -> bool:
+        """Return whether a class cannot be changed yet, because its controller or its contents are on their way."""
+        declared = self._workload.classes.get(cls)
+        return self._workload.observe(cls).expects_controller or (declared is not None and declared.awaits_contents)
+
+    def _find_failure(self, now: float) -> Problem | None:
+        """Return what makes a guarded turn fail: a failed step, an impossible declaration, or the timeout."""
+        failed = [Problem(record.name, _failure_message(record)) for record in self._failed_records()]
+        if failed:
+            # After a restart, the records that were only undone along with the culprit have failed too.
+            blames = {blame(problem.name) for problem in failed}
+            return min(failed, key=lambda problem: problem.message in blames)
+        entries = self._workload.entries
+        for name in sorted(self._due_names() & entries.keys()):
+            if entries[name].standing == "failed":
+                return Problem(name, entries[name].reason)
+        if now < self._started_at + self._timeout + self._waited:
+            return None
+        return self._find_problem() or self._find_unfinished_step()
+
+    def _failed_records(self) -> list[Record]:
+        """Return the records whose changes have failed in this turn."""
+        return [record for record in self._workload.active_records() if record.failed_turn == self.turn.id]
+
+    def _undo_changes(self, now: float, failure: Problem) -> None:
+        """Make every guarded change of the turn fail."""
+        for declared, _, record in self._workload.active():
+            if record.name in self.names and isinstance(record.state, Applying) and record.undo is not None:
+                message = failure.message if record.name == failure.name else blame(failure.name)
+                declared.fail(now, record, Failure(message, self.turn.id))
+
+    def _schedule_checks(self, now: float) -> None:
+        """Give each declaration whose values are in place its check, even if the turn has not had to change it."""
+        workload = self._workload
+        for name in sorted((self.names - self._scheduled) & workload.entries.keys()):
+            entry = workload.entries[name]
+            if entry.standing != "ok" or workload.record_of(name).has_failed:
+                continue
+            self._scheduled.add(name)
+            policy = entry.declaration.rollout
+            is_unchanged = entry.changed_at < self._started_at
+            if name in self.turn.repeated and is_unchanged and entry.declaration.on_change:
+                workload.class_of(name).open(now, entry).handle(now, ResourceChanged())
+            elif policy and policy.check and not workload.record_of(name).check:
+                workload.class_of(name).open(now, entry)
+
+    # --- judging ---
+
+    def is_making_progress(self) -> bool:
+        """Return whether some changes, actions or checks of the turn are unfinished, and none of them is failing."""
+        return self._find_unfinished_step() is not None and self._find_problem() is None
+
+    def _find_problem(self) -> Problem | None:
+        """Return a declaration of the turn that makes no progress, and why."""
+        names = self._due_names()
+        entries = [(name, self._workload.entries[name]) for name in self._workload.ordered if name in names]
+        for name, entry in entries:
+            if entry.standing in ("failed", "unknown"):
+                return Problem(name, entry.reason)
+        for record in self._workload.active_records(names):
+            if record.error:
+                return Problem(record.name, record.error)
+        for name, entry in entries:
+            if entry.standing == "busy" and not entry.is_busy:
+                return Problem(name, f"it {entry.wait}")
+        return None
+
+    def _find_unfinished_step(self) -> Problem | None:
+        """Return the earliest step that is unfinished, described as having timed out."""
+        names = self._due_names()
+        late = f"did not finish within {self._timeout:g} s"
+        for name in self._workload.ordered:
+            if name in names and self._workload.entries[name].standing == "busy":
+                return Problem(name, f"the change {late}")
+        records = list(self._workload.active_records(names))
+        for record in records:
+            if record.actions or _is_changing(record):
+                return Problem(record.name, f"on_change {late}")
+        for record in records:
+            if record.check:
+                return Problem(record.name, f"the check {late}")
+        return None
+
+    def conclude(self, now: float) -> Outcome | None:
+        """Return the outcome of the turn if it is news. A success or a final failure ends the turn."""
+        outcome = self._find_outcome(now)
+        if outcome is None:
+            return None
+        self.is_over = outcome.is_final or not outcome.failed
+        if not outcome.failed:
+            self._mark_passed(now, outcome)
+        if outcome == self._reported:
+            return None
+        self._reported = outcome
+        return outcome
+
+    def _find_outcome(self, now: float) -> Outcome | None:
+        """Return how the turn stands, or None if it is too early to say."""
+        if self.failure:
+            return self._failure_outcome(self.failure)
+        if problem := self._find_problem():
+            entry = self._workload.entries.get(problem.name)
+            may_recover = entry is not None and entry.standing == "unknown"
+            if may_recover and now < self._started_at + UNKNOWN_GRACE_SECONDS:
+                return None
+            return Outcome(*problem)
+        if unfinished := self._find_unfinished_step():
+            # The timeout of a guarded turn is a failure, which `advance` finds.
+            return Outcome(*unfinished) if not self.is_guarded and self._has_stalled(now) else None
+        if any(is_unverified(self._workload.record_of(name).state) for name in self._assigned_names()):
+            return None
+        return self._success_outcome(now)
+
+    def _has_stalled(self, now: float) -> bool:
+        """Return whether nothing has been changed for as long as the timeout."""
+        changed_at = (self._workload.entries[name].changed_at for name in self._assigned_names())
+        return now >= max([self._started_at, *changed_at]) + self._timeout + self._waited
+
+    def _failure_outcome(self, failure: Problem) -> Outcome | None:
+        """Describe a failed turn, once each undo and its actions have finished or have failed themselves."""
+        records = self._failed_records()
+        for record in records:
+            is_finished = isinstance(record.state, GivenUp) and not record.actions
+            if not is_finished and not record.error:
+                return None
+        parts = [record.describe_failure() for record in records if record.name == failure.name] or [failure.message]
+        others = [record for record in records if record.name != failure.name]
+        not_undone = [record for record in others if record.is_new or record.error or record.unknown_attributes]
+        parts += [f"{record.name}: {record.describe_failure()}" for record in not_undone[:MAX_FURTHER_FAILURES]]
+        return Outcome(failure.name, "; ".join(parts), is_final=True)
+
+    def _success_outcome(self, now: float) -> Outcome | None:
+        """Describe a turn whose due steps have all passed, or return None and go on to its postponed removals."""
+        workload = self._workload
+        postponed = self.names - self._due_names()
+        unchecked = frozenset(name for name in self.names if name in self.skipped or workload.proves_nothing(name))
+        if postponed and unchecked <= postponed:
+            self.has_passed = True
+            self._started_at = now
+            return None
+        # Without a check here, the postponed removals follow once another node has proved the changes.
+        warnings = []
+        for name in self._assigned_names():
+            warnings += turn_warnings(name, workload.entries[name], workload.record_of(name))
+        return Outcome(message=format_some(warnings, MAX_WARNINGS), absent=unchecked | postponed)
+
+    def _mark_passed(self, now: float, outcome: Outcome) -> None:
+        """Note which changes need no undo once the rollout has stored the outcome. An unchecked one still does."""
+        assignment = self._workload.assignment
+        passed = self.names - assignment.reserved - (outcome.absent & assignment.unproved)
+        for record in self._workload.active_records(passed):
+            if isinstance(record.state, Passed):
+                record.handle(now, TurnPassed())
+
+
+def is_rename(declarations: Iterable[Declaration]) -> bool:
+    """Return whether some declarations both change and reversibly remove resources of one class."""
+    declarations = list(declarations)
+    removing = {each.cls for each in declarations if is_reversible(each)}
+    return any(each.cls in removing for each in declarations if not each.tombstone)
+
+
+def blame(name: str) -> str:
+    """Return the failure of a change that is undone only because the declaration `name` has failed."""
+    return f"it was applied together with {name}, which has failed"
+
+
+def _failure_message(record: Record) -> str:
+    assert isinstance(record.state, Undoing)
+    return record.state.failure.message
+
+
+def _is_changing(record: Record) -> bool:
+    """Return whether the controller has been asked for a change or an undo, and has not confirmed it."""
+    return isinstance(record.state, Changing) or (isinstance(record.state, Failed) and record.state.was_changing)

@@ -1,0 +1,217 @@
+"""Works through the undo log of a class, and ends the changes whose declarations are gone. Pure: no I/O."""
+
+from __future__ import annotations
+
+from ....controllers.schema.classes import ClassDescription
+from ....errors import CoveyError, ResourceStays
+from ...resources.messages import ChangeRequest
+from ..model.units import parse_quantities, units_in_use, with_units
+from .declared_class import DeclaredClass
+from .entries import PATIENT_ATTEMPTS, Entry, Observation, Work, digest
+from .record import Record
+from .states import Applying, Changing, Failed, Failure, GivenUp, Restore, Reverting, SetBack, Settled, Undefine
+from .transitions import (
+    ActionsLeft,
+    ChangeAbandoned,
+    ChangeBegun,
+    ChangeFailed,
+    DeclarationReplaced,
+    ErrorNoted,
+    LeftBehind,
+    NeverCreated,
+    Released,
+    RetryAllowed,
+    UndoBegun,
+    UndoEnded,
+    UndoReplaced,
+)
+
+REPLACED = "the declaration was replaced before the change had succeeded"
+
+
+def review_records(now: float, declared: DeclaredClass, observation: Observation, work: Work) -> None:
+    """Take each record through the states that need no call to the controller, and add the due undos to `work`."""
+    if declared.description is None:
+        return
+    for resource_id, record in reversed(list(declared.records.items())):  # The last change is undone first.
+        if isinstance(record.state, Settled):
+            _forget_if_undeclared(declared, resource_id)
+        elif not (record.has_failed and observation.expects_controller):
+            _convert_units(now, declared.description, record)
+            _Review(now, declared, resource_id, observation, work).run()
+
+
+def _forget_if_undeclared(declared: DeclaredClass, resource_id: str) -> None:
+    """Drop the record of a resource that is no longer covey's concern."""
+    is_awaited = declared.records[resource_id].name in declared.awaited
+    if resource_id not in declared.names_by_id and not is_awaited:
+        del declared.records[resource_id]
+
+
+def _convert_units(now: float, description: ClassDescription, record: Record) -> None:
+    """Give the numbers of an undo the units that the class has now."""
+    undo = record.undo
+    if isinstance(undo, SetBack) and undo.units:
+        values = parse_quantities(description, with_units(description, undo.values, undo.units))
+        record.handle(now, UndoReplaced(SetBack(values, units_in_use([description], [values]), undo.unknown)))
+
+
+def undo_request(cls: str, resource_id: str, record: Record) -> ChangeRequest:
+    """Return the request that takes back the change of a reverting record."""
+    assert isinstance(record.state, Reverting) and record.undo is not None
+    match record.undo:
+        case SetBack(values):
+            return ChangeRequest("set", cls, resource_id, {name: values[name] for name in record.state.attributes})
+        case Undefine():
+            return ChangeRequest("undefine", cls, resource_id)
+        case Restore(key):
+            return ChangeRequest("restore", cls, resource_id, key, "removal")
+
+
+def note_undo(now: float, declared: DeclaredClass, record: Record, error: CoveyError | None) -> None:
+    """Note the outcome of an `undo_request`."""
+    if not isinstance(record.state, Reverting):
+        return  # Somebody has carried out the record's tombstone by hand meanwhile.
+    if error is None:
+        record.handle(now, UndoEnded(has_changed=True))
+    elif isinstance(error, ResourceStays):
+        record.handle(now, ErrorNoted(error.message))
+        record.handle(now, UndoEnded(has_changed=False))
+    else:
+        declared.note_error(now, record, f"set failed: {error.message}")
+
+
+class _Review:
+    """The review of one record that is not settled."""
+
+    def __init__(
+        self, now: float, declared: DeclaredClass, resource_id: str, observation: Observation, work: Work
+    ) -> None:
+        self._now = now
+        self._declared = declared
+        self._id = resource_id
+        self._record = declared.records[resource_id]
+        self._entry = declared.entry_of(resource_id)
+        self._observation = observation
+        self._work = work
+
+    @property
+    def _is_outdated(self) -> bool:
+        return self._declared.is_outdated(self._id)
+
+    def run(self) -> None:
+        """Advance the record as far as possible. Each part may lead to the state that the next one deals with."""
+        record = self._record
+        if isinstance(record.state, Applying) and self._is_outdated:
+            self._end_outdated_change()
+        if isinstance(record.state, Failed):
+            self._choose_undo(record.state)
+        if isinstance(record.state, Reverting):
+            self._schedule_undo()
+        if isinstance(record.state, GivenUp) and self._may_try_again(record.state):
+            self._release()
+        has_failing_actions = bool(record.actions and record.attempts.failures)
+        if has_failing_actions and not record.has_failed and self._is_outdated:
+            self._replace_failing_actions()
+
+    def _end_outdated_change(self) -> None:
+        """Undo a guarded change whose declaration was replaced or dropped. Of any other, only the actions still run."""
+        record = self._record
+        if record.undo is not None:
+            record.handle(self._now, ChangeFailed(Failure(REPLACED)))
+            record.handle(self._now, RetryAllowed())
+            return
+        if self._entry is None and isinstance(record.state, Changing):
+            record.handle(self._now, ChangeAbandoned())
+        record.handle(self._now, DeclarationReplaced())
+
+    def _choose_undo(self, state: Failed) -> None:
+        """Begin the undo of a failed change, or give up at once if the resource is as it was before."""
+        record, observation = self._record, self._observation
+        is_effect_unknown = state.was_changing and (record.has_something_to_undo or record.is_new)
+        if is_effect_unknown and not observation.problem:
+            if observation.listed_at < record.attempts.since:
+                self._work.discover(record.attempts.since)
+                return
+            if observation.is_gone(self._id):
+                record.handle(self._now, NeverCreated())
+        if isinstance(record.undo, Undefine | Restore):
+            record.handle(self._now, UndoBegun())
+        elif attributes := self._attributes_to_set_back():
+            record.handle(self._now, UndoBegun(attributes))
+        else:
+            # If the change had succeeded, somebody else has set the values back, and the actions are due for that.
+            record.handle(self._now, UndoEnded(has_changed=record.has_something_to_undo and not state.was_changing))
+
+    def _attributes_to_set_back(self) -> tuple[str, ...]:
+        """Return the attributes that are not known to have their previous values."""
+        undo = self._record.undo
+        if not isinstance(undo, SetBack):
+            return ()
+        actual = None if self._observation.problem else self._observation.attributes(self._id)
+        if actual is None:
+            return tuple(undo.values)
+        return tuple(name for name, value in undo.values.items() if name not in actual or actual[name] != value)
+
+    def _schedule_undo(self) -> None:
+        """Make an undo due after its back-off, unless it has become pointless."""
+        record = self._record
+        is_gone = self._observation.is_gone(self._id)
+        is_hopeless = self._is_outdated and record.attempts.failures >= PATIENT_ATTEMPTS
+        if is_gone and isinstance(record.undo, Undefine):
+            record.handle(self._now, UndoEnded(has_changed=True))
+        elif is_hopeless or (is_gone and isinstance(record.undo, SetBack)):
+            record.handle(self._now, UndoEnded(has_changed=False))
+        elif record.attempts.retry_at > self._now:
+            self._work.plan_at(record.attempts.retry_at)
+        else:
+            self._work.undos.append(self._id)
+
+    def _may_try_again(self, state: GivenUp) -> bool:
+        """Return whether the declaration, its secret files or the resource have changed since the undo."""
+        if self._entry is None:
+            # A new resource that has stayed is remembered. If it is declared again, it matches but needs its actions.
+            return not state.change.is_new or self._observation.is_gone(self._id)
+        if self._is_outdated:
+            return True
+        if self._entry.declaration.tombstone:
+            return False
+        present = self._digest_resource(self._entry)
+        if present is None:
+            return False
+        if not state.left:
+            self._record.handle(self._now, LeftBehind(present))
+            return False
+        return present != state.left
+
+    def _digest_resource(self, entry: Entry) -> str | None:
+        """Identify the values of the declared attributes and the secret files, or return None if they are not known."""
+        assert entry.target is not None
+        observation = self._observation
+        actual = observation.attributes(self._id)
+        is_partly_unreadable = actual is not None and not entry.target.values.keys() <= actual.keys()
+        if observation.problem or is_partly_unreadable:
+            return None
+        if observation.listed_at < self._record.attempts.since:
+            self._work.discover(self._record.attempts.since)
+            return None
+        values = [actual[name] for name in sorted(entry.target.values)] if actual else actual
+        return digest([values, entry.stamp(observation)])
+
+    def _release(self) -> None:
+        """Allow changes again. A new resource that has stayed is set anew, since nothing has shown that it works."""
+        record, entry = self._record, self._entry
+        record.handle(self._now, Released())
+        if record.is_new and entry is not None and not entry.declaration.tombstone:
+            self._declared.open(self._now, entry)
+            record.handle(self._now, ChangeBegun(self._declared.writable_attributes(entry), record.undo, is_new=True))
+
+    def _replace_failing_actions(self) -> None:
+        """Stop retrying the actions of a replaced declaration, since they may be the mistake."""
+        record, entry = self._record, self._entry
+        if entry is not None:
+            record.handle(self._now, ErrorNoted(""))
+            record.handle(self._now, ActionsLeft(entry.declaration.triggers))
+            self._declared.open(self._now, entry)
+        elif record.attempts.failures >= PATIENT_ATTEMPTS:
+            record.handle(self._now, ActionsLeft(()))

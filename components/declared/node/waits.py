@@ -1,0 +1,124 @@
+"""Tells each declaration which other one it waits for. Pure: no I/O.
+
+A declaration waits for those in its `after`, for the classes that its class depends on, and for the removals of its own
+class. A removal waits until the other changes are known to work, unless it can be undone.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from ..model.compatibility import is_reversible
+from .entries import Entry, Wait
+from .states import Passed, Settled
+from .turn import LocalTurn, is_rename
+from .workload import Workload
+
+
+def update_waits(workload: Workload, turn: LocalTurn | None) -> None:
+    """Visit the declarations in their order, and set the `wait` of each."""
+    # After a failure, every declaration of the turn must stop, whether it has a predecessor or not.
+    names = workload.ordered if turn and turn.failure else workload.linked
+    if not names:
+        return
+    walk = _Walk(workload, turn)
+    for name in names:
+        walk.visit(name)
+
+
+def find_unsettled_change(workload: Workload) -> Wait | None:
+    """Return a change with `rollout:` that has failed, or else one that still may."""
+    first_unfinished = None
+    for name, entry in workload.entries.items():
+        if entry.declaration.rollout is None or entry.declaration.tombstone:
+            continue
+        record = workload.record_of(name)
+        if record.has_failed:
+            return Wait(name, "failed")
+        is_finished = entry.standing != "busy" and isinstance(record.state, Settled | Passed)
+        if not is_finished and first_unfinished is None:
+            first_unfinished = Wait(name, "postponed")
+    return first_unfinished
+
+
+class _Walk:
+    """One pass through the order. It remembers what the visited declarations make their successors wait for."""
+
+    def __init__(self, workload: Workload, turn: LocalTurn | None) -> None:
+        self._workload = workload
+        self._turn = turn
+        self._wait_by_name: dict[str, Wait | None] = {}
+        self._wait_by_group: dict[str, Wait] = {}
+        self._changed_at_by_group: dict[str, float] = {}
+        self._removal_by_class: dict[str, Wait] = {}
+        self._unsettled = find_unsettled_change(workload) if workload.removals else None
+        self._awaits_rename = bool(workload.removals) and is_rename(workload.assignment.lacking.values())
+
+    def visit(self, name: str) -> None:
+        """Set the wait of a declaration whose predecessors have been visited."""
+        entry = self._workload.entries[name]
+        wait = _worst(self._waits_of(name, entry))
+        self._workload.class_of(name).follow(entry, wait, self._predecessors_changed_at(entry))
+        self._pass_on(name, entry)
+
+    def _waits_of(self, name: str, entry: Entry) -> list[Wait | None]:
+        """Return what each reason to wait has to say about a declaration."""
+        declaration, turn = entry.declaration, self._turn
+        waits = [self._wait_by_name.get(other) for other in declaration.after]
+        waits += [self._wait_by_group.get(group) for group in self._workload.depends.get(declaration.group, ())]
+        if declaration.tombstone:
+            waits.append(self._postponement(name, entry))
+        else:  # A resource that is being removed may conflict with its successor.
+            waits.append(self._removal_by_class.get(declaration.cls))
+        if turn and turn.failure and name in turn.names:
+            waits.append(Wait(turn.failure.name, "failed"))
+        return waits
+
+    def _postponement(self, name: str, entry: Entry) -> Wait | None:
+        """Return what a removal waits for, apart from its predecessors."""
+        turn = self._turn
+        if entry.standing == "ok":
+            return None
+        description = self._workload.observe(entry.declaration.cls).description
+        can_be_undone = description is not None and description.is_restorable and is_reversible(entry.declaration)
+        if turn and name in turn.names:
+            if can_be_undone or turn.has_passed:
+                return None
+            return Wait("the other changes and their checks", "postponed")
+        if can_be_undone and self._awaits_rename:
+            # A pending rename may create this resource's replacement, so keep the resource until then.
+            return Wait("the rollout of a rename", "postponed")
+        has_failure = self._unsettled is not None and self._unsettled.standing == "failed"
+        if can_be_undone and entry.declaration.rollout and not has_failure:
+            return None  # A node that catches up keeps the order of a turn, and undoes the removal after a failure.
+        if turn and not turn.is_over:
+            return Wait("this node's turn", "postponed")
+        return self._unsettled
+
+    def _predecessors_changed_at(self, entry: Entry) -> float:
+        """Return when a predecessor of another class was last changed."""
+        declaration = entry.declaration
+        times = [-math.inf]
+        for name in declaration.after:
+            if name in self._wait_by_name and self._workload.entries[name].declaration.cls != declaration.cls:
+                times.append(self._workload.entries[name].changed_at)
+        for group in self._workload.depends.get(declaration.group, ()):
+            times.append(self._changed_at_by_group.get(group, -math.inf))
+        return max(times)
+
+    def _pass_on(self, name: str, entry: Entry) -> None:
+        """Note what the successors of a declaration must wait for: itself if it is unfinished, or what it waits for."""
+        group = entry.declaration.group
+        own = Wait(name, entry.standing) if entry.standing in ("busy", "unknown", "failed") else None
+        wait = self._wait_by_name[name] = _worst([own, entry.wait])
+        if wait and (wait.is_stuck or group not in self._wait_by_group):
+            self._wait_by_group[group] = wait
+        self._changed_at_by_group[group] = max(self._changed_at_by_group.get(group, -math.inf), entry.changed_at)
+        if entry.declaration.tombstone and entry.is_busy:
+            self._removal_by_class[entry.declaration.cls] = Wait(name, "busy")
+
+
+def _worst(waits: Iterable[Wait | None]) -> Wait | None:
+    """Return the first wait that is stuck, or else the first one."""
+    return max(filter(None, waits), key=lambda wait: wait.is_stuck, default=None)

@@ -1,0 +1,170 @@
+"""All that a node is assigned, across classes and in order. Pure: no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import NamedTuple
+
+from ....controllers.schema.key_notation import names_resource, to_key_text
+from ..model.assignment import Assignment
+from ..model.declaration import Declaration, removal_group, source_name
+from ..model.order import stages
+from .declared_class import DeclaredClass
+from .entries import Entry, Observation
+from .record import Record, Records
+from .states import Settled
+
+RUNNING_ATTRIBUTE = "ShouldRun"
+"""A resource of any class is meant to be stopped where this is declared as false."""
+
+
+class ActiveRecord(NamedTuple):
+    """A record that is not settled, with its class and the id of its resource."""
+
+    declared: DeclaredClass
+    id: str
+    record: Record
+
+
+class Workload:
+    """The declarations of a node, and the records of its journal."""
+
+    def __init__(
+        self, records: Records, new_class: Callable[[], DeclaredClass], observe: Callable[[str], Observation]
+    ) -> None:
+        self.assignment = Assignment({})
+        self.node_name = ""
+        self.classes: dict[str, DeclaredClass] = {}
+        self.entries: dict[str, Entry] = {}
+        self.depends: dict[str, tuple[str, ...]] = {}
+        """The groups that must precede each group. A *group* is a class, or the removals of a class."""
+        self.ordered: list[str] = []
+        """The names of all declarations, each after its predecessors."""
+        self.linked: list[str] = []
+        """Those of `ordered` that may wait for another, or that another may wait for."""
+        self.removals: list[str] = []
+        """The names of the tombstones."""
+        self.records = records
+        self.observe = observe
+        self._new_class = new_class
+        self._stopped_keys: dict[str, list[str]] = {}
+
+    def add_classes(self, assignment: Assignment) -> None:
+        """Make sure that each class of an assignment or of the journal has a `DeclaredClass`."""
+        needed = {declaration.cls for declaration in assignment.declarations.values()} | self.records.keys()
+        for cls in sorted(needed - self.classes.keys()):
+            self.classes[cls] = self._new_class()
+            self.classes[cls].records = self.records.setdefault(cls, {})
+
+    def assign(self, node_name: str, assignment: Assignment, since: float, applied: Mapping[str, str]) -> None:
+        """Replace the declarations. A changed one needs a discovery that began at `since` or later."""
+        self.assignment = assignment
+        self.node_name = node_name
+        by_class: dict[str, dict[str, Declaration]] = {}
+        for name, declaration in assignment.declarations.items():
+            by_class.setdefault(declaration.cls, {})[name] = declaration
+        awaited = {source_name(name) for name in assignment.lacking}
+        self.entries = {}
+        for cls, declared in self.classes.items():
+            declared.node_name = node_name
+            declared.awaited = awaited
+            declared.declare(since, by_class.get(cls, {}), applied)
+            self.entries |= declared.entries
+        self._sort()
+
+    def learn_dependencies(self, cls: str, depends: tuple[str, ...]) -> None:
+        """Note which classes must precede a class. Their removals have the opposite order."""
+        if self.depends.get(cls, ()) == depends:
+            return
+        self.depends[cls] = depends
+        for group in map(removal_group, depends):
+            self.depends[group] = (*self.depends.get(group, ()), removal_group(cls))
+        self._sort()
+
+    def _sort(self) -> None:
+        """Compute `removals`, `ordered` and `linked`. The removals come first in the order."""
+        declarations = {name: entry.declaration for name, entry in self.entries.items()}
+        self.removals = [name for name, declaration in declarations.items() if declaration.tombstone]
+        linked = self._find_linked()
+        in_order = list(declarations)
+        if linked:
+            in_order = [name for stage in stages(declarations, self.depends) for name in stage]
+        self.ordered = sorted(in_order, key=lambda name: not declarations[name].tombstone)
+        self.linked = [name for name in self.ordered if name in linked]
+
+    def _find_linked(self) -> set[str]:
+        """Return the declarations whose order matters. Usually few do, and a step need not visit the others."""
+        classes = {self.entries[name].declaration.cls for name in self.removals}
+        for cls, depends in self.depends.items():
+            if depends:
+                classes.update((cls, *depends))
+        names: set[str] = set()
+        for name, entry in self.entries.items():
+            if entry.declaration.after or entry.wait or entry.declaration.cls in classes:
+                names.update((name, *entry.declaration.after))
+        return names
+
+    def classes_in_use(self) -> list[str]:
+        """Return the classes that have declarations or records."""
+        return [cls for cls, declared in self.classes.items() if declared.entries or declared.records]
+
+    def class_of(self, name: str) -> DeclaredClass:
+        """Return the class of a declaration."""
+        return self.classes[self.entries[name].declaration.cls]
+
+    def record_of(self, name: str) -> Record:
+        """Return the record of a declaration's resource, or a blank one that must not be changed."""
+        return self.class_of(name).record_of(self.entries[name])
+
+    def active(self) -> list[ActiveRecord]:
+        """Return the records that are not settled."""
+        return [
+            ActiveRecord(declared, resource_id, record)
+            for declared in self.classes.values()
+            for resource_id, record in declared.records.items()
+            if not isinstance(record.state, Settled)
+        ]
+
+    def active_records(self, names: Collection[str] | None = None) -> Iterator[Record]:
+        """Yield the records that are not settled, of all declarations or of those with these `names`."""
+        for declared in self.classes.values():
+            for record in declared.records.values():
+                if not isinstance(record.state, Settled) and (names is None or record.name in names):
+                    yield record
+
+    def proves_nothing(self, name: str) -> bool:
+        """Return whether this node cannot show that a declaration works, because its actions or check do not run."""
+        entry = self.entries.get(name)
+        if entry is None or entry.standing in ("absent", "skipped"):
+            return True
+        declaration = entry.declaration
+        if any(self.is_stopped(trigger.cls, trigger.key) for trigger in declaration.on_change):
+            return True
+        has_check = declaration.rollout is not None and bool(declaration.rollout.check)
+        return has_check and self.is_stopped(declaration.cls, entry.key)
+
+    def is_stopped(self, cls: str, key: str) -> bool:
+        """Return whether failover or a declaration means a resource not to run on this node."""
+        if cls not in self._stopped_keys:
+            self._stopped_keys[cls] = self._list_stopped(cls)
+        stopped = self._stopped_keys[cls]
+        if not stopped:
+            return False
+        text = to_key_text(cls, key)
+        if text in stopped:
+            return True
+        found = self.observe(cls).find(text)  # The two may name the same resource in different ways.
+        return found is not None and any(names_resource(each, *found) for each in stopped)
+
+    def _list_stopped(self, cls: str) -> list[str]:
+        """Return the keys of the resources of a class that are meant not to run on this node."""
+        keys = [each.key for each in self.observe(cls).managed if each.is_stopped_on(self.node_name)]
+        if cls in self.classes:
+            for entry in self.classes[cls].entries.values():
+                if entry.target and entry.target.values.get(RUNNING_ATTRIBUTE) is False:
+                    keys.append(entry.key)
+        return [to_key_text(cls, key) for key in keys]
+
+    def forget_stopped(self) -> None:
+        """Empty the cache of `is_stopped`, which is valid for one step."""
+        self._stopped_keys = {}

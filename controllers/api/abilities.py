@@ -1,0 +1,84 @@
+"""The optional abilities of a controller whose resources are declared: `Restorable` and `Previewable`.
+
+A controller gets an ability by also inheriting from its class. Each method may be plain or async.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from .base import Resource
+
+SavePoint = Literal["original", "removal"]
+"""The moment at which a resource is saved. A controller keeps one copy of a resource for each.
+
+`original` is before covey first changes or creates the resource. `covey cluster rollback --undefine` restores it.
+`removal` is before covey removes the resource or restores its original. It is restored if that turn fails.
+"""
+
+
+class Restorable(ABC):
+    """A controller that can save a resource and bring it back, so that covey can undo its creation and its removal.
+
+    It must also implement `define` and `undefine`. The copies must outlast a restart, and either call may be repeated.
+    """
+
+    @abstractmethod
+    def save(self, resource: Resource, point: SavePoint) -> Awaitable[None] | None:
+        """Replace the copy for `point`. If the resource does not exist, remember that instead."""
+
+    @abstractmethod
+    def restore(
+        self, resource: Resource, point: SavePoint
+    ) -> Awaitable[Mapping[str, Any] | None] | Mapping[str, Any] | None:
+        """Make the resource what it was at `point`. Return its persistent attributes, or None if it no longer exists.
+
+        Raise `ResourceStays` if that can never succeed.
+        """
+
+    @classmethod
+    def can_restore(cls, class_name: str) -> bool:
+        """Return whether `save` and `restore` support one of the controller's classes. By default, all are."""
+        return True
+
+
+@dataclass(frozen=True, kw_only=True)
+class Proposal:
+    """What a plan is about to do with a resource, and what it wants to know.
+
+    `declared` has all resources of the class that this node would have afterwards, as from `Node.declared`.
+    `wants_attributes` is true if the last discovery did not list the resource. `wants_diffs` is true only for an admin.
+    """
+
+    is_removal: bool = False
+    declared: Sequence[Resource] = ()
+    wants_attributes: bool = False
+    wants_diffs: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Preview:
+    """What a controller expects of a proposal on its host.
+
+    `attributes` are those that `discover` would report if the resource were declared. They are None if it does not
+    exist, and empty if they are not known. `diffs` has the lines of a unified diff for some attributes, without the
+    header. `warnings` are printed with the plan.
+    """
+
+    attributes: Mapping[str, Any] | None = field(default_factory=dict)
+    diffs: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    warnings: Sequence[str] = ()
+
+
+class Previewable(ABC):
+    """A controller that tells a plan what a declaration would do on its host."""
+
+    @abstractmethod
+    def preview(self, resource: Resource, proposal: Proposal) -> Awaitable[Preview] | Preview:
+        """Examine a resource whose `attributes` are the declared values, and change nothing.
+
+        Raise `Failed` if the change would fail.
+        """
