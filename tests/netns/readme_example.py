@@ -6,6 +6,7 @@ import json
 import re
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -86,6 +87,26 @@ def test_a_site_that_fails_the_check_is_taken_back(hosts: Hosts) -> None:
     wait_for(lambda: on_all(hosts, FETCH) == served, "the earlier site")
     assert on_all(hosts, f"grep -c broken {SITE} || true") == ["0", "0", "0"]
     assert apply(hosts, 200, "shop")[0] == 0
+    wait_for(lambda: not any(each["fired"] for each in query(hosts[0], "condition ls")), "the end of the alert")
+
+
+def test_a_bad_site_costs_no_request_at_the_address(hosts: Hosts) -> None:
+    """The address is on each host in turn, so it is also on the one that would go first by its number."""
+    for holder in hosts:
+        wait_for_spares(hosts)
+        if holders(hosts) != [holder]:
+            hosts[0].run(f"covey failover move shop --to {holder.name}")
+        wait_for(lambda holder=holder: fetch(hosts) == f"shop {holder.name}", "the address")
+        with web_clients(hosts, 80, "/", ADDRESS, server_name="shop.example") as seen:
+            wait_for(seen.all_responses, "the first request")
+            for text in ("broken", "still broken"):  # The second attempt follows a halt.
+                code, output = apply(hosts, 500, text)
+                assert code == 1 and "halted" in output, output
+            code, output = apply(hosts, 200, "shop")
+            assert code == 0, output
+        answers = Counter((each.status, each.body) for each in seen.all_responses())
+        print(f"with the address on {holder.name}: {answers}")
+        assert list(answers) == [(200, f"shop {holder.name}")]
     wait_for(lambda: not any(each["fired"] for each in query(hosts[0], "condition ls")), "the end of the alert")
 
 

@@ -10,7 +10,8 @@ from collections.abc import Iterator
 
 import msgspec
 import pytest
-from covey.components.declared.model.declaration import Declaration, RolloutPolicy
+from covey.components.declared.model.declaration import Declaration, RolloutPolicy, Trigger
+from covey.components.declared.rollouts.services import MEMBERS_PREFIX, Service, read_services
 from covey.components.declared.rollouts.state import Node, Progress, Report, Rollout
 from covey.components.declared.rollouts.stored import (
     CHANGES_KEY,
@@ -21,6 +22,7 @@ from covey.components.declared.rollouts.stored import (
 )
 from covey.components.declared.rollouts.succession import successor
 from covey.components.declared.rollouts.turns import MAX_SILENCE_SECONDS, STUCK_AFTER_SECONDS, advance
+from covey.components.resources.rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
 
 GUARDED = RolloutPolicy()
 ONE_BY_ONE = RolloutPolicy(at_once=1)
@@ -40,6 +42,7 @@ class World:
         self.rollout = Rollout(declarations, {}, Progress())
         self.reports: list[Report] = []
         self.applies = 0
+        self.services: list[Service] = []
 
     @property
     def state(self) -> str:
@@ -48,10 +51,9 @@ class World:
     def apply(self, **wanted: Declaration) -> None:
         self.applies += 1
         nodes = list(self.nodes.values())
+        start = Progress(f"r{self.applies}")
         self._store(
-            successor(
-                self.rollout, wanted, nodes, Progress(f"r{self.applies}"), lambda each: each.values["Key"] or None
-            )
+            successor(self.rollout, wanted, nodes, start, lambda each: each.values["Key"] or None, self.services)
         )
 
     def retry(self) -> None:
@@ -60,9 +62,10 @@ class World:
     def advance(self, age: float = 0.0) -> None:
         ages = {record.id: age for record in self.rollout.progress.turns.values()}
         nodes = list(self.nodes.values())
-        self.rollout.set_progress(advance(self.rollout, nodes, self.reports, ages))
+        self.rollout.set_progress(advance(self.rollout, nodes, self.reports, ages, self.services))
         self._store(self.rollout)
-        assert advance(self.rollout, nodes, self.reports) == self.rollout.progress, "other nodes must agree"
+        repeated = advance(self.rollout, nodes, self.reports, services=self.services)
+        assert repeated == self.rollout.progress, "other nodes must agree"
 
     def report(self, name: str, **outcome: object) -> None:
         turn = self.rollout.assignment(self.nodes[name]).turn
@@ -233,6 +236,73 @@ def test_a_node_has_a_version_that_it_gave_up_only_in_its_turn(value: int) -> No
     assert (world.active(), world.values("a")) == (["n1"], [value] * 3)
     world.report("n1", failed="a", is_final=True)
     assert (world.state, world.values("a")) == ("halted", [None, value, value])
+
+
+def running_on(owner: str, requires: str = "nginx", unmet_on: str = "") -> list[Service]:
+    """Return a failover service that has an address, and requires a unit that runs on every node."""
+    name = f"needs-{requires}"
+    definition = {"resources": [{"class": "Address", "key": name}], "requires": [{"class": "Service", "key": requires}]}
+    entries = {DEFINITIONS_PREFIX + name: definition, STATES_PREFIX + name: {"owner": owner, "active": True}}
+    for node in ("n1", "n2", "n3"):
+        status = {"phase": "running" if node == owner else "stopped", "unmet": "it is down" if node == unmet_on else ""}
+        entries[MEMBERS_PREFIX + node] = {"services": {name: status}}
+    return read_services(entries)
+
+
+def site(value: int, rollout: RolloutPolicy | None = GUARDED) -> Declaration:
+    return note(value, rollout, on_change=(Trigger(cls="Service", key="nginx.service", action="Reload"),))
+
+
+@pytest.mark.parametrize(
+    ("services", "expected"),
+    [
+        (running_on("n1"), ["n2", "n3", "n1"]),
+        (running_on("n1", "postfix"), ["n2", "n3", "n1"]),
+        (running_on("n1") + running_on("n2", "postfix"), ["n3", "n2", "n1"]),
+        (running_on("n1", unmet_on="n2"), ["n3", "n2", "n1"]),
+    ],
+)
+def test_idle_nodes_go_first_and_the_one_whose_service_relies_on_the_change_goes_last(
+    services: list[Service], expected: list[str]
+) -> None:
+    world, order = World(), []
+    world.services = services
+    world.apply(a=site(1, ONE_BY_ONE))
+    while active := world.active():
+        order += active
+        world.report(active[0])
+    assert (order, world.state) == (expected, "complete")
+
+
+@pytest.mark.parametrize(("at_once", "expected"), [(None, ["n2"]), (2, ["n2"]), ("all", ["n1", "n2"])])
+def test_the_node_with_the_service_awaits_the_proof_unless_all_go_at_once(
+    at_once: int | None, expected: list[str]
+) -> None:
+    world = World(2)
+    world.services = running_on("n1")
+    world.apply(a=site(1, RolloutPolicy(at_once=at_once)))
+    assert world.active() == expected
+
+
+def test_the_node_with_the_service_goes_first_if_no_other_can_prove_the_change() -> None:
+    world = World()
+    world.services = running_on("n1")
+    world.set_online("n3", False)
+    world.apply(a=site(1))
+    world.report("n2", absent=("a",))
+    assert world.active() == ["n1"]
+
+
+@pytest.mark.parametrize(("policy", "first"), [(GUARDED, "n2"), (None, "n1")])
+def test_a_correction_begins_on_the_failed_node_with_the_service_only_if_that_has_not_gone_back(
+    policy: RolloutPolicy | None, first: str
+) -> None:
+    world = World(a=site(1, policy))
+    world.apply(a=site(2, policy))
+    world.report("n1", failed="a", is_final=policy is not None)
+    world.services = running_on("n1")
+    world.apply(a=site(3, policy))
+    assert world.active() == [first]
 
 
 def random_steps(world: World, rng: random.Random) -> Iterator[None]:

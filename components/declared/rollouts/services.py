@@ -43,6 +43,10 @@ class Service(NamedTuple):
     failures: Mapping[str, str] = {}
     """Why it has failed on some nodes, by their names."""
     has_ever_run: bool = True
+    watched: Resources = frozenset()
+    """What it only requires or checks. That runs on other nodes too, whether or not they have the service."""
+    unfit: frozenset[str] = frozenset()
+    """The names of the nodes that lack one of its requirements."""
 
     @property
     def is_on_its_way(self) -> bool:
@@ -90,6 +94,8 @@ def _read_service(name: str, entries: Mapping[str, Any], members: Mapping[str, A
         run=f"{name}:{stored.get('token', 0)}",
         failures={node: status["failed"] for node, status in candidates.items() if status.get("failed")},
         has_ever_run=bool(stored.get("proven")),
+        watched=_read_resources([*definition.get("requires", ()), *definition.get("checks", ())]),
+        unfit=frozenset(node for node, status in statuses.items() if status.get("unmet")),
     )
 
 
@@ -127,6 +133,12 @@ def services_of(declaration: Declaration, services: Iterable[Service]) -> list[S
     if declaration.rollout and declaration.rollout.check:
         subjects |= _possible_resources(declaration)
     return [service for service in services if not subjects.isdisjoint(service.resources)]
+
+
+def services_relying_on(declaration: Declaration, services: Iterable[Service]) -> list[Service]:
+    """Return the services that require or check a declaration's resource, or one on which its actions run."""
+    subjects = _action_targets(declaration) | _possible_resources(declaration)
+    return [service for service in services if not subjects.isdisjoint(service.watched)]
 
 
 def _action_targets(declaration: Declaration) -> Resources:

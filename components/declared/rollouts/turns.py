@@ -5,7 +5,7 @@ outcomes of the active turns, halts if one has failed, and otherwise gives turns
 
 A failover service makes this harder, because a change's actions and check do something only where the service runs.
 A *checker* of a change is a node that needs the change and runs one of its services. Checkers go first. If there is
-none, the change becomes unchecked. `state.py` defines the states of a change.
+none, the change becomes unchecked. `state.py` defines the states of a change, and `order.py` sorts the other nodes.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from .order import TurnOrder
 from .services import Service, services_of
 from .state import ACTIVE, HALTING, Node, Progress, Report, Rollout, RolloutState, TurnRecord
 
@@ -72,6 +73,7 @@ class _Step:
         self.rollout = rollout
         self.nodes = nodes
         self.ages = ages
+        self.order = TurnOrder(rollout, services)
         self.turns = dict(rollout.progress.turns)
         self.issued = rollout.progress.issued
         self.unproved = rollout.changes.keys() & rollout.unproved
@@ -206,9 +208,9 @@ class _Step:
     def issue_turns(self) -> None:
         """Give turns to the nodes that need one, as far as the pace allows."""
         active = [node for node in self.nodes if self._is_active(node)]
-        unfinished = sorted(self._unfinished(), key=lambda node: self.rollout.progress.ranks.get(node.id, 0))
-        pace = self._pace()
         untried = self._untried()
+        unfinished = self.order.sort(self._unfinished(), untried)
+        pace = self._pace()
         nodes_trying = Counter(name for node in active for name in self.rollout.pending(node) & untried)
         removals = set(filter(self.rollout.is_removal, self.rollout.changes))
         # What one node removes may be what another is about to take over, so the other changes are tried first.
@@ -222,6 +224,8 @@ class _Step:
                 continue
             own_untried = self.rollout.pending(node) & untried
             if any(nodes_trying[name] >= pace.max_trying for name in own_untried):
+                continue
+            if any(nodes_trying[name] and self.order.must_await_proof(name, node) for name in own_untried):
                 continue
             self._issue_turn(node)
             active.append(node)

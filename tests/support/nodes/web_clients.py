@@ -45,6 +45,9 @@ class Observations:
     def clear(self) -> None:
         self.alerts, self._responses = [], []
 
+    def all_responses(self) -> list[Response]:
+        return list(self._responses)
+
     def responses(self, host: DebianHost) -> list[Response]:
         return [response for response in self._responses if response.address == host.address]
 
@@ -70,9 +73,14 @@ class Observations:
 
 
 @contextmanager
-def web_clients(hosts: list[DebianHost], port: int, path: str, address: str = "") -> Iterator[Observations]:
-    """Request a path from each host, or else from `address`, and receive webhooks at `WEBHOOK_URL`."""
-    command = [*hosts[0].enter_client, sys.executable, "-m", __name__, str(port), path]
+def web_clients(
+    hosts: list[DebianHost], port: int, path: str, address: str = "", server_name: str = ""
+) -> Iterator[Observations]:
+    """Request a path from each host, or else from `address`, and receive webhooks at `WEBHOOK_URL`.
+
+    `server_name` selects a virtual host.
+    """
+    command = [*hosts[0].enter_client, sys.executable, "-m", __name__, str(port), path, server_name]
     command += [address] if address else [host.address for host in hosts]
     observations, pipe = Observations(), subprocess.PIPE
     with subprocess.Popen(command, cwd=Path(__file__).parents[2], stdin=pipe, stdout=pipe, text=True) as child:
@@ -100,11 +108,12 @@ class _WebhookHandler(BaseHTTPRequestHandler):
         self.end_headers()
 
 
-def _request_for_ever(address: str, port: int, path: str) -> None:
+def _request_for_ever(address: str, port: int, path: str, server_name: str) -> None:
+    headers = {"Host": server_name} if server_name else {}
     while True:
         with closing(HTTPConnection(address, port, timeout=REQUEST_TIMEOUT_SECONDS)) as connection:
             try:
-                connection.request("GET", path)
+                connection.request("GET", path, headers=headers)
                 response = connection.getresponse()
                 status, body = response.status, response.read().decode().strip()
             except (OSError, HTTPException) as error:
@@ -113,11 +122,11 @@ def _request_for_ever(address: str, port: int, path: str) -> None:
         time.sleep(REQUEST_INTERVAL_SECONDS)
 
 
-def main(port: str, path: str, *addresses: str) -> None:
+def main(port: str, path: str, server_name: str, *addresses: str) -> None:
     receiver = ThreadingHTTPServer((CLIENT_ADDRESS, WEBHOOK_PORT), _WebhookHandler)
     threading.Thread(target=receiver.serve_forever, daemon=True).start()
     for address in addresses:
-        threading.Thread(target=_request_for_ever, args=(address, int(port), path), daemon=True).start()
+        threading.Thread(target=_request_for_ever, args=(address, int(port), path, server_name), daemon=True).start()
     sys.stdin.read()  # This returns when the test's process has ended.
 
 
