@@ -227,17 +227,40 @@ def _variations(written: Any, path: str = "") -> Iterator[tuple[str, str, Any]]:
                 yield kind, place, varied
 
 
+def _texts_in(value: Any) -> Iterator[str]:
+    """Yield the strings in a value, at any depth. Ansible does not render the keys of a mapping."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, list | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _texts_in(item)
+
+
+def _ansible_would_render(text: str) -> bool:
+    """Return whether a text has Jinja2 tags. What Jinja2 cannot parse, such as `{{ .Name }}`, is another program's."""
+    if not re.search("{[{%#]", text):
+        return False
+    try:
+        _Sandbox().parse(text)
+    except TemplateSyntaxError:
+        return False
+    return True
+
+
+def _find_ansible_warnings(job: Job) -> Iterator[str]:
+    """Yield a warning for each variable of a template that would have another value in Ansible."""
+    used = meta.find_undeclared_variables(_parse(job))
+    for name in sorted(used & job.context.keys()):
+        if any(map(_ansible_would_render, _texts_in(job.context[name]))):
+            yield f"the variable {name} is not rendered as a template, unlike in Ansible; write its value"
+    for name in sorted(filter(ANSIBLE_NAME.fullmatch, used - job.context.keys())):
+        yield f"{name} is defined only in Ansible; add it to Variables"
+
+
 def _find_warnings(job: Job, text: str, max_bytes: int) -> Iterator[str]:
     """Yield what the author of a template may not have meant. Each suspect value is tried as Ansible would see it."""
     if job.is_ansible:
-        for name, value in job.context.items():
-            references = re.findall(r"({{ *(\w+).*?}})", json.dumps(value))
-            if any(whole in text and other in job.context for whole, other in references):
-                yield f"the variable {name} is not rendered as a template, unlike in Ansible; write its value"
-        for name in sorted(
-            filter(ANSIBLE_NAME.fullmatch, meta.find_undeclared_variables(_parse(job)) - {*job.context})
-        ):
-            yield f"{name} is defined only in Ansible; add it to Variables"
+        yield from _find_ansible_warnings(job)
         return
     broken_command = re.compile(r"\\\r?\n[ \t\r]*\n")
     if len(broken_command.findall(text)) > len(broken_command.findall(job.source)):
@@ -247,6 +270,7 @@ def _find_warnings(job: Job, text: str, max_bytes: int) -> Iterator[str]:
     deadline = time.process_time() + MAX_WARNING_SECONDS
     for kind, path, context in _variations(job.context):
         if time.process_time() > deadline:
+            yield f"it has too many variables to try them all, so {path} and those after it were not checked"
             return
         with suppress(Exception):  # A value with which the template fails is not what it means.
             varied = _render(job, context, max_bytes)
@@ -310,7 +334,8 @@ def _run(job: Job, cpu_seconds: float, max_bytes: int) -> tuple[str | None, str 
         text = _render(job, job.context if job.is_ansible else _sorted(job.context), max_bytes)
     except Exception as error:
         if _may_be_due_to_stand_ins(error, job):
-            return "", None, []  # The plan renders it with each node's real values.
+            # The plan renders it with each node's real values. The warnings about Ansible need no rendering.
+            return "", None, list(_find_ansible_warnings(job)) if job.is_ansible else []
         return None, _describe(error, job), []
     if job.stand_ins is None:
         return text, None, []

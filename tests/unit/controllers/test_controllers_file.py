@@ -545,6 +545,23 @@ def test_a_check_names_what_the_author_did_not_mean(host: Host, template: str, v
     assert re.match(message, host.controller.check_declarations(host.node.declared("File"))[0])
 
 
+@pytest.mark.parametrize(
+    ("template", "value", "warns"),
+    [
+        ("{{ a }}", "{{ ansible_processor_vcpus | default(1) }}", True),
+        ("{{ a | upper }}", '{{- lookup("env", "x") }}', True),
+        ("{{ a.b | join }}", {"b": ["{% if x %}1{% endif %}"]}, True),
+        ("{{ {'db1': a}[node.name] }}", "{{ b }}", True),
+        ("{{ a }}", "{{ .Name }} {{ $labels.instance }} ${#array}", False),
+        ("unused", "{{ b }}", False),
+    ],
+)
+def test_a_value_that_ansible_would_render_gives_a_warning(host: Host, template: str, value: Any, warns: bool) -> None:
+    host.declare(Template=template, Variables={"a": value}, Syntax="ansible")
+    (message,) = host.controller.check_declarations(host.node.declared("File"))
+    assert message.startswith("warning: Template: the variable a is not rendered") if warns else message == ""
+
+
 def test_a_set_difference_is_sorted_and_a_target_may_look_like_a_token(host: Host) -> None:
     names = dict.fromkeys("hgfedcba")
     host.apply(
