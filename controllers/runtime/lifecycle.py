@@ -24,6 +24,9 @@ ControllerClass = TypeVar("ControllerClass", bound=type[Controller])
 TEARDOWN_TIMEOUT_SECONDS = 5.0
 """The timeout of each tear-down hook."""
 
+VALIDATION_SECONDS = 30.0
+"""How long the validators may take for one apply. Its whole plan has twice as long."""
+
 WARNING_PREFIX = "warning: "
 """Begins a line of a validator's message that rejects nothing."""
 

@@ -56,7 +56,7 @@ from .interface import (
     RunningOperation,
 )
 from .inventory import Inventory, ResourceKey
-from .lifecycle import Lifecycle
+from .lifecycle import VALIDATION_SECONDS, Lifecycle
 from .operations import Operations
 from .tasks import TaskFailure
 
@@ -278,7 +278,7 @@ class ControllerService:
         description = self._find_class(cls)
         resources = [self._as_declared(description, item) for item in items]
         with self._logging_errors():
-            return await self._lifecycle.validate(resources, _limit_timeout(CALL_TIMEOUT_SECONDS, request))
+            return await self._lifecycle.validate(resources, _limit_timeout(VALIDATION_SECONDS, request))
 
     @verb(role=Role.COMPONENT)
     async def can_undefine(self, *, cls: str) -> bool:

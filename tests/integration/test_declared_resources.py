@@ -18,7 +18,7 @@ from covey.bus.messages import Role
 from covey.components.client import features
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.daemon.reload import ReloadHandlers
-from covey.components.declared.apply import cluster_check, rollout_plan, section
+from covey.components.declared.apply import cluster_check, rollout_plan, section, validators
 from covey.components.registry.settings import MAX_OPERATIONS
 from covey.config.loading import yaml_tree
 from covey.controllers.runtime.executor import Executor
@@ -64,6 +64,13 @@ class Accounts(covey.Controller):
     async def undefine(self, resource):
         self._record("undefine", resource)
         del accounts[self.node.name][resource.key["Name"]]
+
+    @covey.validator
+    async def check(self, resources):
+        names = [resource.key["Name"] for resource in resources]
+        if "never-checked" in names:
+            raise covey.errors.Timeout("the time has run out")  # A real wait would stop the virtual clock.
+        return [{"refused": "no such name", "odd": "warning: an odd name"}.get(name, "") for name in names]
 
     def _record(self, method, resource):
         calls.append(f"{self.node.name} {method} {resource.key['Name']}")
@@ -169,6 +176,29 @@ def test_each_node_defines_and_sets_what_concerns_it(world: Any, cluster: Start)
     assert not apply(nodes[1], entries)["changed"]
     assert nodes[1].call("dcm", "cluster_dump")["resources"] == entries
     assert (revision(nodes[1]), len(world.calls)) == (before, 3)
+
+
+def test_a_validator_that_runs_out_of_time_keeps_its_findings_and_the_plan_names_the_rest(
+    node: HostedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def plan(entries: dict[str, Any]) -> list[str]:
+        return node.call("dcm", "cluster_apply", text=file_text(entries), plan=True, timeout=60)["warnings"]
+
+    monkeypatch.setattr(validators, "BATCH_SIZE", 1)
+    with pytest.raises(InvalidFile, match="no such name"):
+        plan(account("refused") | account("never-checked"))
+    odd, unchecked = plan(account("odd") | account("never-checked") | account("ann"))
+    assert odd.endswith("an odd name")
+    assert "the controller of Account has not checked never-checked, ann: " in unchecked
+    monkeypatch.setattr(cluster_check, "VALIDATION_SECONDS", 0.0)
+    (unchecked,) = plan(account("refused"))
+    assert "has not checked refused: the validators of a file may take" in unchecked
+
+
+@pytest.mark.slow
+def test_a_node_without_the_class_has_another_nodes_validator_check_it(world: Any, cluster: Start) -> None:
+    nodes = cluster(2, controllers={"accounts": {}}, per_node={1: {"accounts": {"enabled": False}}})
+    assert [message for _, message in refusal(nodes[1], account("refused"))] == ["no such name"]
 
 
 def test_a_resource_that_appeared_since_the_last_discovery_is_not_defined_again(node: HostedNode, world: Any) -> None:

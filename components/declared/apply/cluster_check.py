@@ -10,6 +10,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
+from ....controllers.runtime.lifecycle import VALIDATION_SECONDS
 from ....controllers.schema.classes import from_wire
 from ....errors import Refused
 from ...client.features import require_feature
@@ -22,7 +23,7 @@ from .ansible_variables import has_syntax
 from .parsing import Entries, as_declarations, problem_at
 from .resource_checks import NO_CLASS, ClassVersion, find_problems
 from .validation import classes_to_know
-from .validators import run_validator
+from .validators import run_validator, warn_unchecked
 
 if TYPE_CHECKING:
     from ....config.loading.error_locator import Problem
@@ -51,9 +52,10 @@ class ClusterCheck:
         known = [*self._variants.table.variants(), *self._file.classes]
         found = find_problems(self._declarations, self._changed, classes, known, [*nodes, *former_nodes])
         problems = await self._explain_missing_classes(await asyncio.to_thread(list, found))
+        deadline = asyncio.get_running_loop().time() + VALIDATION_SECONDS
         for cls in sorted(classes):
             if not any(problem.severity == "error" for problem in problems):
-                problems += await self._validate(cls, classes[cls])
+                problems += await self._validate(cls, classes[cls], deadline)
         return problems
 
     def _check_limits(self) -> Problem | None:
@@ -108,12 +110,20 @@ class ClusterCheck:
             explained.append(problem)
         return explained
 
-    async def _validate(self, cls: str, versions: Sequence[ClassVersion]) -> list[Problem]:
+    async def _validate(self, cls: str, versions: Sequence[ClassVersion], deadline: float) -> list[Problem]:
         """Have the changed declarations of a class checked by its controller's validator."""
-        if not versions or cls in self._file.classes:  # A running controller lacks the settings of this file.
-            return []
-        # A validator runs as the daemon's user, so it gets only what the caller could also define.
-        if self._file.role < Role.ADMIN and any(requires_admin(each.description) for each in versions):
-            return []
         changed = {name: self._declarations[name] for name in self._changed if self._declarations[name].cls == cls}
-        return await run_validator(self._bus, versions[0].description, changed)
+        if not changed or not versions:
+            return []
+        if cls in self._file.classes:
+            return []  # A running controller lacks the settings of this file. The rows of the nodes say so.
+        if self._file.role < Role.ADMIN and any(requires_admin(each.description) for each in versions):
+            return []  # A validator runs as the daemon's user. The plan says that it needs an admin.
+        description = versions[0].description
+        nodes = self._variants.nodes(cls)
+        if (own := self._bus.node.number) in nodes:
+            return await run_validator(self._bus, description, changed, own, deadline)
+        if not nodes or any(attribute.type == "content" for attribute in description.attributes):
+            # New contents are staged only on this node, so another node's validator could not read them.
+            return [warn_unchecked(cls, list(changed), "it does not run on this node")]
+        return await run_validator(self._bus, description, changed, min(nodes), deadline)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from typing import Protocol
 
 from msgspec.structs import replace
@@ -16,6 +15,7 @@ from msgspec.structs import replace
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.interface import Interface
+from ....config.suggestions import format_some
 from ....errors import CoveyError, NoVerb, Timeout
 from ...interfaces.cluster_file import NODE_IS_OFFLINE, Change, NodeChange
 from ...interfaces.resources import DeclaredChange
@@ -31,6 +31,7 @@ PREVIEW_TIMEOUT_SECONDS = 10.0
 
 MAX_RENDERED_DIFFS = 20
 """The templates of each node for which a plan shows the difference."""
+
 
 _Declarations = dict[str, Declaration]
 
@@ -60,6 +61,8 @@ class NodePreview:
         classes: Classes,
     ) -> None:
         self.warnings: list[str] = []
+        self._nodes_by_warning: dict[str, set[str]] = {}
+        """The warnings that several nodes may have, which are printed once."""
         self._bus = bus
         self._contents = contents
         self._file = file
@@ -75,6 +78,9 @@ class NodePreview:
         rows_by_node = dict(zip(nodes, await asyncio.gather(*requests), strict=True))
         for node, rows in rows_by_node.items():
             self._warn_about_failed_definitions(node, rows)
+        for warning, names in sorted(self._nodes_by_warning.items()):
+            listed = format_some([node for node in nodes if node in names])
+            self.warnings.append(f"on {listed}, {warning}")
         merged = _merge_rows(rows_by_node)
         if self._file.is_rollback:
             self._warn_about_adopted_files(merged)
@@ -139,20 +145,35 @@ class NodePreview:
         # A change that only drops `Variables` or `Syntax` has no row yet, since no declared value differs.
         rowless = sorted(self._changed - {row.name for row in rows})
         templates = _templates_among([*differing, *rowless], declarations, node)
-        rendered = await self._render(number, dict(list(templates.items())[:MAX_RENDERED_DIFFS]))
+        rendered = await self._render(node, number, templates)
         completed = [_with_diff(row, rendered.get(row.name)) for row in rows]
         return completed + [rendered[name] for name in rowless if name in rendered]
 
-    async def _render(self, number: int, templates: _Declarations) -> dict[str, DeclaredChange]:
+    async def _render(self, node: str, number: int, templates: _Declarations) -> dict[str, DeclaredChange]:
         """Return a row for each template that would change its file on a node, or that would fail there."""
+        names = list(templates)
+        self._warn_unrendered(node, names[MAX_RENDERED_DIFFS:], f"a plan renders {MAX_RENDERED_DIFFS} at most")
+        templates = {name: templates[name] for name in names[:MAX_RENDERED_DIFFS]}
         if not templates:
             return {}
-        with suppress(NoVerb, Timeout):  # An older or a slow node's rows stay as they are.
+        try:
             contents = [await self._contents.read(each.values["Template"]) for each in templates.values()]
             peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
             rows = await peer.declared_diffs(after=templates, contents=contents)
-            return {row.name: row for row in rows if row.diffs or row.note}
-        return {}
+        except NoVerb:
+            self._warn_unrendered(node, list(templates), "that needs a newer release")
+            return {}
+        except Timeout:
+            self._warn_unrendered(node, list(templates), "that took too long")
+            return {}
+        return {row.name: row for row in rows if row.diffs or row.note}
+
+    def _warn_unrendered(self, node: str, names: Sequence[str], reason: str) -> None:
+        if names:
+            self._warn(node, f"the templates of {format_some(names)} were not tried: {reason}")
+
+    def _warn(self, node: str, warning: str) -> None:
+        self._nodes_by_warning.setdefault(warning, set()).add(node)
 
     def _warn_about_failed_definitions(self, node: str, rows: Sequence[DeclaredChange]) -> None:
         """Warn about each resource that a failed change has defined, and that the apply leaves behind."""

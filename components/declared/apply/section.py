@@ -114,6 +114,8 @@ class DeclarationSection(SectionOwner):
             plan.warnings += preview.warnings
             _add_rows(plan, rows)
             plan.effects = declared_effects(old, new, rows, file.undefine)
+        else:
+            plan.warnings.append("the declarations were not checked on the nodes; only an admin's plan does that")
         if changes:
             await plan_rollout(self._bus, self._variants, file, plan, old, new, removals)
         return plan

@@ -1,4 +1,8 @@
-"""Has the validators of controllers check declarations that are not stored yet."""
+"""Has the validators of controllers check declarations that are not stored yet.
+
+A validator that does not answer refuses nothing, since the nodes check each change in their turn. But it has not
+approved anything either, so the plan then says which declarations it has not checked.
+"""
 
 from __future__ import annotations
 
@@ -8,18 +12,20 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from ....bus.rpc.client import Client
+from ....config.suggestions import format_some
 from ....controllers.runtime.interface import call_controller
-from ....controllers.runtime.lifecycle import WARNING_PREFIX
+from ....controllers.runtime.lifecycle import VALIDATION_SECONDS, WARNING_PREFIX
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.queries import AssignedResource
-from ....errors import CoveyError
+from ....errors import CoveyError, Timeout
 from ..model.declaration import Declaration, interpret, split_by_node
 from .parsing import problem_at, warning_at
 
 if TYPE_CHECKING:
     from ....config.loading.error_locator import Problem
 
-TIMEOUT_SECONDS = 10.0
+BATCH_SIZE = 100
+"""The resources per call of a validator. If the time runs out, the results of the earlier calls remain."""
 
 
 class Candidate(NamedTuple):
@@ -30,15 +36,36 @@ class Candidate(NamedTuple):
 
 
 async def run_validator(
-    bus: Client, description: ClassDescription, declarations: Mapping[str, Declaration]
+    bus: Client, description: ClassDescription, declarations: Mapping[str, Declaration], node: int, deadline: float
 ) -> list[Problem]:
-    """Return what a class's validator finds. A controller that does not respond rejects nothing yet."""
-    with suppress(CoveyError):
-        candidates = await asyncio.to_thread(list_candidates, description, declarations)
-        controller = call_controller(bus, service=f"controller.{description.controller}", timeout=TIMEOUT_SECONDS)
-        messages = await controller.validate(cls=description.name, items=[each.resource for each in candidates])
-        return as_problems(candidates, messages, declarations)
-    return []
+    """Return what a class's validator on a node finds until the loop's time `deadline`, and what it has not checked."""
+    candidates = await asyncio.to_thread(list_candidates, description, declarations)
+    messages: list[str] = []
+    unchecked = []
+    try:
+        while batch := candidates[len(messages) : len(messages) + BATCH_SIZE]:
+            messages += await _validate_batch(bus, description, batch, node, deadline)
+    except CoveyError as error:
+        names = [candidate.name for candidate in candidates[len(messages) :]]
+        unchecked.append(warn_unchecked(description.name, names, error.message))
+    return as_problems(candidates[: len(messages)], messages, declarations) + unchecked
+
+
+async def _validate_batch(
+    bus: Client, description: ClassDescription, batch: Sequence[Candidate], node: int, deadline: float
+) -> list[str]:
+    """Return the validator's message for each candidate. Raises CoveyError."""
+    timeout = deadline - asyncio.get_running_loop().time()
+    if timeout <= 0:
+        raise Timeout(f"the validators of a file may take {VALIDATION_SECONDS:g} s in all")
+    controller = call_controller(bus, service=f"controller.{description.controller}", node=node, timeout=timeout)
+    return await controller.validate(cls=description.name, items=[each.resource for each in batch])
+
+
+def warn_unchecked(cls: str, names: Sequence[str], reason: str) -> Problem:
+    """Return the warning that a validator has not checked some declarations. It is placed at the first."""
+    listed = format_some(list(dict.fromkeys(names)))
+    return warning_at((names[0], "class"), f"the controller of {cls} has not checked {listed}: {reason}")
 
 
 def list_candidates(description: ClassDescription, declarations: Mapping[str, Declaration]) -> list[Candidate]:
