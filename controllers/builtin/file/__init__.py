@@ -36,6 +36,7 @@ from ...schema.content import (
 from .changes import Changer, find_id
 from .diff import format_diff
 from .location import Signature, Snapshot, locate, read_signature
+from .siblings import SiblingChecks
 from .spec import BODY_ATTRIBUTES, Spec, parse_spec
 from .store import Store
 from .templates import Rendering, Templates
@@ -68,6 +69,14 @@ class _Entry:
     signature: Signature | None = None
     reported: dict[str, Any] | None = None
 
+    @property
+    def differs(self) -> bool:
+        """Whether the path is declared, and was last reported otherwise."""
+        if not self.declared or self.spec is None:
+            return False
+        wanted = {name: value for name, value in self.spec.values.items() if name != "Path"}
+        return self.reported is None or any(self.reported.get(name) != value for name, value in wanted.items())
+
 
 class File(Controller, Restorable, Previewable):
     """Files, directories and links, as declared in the cluster file."""
@@ -78,6 +87,7 @@ class File(Controller, Restorable, Previewable):
         self._state = Path(self.node.state).resolve()
         self._store = Store(self._state / "files")
         self._changer = Changer(self.node, self._store)
+        self._siblings = SiblingChecks(self._changer.passes)
         self._templates = Templates(self.node)
         self._change_lock = threading.Lock()
         self._lock = threading.Lock()  # Guards the templates and what follows. It is never held during a change.
@@ -134,6 +144,10 @@ class File(Controller, Restorable, Previewable):
                     reporter.found(_found(path, reported))
                 else:
                     reporter.gone("File", {"Path": path})
+            # A series can also end without a write, as when a rejected declaration is taken back.
+            may_end_series = self._siblings.is_in_series and not self._changing_path
+            if may_end_series and not any(entry.differs for entry in self._entries.values()):
+                self._siblings.end_series()
 
     @validator
     def check_declarations(self, resources: list[Resource]) -> list[str]:
@@ -244,11 +258,28 @@ class File(Controller, Restorable, Previewable):
                 if not (writes_body or is_new or was_absent or os.path.lexists(path)):
                     raise Failed(f"{path} no longer exists")
                 data = self._wanted_data(spec) if writes_body else None
-                self._changer.write(spec, data, _parse_found_id(resource.attributes))
+                self._write(spec, data, _parse_found_id(resource.attributes))
             # The change has succeeded, so its values are reported. The next sweep finds an edit that came after it.
             with self._lock:
                 entry.reported = (self._describe(path, entry) or {}) | values
                 return entry.reported
+
+    def _write(self, spec: Spec, data: bytes | None, reported_id: str) -> None:
+        """Make a path match, unless that breaks the `Validate` of another file. The caller has the change lock."""
+        with self._lock:
+            others = [each for path, each in self._entries.items() if each.declared and path != spec.path]
+            declared = [each.spec for each in others if each.spec]
+            has_commands = any(each.in_place_command for each in declared)
+            differing = [each.spec for each in others if has_commands and each.spec and each.differs]
+        commands = self._siblings.commands_for(spec, declared, differing) if has_commands else []
+        try:
+            self._changer.write(spec, data, reported_id, commands)
+        except Failed:
+            if commands:
+                self._siblings.note_rejected(spec.path)
+            raise
+        if not differing:
+            self._siblings.end_series()
 
     @contextmanager
     def _changing(self, path: str) -> Iterator[_Entry]:

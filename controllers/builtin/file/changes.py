@@ -8,18 +8,21 @@ import os
 import pwd
 import shutil
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from ....errors import CoveyError, ResourceStays
 from ...api.base import Failed, Node
 from .location import Location, Snapshot, locate
-from .spec import PATH_PLACEHOLDER, Spec
+from .spec import PATH_PLACEHOLDER, Command, Spec
 from .store import Store
+
+if TYPE_CHECKING:
+    from ...commands.subprocesses import CommandResult
 
 log = logging.getLogger(__name__)
 
@@ -67,8 +70,11 @@ class Changer:
         except (OSError, Failed) as error:
             log.error("cannot finish an interrupted change of a file: %s", error)
 
-    def write(self, spec: Spec, data: bytes | None, reported_id: str = "") -> None:
-        """Make a path match. Without `data`, an existing content or target stays."""
+    def write(self, spec: Spec, data: bytes | None, reported_id: str = "", siblings: Sequence[Command] = ()) -> None:
+        """Make a path match. Without `data`, an existing content or target stays.
+
+        `siblings` are the `Validate` commands of other files, which must accept the result too.
+        """
         with self._changing(spec.path) as location:
             old = location.read(with_content=data is not None)
             if old is not None and (data is None or (old.kind, old.data) == (spec.kind, data)):
@@ -77,16 +83,24 @@ class Changer:
                 if _with_permissions(old, spec.permissions(old.mode)) != old:
                     self._store.record_permissions(spec.path, old)
                 _change_permissions(spec.path, location, old, spec.permissions(old.mode))
+                self._validate_siblings(spec, siblings)
                 return
             new = _build_replacement(spec, old, data)
             if spec.validates_copy:
                 self._validate_copy(spec, new)
             new_id = self._store.identify(spec.path, new.kind, new.data)
             self._record_replacement(spec.path, old, new_id, reported_id)
-            if spec.validate and not spec.validates_copy:
-                self._replace_and_validate(spec, location, old, new)
+            if spec.in_place_command or siblings:
+                self._replace_and_validate(spec, location, old, new, siblings)
             else:
                 location.replace(new)
+
+    def passes(self, command: Command) -> bool:
+        """Return whether a `Validate` command accepts the files as they are."""
+        try:
+            return self._run(command).code == 0
+        except Failed:
+            return False
 
     def restore(self, path: str, content_id: str, permissions: Mapping[str, Any]) -> None:
         """Return to a content that was found earlier, or without an id to the last one. It is not validated again."""
@@ -178,12 +192,16 @@ class Changer:
             self._unfinished.reload = True
             self._store.dump(_OWED, self._unfinished)
 
-    def _replace_and_validate(self, spec: Spec, location: Location, old: Snapshot | None, new: Snapshot) -> None:
+    def _replace_and_validate(
+        self, spec: Spec, location: Location, old: Snapshot | None, new: Snapshot, siblings: Sequence[Command]
+    ) -> None:
         self._unfinished.undo[spec.path] = self._identify(spec.path, old), self._identify(spec.path, new)
         try:
             self._store.dump(_OWED, self._unfinished)
             location.replace(new)
-            self._validate(spec, spec.path)
+            if spec.in_place_command:
+                self._validate(spec, spec.path)
+            self._validate_siblings(spec, siblings)
         except BaseException:
             self._undo(spec.path, location)
             raise
@@ -213,10 +231,10 @@ class Changer:
             shutil.rmtree(directory, ignore_errors=True)
 
     def _validate(self, spec: Spec, path: str) -> None:
-        from ...commands.subprocesses import CommandResult, run_command
+        from ...commands.subprocesses import CommandResult
 
         command = [word.replace(PATH_PLACEHOLDER, path) for word in spec.validate]
-        result = run_command(command, env=self._environment(), timeout=COMMAND_TIMEOUT_SECONDS, max_output=1 << 20)
+        result = self._run(command)
         if result.code == 0:
             return
         output_file = self._store.copies_directory(spec.path) / "validate.log"
@@ -224,6 +242,22 @@ class Changer:
         shown = "" if spec.secret_files() else result.errors or result.output  # It may quote a part of a secret.
         reason = CommandResult(result.code, "", shown).reason
         raise Failed(f"{command[0]} rejected the new {spec.path}: {reason}", f"its output is in {output_file}")
+
+    def _validate_siblings(self, spec: Spec, commands: Sequence[Command]) -> None:
+        for command in commands:
+            result = self._run(command)
+            if result.code != 0:  # The output may quote a secret of any file, so only the node has it.
+                output_file = self._store.copies_directory(spec.path) / "validate.log"
+                self._store.write(output_file, (result.output + result.errors).encode(), sync=False)
+                raise Failed(
+                    f"{command[0]}, which validates another file, passed earlier but fails with the new {spec.path}",
+                    f"change files that are only valid together at once; its output is in {output_file}",
+                )
+
+    def _run(self, command: Sequence[str]) -> CommandResult:
+        from ...commands.subprocesses import run_command
+
+        return run_command(command, env=self._environment(), timeout=COMMAND_TIMEOUT_SECONDS, max_output=1 << 20)
 
     def _reload_units(self) -> None:
         if not self._unfinished.reload:

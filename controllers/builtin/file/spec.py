@@ -16,6 +16,8 @@ BODY_ATTRIBUTES = ("Content", "Template", "Target")
 
 PATH_PLACEHOLDER = "{path}"
 
+Command = tuple[str, ...]
+
 
 @dataclass(frozen=True)
 class Spec:
@@ -41,6 +43,11 @@ class Spec:
     def validates_copy(self) -> bool:
         """Whether that command takes a copy, instead of needing the file in place."""
         return any(PATH_PLACEHOLDER in word for word in self.validate)
+
+    @property
+    def in_place_command(self) -> Command:
+        """That command if it needs the file in place, and so may check other files too. Otherwise it is empty."""
+        return () if self.validates_copy else tuple(self.validate)
 
     def variables(self, read_secret: Callable[[str], object]) -> dict[str, Any]:
         """Return the template's variables, with `read_secret(PATH)` for each `{file: PATH}`."""

@@ -562,6 +562,54 @@ def test_a_value_that_ansible_would_render_gives_a_warning(host: Host, template:
     assert message.startswith("warning: Template: the variable a is not rendered") if warns else message == ""
 
 
+def test_a_key_that_does_not_fit_its_certificate_stays_out_until_the_certificate_changes(host: Host) -> None:
+    key, certificate, motd = (host.path.with_name(name) for name in ("key", "certificate", "motd"))
+    validate = ["cmp", str(key), str(certificate)]
+    host.apply(key, Content="1")
+    host.apply(certificate, Content="1", Validate=validate)
+    for _ in range(2):  # The second time, an unrelated file is about to change too.
+        with pytest.raises(covey.Failed, match="cmp, which validates another file"):
+            host.apply(key, Content="2")
+        assert key.read_text() == "1"
+        host.declare(motd, Content="hello")
+    host.apply(motd, Content="hello")
+    host.declare(certificate, Content="2", Validate=validate)
+    host.apply(key, Content="2")
+    host.apply(certificate, Content="2", Validate=validate)
+
+
+def test_a_command_that_fails_already_does_not_block_other_files(host: Host) -> None:
+    flag = host.path.with_name("flag")
+    flag.touch()
+    host.apply(Content="site", Validate=["test", "-e", str(flag)])
+    flag.unlink()
+    host.apply(host.path.with_name("motd"), Content="hello")
+
+
+def test_one_file_with_a_key_and_its_certificate_changes_only_when_both_fit(host: Host) -> None:
+    secrets = {name: host.path.parent.parent / name for name in ("key", "certificate")}
+    values = {
+        "Template": "{{ key }}\n{{ certificate }}\n",
+        "Variables": {name: {"file": str(path)} for name, path in secrets.items()},
+        "Validate": ["sh", "-c", f"test $(uniq {host.path} | wc -l) = 1"],
+    }
+
+    def renew(name: str, text: str) -> None:
+        covey.write_atomic(secrets[name], text.encode(), mode=0o600)
+        host.restart()
+
+    renew("key", "1")
+    renew("certificate", "1")
+    host.apply(**values)
+    renew("key", "2")
+    with pytest.raises(covey.Failed, match="rejected"):
+        host.apply(**values)
+    assert host.path.read_text() == "1\n1\n"
+    renew("certificate", "2")
+    host.apply(**values)
+    assert host.path.read_text() == "2\n2\n"
+
+
 def test_a_set_difference_is_sorted_and_a_target_may_look_like_a_token(host: Host) -> None:
     names = dict.fromkeys("hgfedcba")
     host.apply(
