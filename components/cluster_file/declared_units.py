@@ -17,13 +17,15 @@ from ..sections.service import read_stored, revision_of
 
 DEFAULT_UNIT = "covey.service"
 
+INTERRUPTING_ACTIONS = ("Restart", "Stop")
+
 
 async def check_declared_units(bus: Client, file: ClusterFile, plan: Plan) -> list[Finding]:
     """Return the errors in the plan of a whole file. Each node checks the aliases, which only it knows."""
     from ...config.cluster_file import Sections
 
     declared, defined = _written(plan, PREFIX), _written(plan, DEFINITIONS_PREFIX)
-    if not any(_declared_units(declared)) and not any(_failover_units(defined)):
+    if not (any(_declared_units(declared)) or any(_failover_units(defined)) or any(_own_unit_actions(declared))):
         return []
     services = await read_planned(bus, plan, DEFINITIONS_PREFIX, GUARDS + "failover")
     problems = find_unit_problems(await read_planned(bus, plan, PREFIX, GUARD_KEY), services, declared, defined)
@@ -48,7 +50,22 @@ def find_unit_problems(
             message = f"the failover service {service} starts and stops {unit}, and so does {SECTION}/{name}"
             hint = "declare only `StartAtBoot: false` for that unit, or remove the declaration with --prune"
             problems.append(Problem(path, "cluster.in_use", message, hint, at_key=True))
+    for name, index, unit in _own_unit_actions({name: declarations[name] for name in declared}):
+        message = f"{unit} runs covey itself, so `on_change` cannot restart or stop it"
+        hint = "covey would run the unfinished action again at each start; use `Reload`, or `covey node restart`"
+        problems.append(Problem((SECTION, name, "on_change", index), "cluster.refused", message, hint))
     return problems
+
+
+def _own_unit_actions(declarations: Mapping[str, Any]) -> Iterator[tuple[str, int, str]]:
+    """Yield the declaration's name, the position and the unit of each action in `on_change` that would end covey."""
+    for name, entry in declarations.items():
+        for index, trigger in enumerate(entry.get("on_change") or ()):
+            if trigger["class"] != UNIT_CLASS or trigger["action"] not in INTERRUPTING_ACTIONS:
+                continue
+            unit = to_key_text(UNIT_CLASS, trigger.get("key", "")).removeprefix("Name=")
+            if unit in (DEFAULT_UNIT, _own_unit()):
+                yield name, index, unit
 
 
 def _written(plan: Plan, prefix: str) -> dict[str, Any]:

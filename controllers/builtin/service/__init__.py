@@ -255,6 +255,8 @@ class Service(Controller, Previewable):
     def stop(self, resource: Resource) -> None:
         """Stop the unit and the services that it consists of, and verify that they have stopped."""
         with self._acting("Stop", resource) as (systemctl, name):
+            if name in self._declared:  # The action may come from `on_change`.
+                _refuse_ending_covey(systemctl, name, "stopping")
             self._failed_after_change.discard(name)
             systemctl.run("stop", "--no-block", "--", name)
             if not name.endswith(".service"):
@@ -293,6 +295,8 @@ class Service(Controller, Previewable):
         verb = action_name.lower()
         with self._acting(action_name, resource) as (systemctl, name):
             if not follows_change:
+                if verb == "restart" and name in self._declared:  # `on_change` may have set UnlessStopped to false.
+                    _refuse_ending_covey(systemctl, name, "restarting")
                 systemctl.run(verb, "--", name)
                 return
             unit = systemctl.show_one(name)
@@ -302,6 +306,8 @@ class Service(Controller, Previewable):
                 verb = "restart"
             elif unit["ActiveState"] == "inactive" or (verb == "reload" and unit.is_stopped):
                 return
+            if verb == "restart":
+                _refuse_ending_covey(systemctl, name, "restarting")
             self._failed_after_change.add(name)
             changes.run_and_settle(systemctl, unit, verb)
             self._failed_after_change.discard(name)
@@ -391,6 +397,22 @@ class Service(Controller, Previewable):
         from ...commands import subprocesses
 
         return Systemctl(subprocesses.environment(self.node), self.options.max_output, timeout)
+
+
+def _refuse_ending_covey(systemctl: Systemctl, name: str, doing: str) -> None:
+    """Raise Failed if stopping or restarting a unit would end covey, directly or through units that depend on it.
+
+    covey would never learn the result of such an action of `on_change`, and would run it again at each start.
+    """
+    own_unit = cgroups.find_own_unit()
+    seen: set[str] = set()
+    affected = {name}
+    while own_unit and affected:
+        seen |= affected
+        units = systemctl.show(affected).values()
+        if any(unit.name == own_unit for unit in units):
+            raise Failed(f"{doing} {name} would end covey itself", "use `covey node restart`, or systemctl")
+        affected = {each for unit in units for each in unit.unit_names("ConsistsOf", "RequiredBy", "BoundBy")} - seen
 
 
 def _action_seconds(members: Sequence[Unit]) -> dict[str, float]:

@@ -235,6 +235,18 @@ def test_set_does_not_stop_the_unit_of_covey(monkeypatch: pytest.MonkeyPatch) ->
         create_controller(Service).set(Resource("Service", {"Name": "a.service"}, "x"), {"ShouldRun": False})
 
 
+@pytest.mark.parametrize("name", ["own.service", "alias.service", "base.service"])
+def test_on_change_does_not_restart_a_unit_that_takes_covey_with_it(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    blocks = ["Id=own.service", "Id=middle.service\nBoundBy=own.service", "Id=base.service\nRequiredBy=middle.service"]
+    units = parse_units("\n\n".join(f"{block}\nLoadState=loaded\nActiveState=active" for block in blocks))
+    units["alias.service"] = units["own.service"]
+    monkeypatch.setattr(Systemctl, "show", lambda _, names: {each: units[each] for each in names})
+    monkeypatch.setattr(Systemctl, "run", Mock(side_effect=AssertionError("nothing may be run")))
+    monkeypatch.setattr(cgroups, "find_own_unit", lambda: "own.service")
+    with pytest.raises(Failed, match="would end covey itself"):
+        create_controller(Service).restart(Resource("Service", {"Name": name}, "x"), UnlessStopped=True)
+
+
 def test_a_declaration_names_one_unit_and_changes_none_of_the_settings_that_failover_compares() -> None:
     (description,) = bind("service", Service).classes
     assert checked_definition(description, {"Name": "getty@tty1"})[0] == {"Name": "getty@tty1.service"}

@@ -72,6 +72,17 @@ async def test_the_unit_of_covey_cannot_be_declared_stopped(monkeypatch: pytest.
     assert not await errors(monkeypatch, {}, Plan(put=declaration(Name=name, ShouldRun=True)))
 
 
+@pytest.mark.parametrize("key", ["covey", "Name=covey.service", "cluster"])
+@pytest.mark.parametrize(("action", "count"), [("Restart", 1), ("Stop", 1), ("Reload", 0)])
+async def test_on_change_cannot_end_the_unit_of_covey(
+    monkeypatch: pytest.MonkeyPatch, key: str, action: str, count: int
+) -> None:
+    monkeypatch.setattr(declared_units, "_own_unit", lambda: "cluster.service")
+    entry = {"class": "File", "values": {}, "on_change": [{"class": "Service", "key": key, "action": action}]}
+    messages = await errors(monkeypatch, {}, Plan(put={"/declared/web": entry}))
+    assert ["runs covey itself" in message for message in messages] == [True] * count
+
+
 def test_a_manual_set_that_starts_or_stops_a_managed_unit_is_refused_on_the_owner_too() -> None:
     change = ChangeRequest("set", "Service", "id", {"ShouldRun": "false"})
     assert needs_check(change)
