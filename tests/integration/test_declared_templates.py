@@ -4,6 +4,8 @@ import pytest
 import yaml
 from covey.bus.messages import Role
 from covey.components.declared.apply.section import DeclarationSection
+from covey.controllers.builtin.file import changes
+from covey.controllers.commands import systemctl
 from covey.testing import clock, cluster
 from msgspec.structs import replace
 
@@ -56,3 +58,31 @@ def test_a_reordering_is_planned_applied_dumped_and_rolled_back(cluster, tmp_pat
     other.call("resources", "declared", fresh=True)
     (row,) = apply("ssh: yes, all: 'no'", plan=True)["node_changes"]
     assert (row["nodes"], "diffs" in row) == (["n2"], False)
+
+
+def test_a_plan_warns_of_what_a_host_lacks_and_of_removing_a_running_unit(cluster, tmp_path, monkeypatch):
+    unit = tmp_path / "shop.service"
+    unit.write_text("[Unit]")
+    shown = f"Id=shop.service\nActiveState=active\nFragmentPath={unit}\n"
+    monkeypatch.setattr(changes, "SYSTEMD_MARKER", tmp_path)
+    monkeypatch.setattr(changes, "UNIT_DIRECTORIES", (f"{tmp_path}/",))
+    monkeypatch.setattr(systemctl, "run_systemctl", lambda *_, **__: shown)
+    (node,) = cluster(1, controllers={"file": {}})
+
+    def apply(all_values, **options):
+        resources = {name: {"class": "File", "values": values} for name, values in all_values.items()}
+        result = node.call("dcm", "cluster_apply", text=yaml.safe_dump({"covey": 1, "resources": resources}), **options)
+        node.clock.advance("2s")
+        return result["warnings"]
+
+    orphan = {"Path": f"{tmp_path}/a/b", "Template": "text"}
+    (warning,) = apply({"b": orphan}, plan=True)
+    assert warning.startswith(f"on n1, resources/b: the directory {tmp_path}/a does not exist")
+    assert apply({"b": orphan, "a": {"Path": f"{tmp_path}/a", "Type": "directory"}}, plan=True) == []
+    (warning,) = apply({"c": {"Path": f"{tmp_path}/c", "Owner": "nobody-at-all"}}, plan=True)
+    assert "has no user 'nobody-at-all'" in warning
+    (warning,) = apply({"unit": {"Path": str(unit), "Type": "absent"}}, plan=True)
+    assert "is the unit file of shop.service, which is running" in warning
+    apply({"unit": {"Path": str(unit), "Content": "[Unit]"}})
+    assert apply({}, plan=True, prune=True) == []
+    assert apply({}, plan=True, prune=True, undefine=[("File", str(unit), "n1")]) == [warning]

@@ -25,6 +25,7 @@ from ..model.declaration import FILE_CLASS, SECTION, Declaration
 from ..store.content_store import ContentStore
 from .parsing import as_declarations
 from .removal_plan import Classes, declared_resources
+from .review import MAX_WARNINGS
 
 PREVIEW_TIMEOUT_SECONDS = 10.0
 """How long a node may take to tell what it would change."""
@@ -78,9 +79,8 @@ class NodePreview:
         rows_by_node = dict(zip(nodes, await asyncio.gather(*requests), strict=True))
         for node, rows in rows_by_node.items():
             self._warn_about_failed_definitions(node, rows)
-        for warning, names in sorted(self._nodes_by_warning.items()):
-            listed = format_some([node for node in nodes if node in names])
-            self.warnings.append(f"on {listed}, {warning}")
+            self._collect_controller_warnings(node, rows)
+        self._add_shared_warnings(list(nodes))
         merged = _merge_rows(rows_by_node)
         if self._file.is_rollback:
             self._warn_about_adopted_files(merged)
@@ -175,6 +175,23 @@ class NodePreview:
     def _warn(self, node: str, warning: str) -> None:
         self._nodes_by_warning.setdefault(warning, set()).add(node)
 
+    def _collect_controller_warnings(self, node: str, rows: Sequence[DeclaredChange]) -> None:
+        """Note the warnings of a node's controllers. Those of a release are about a removal, if there is one."""
+        for row in rows:
+            if row.action == "release" and (row.cls, row.key, node) not in self._file.undefine:
+                continue
+            for warning in row.warnings or ():
+                self._warn(node, f"resources/{row.name}: {warning}")
+
+    def _add_shared_warnings(self, nodes: Sequence[str]) -> None:
+        """Add each warning of the nodes to `warnings` once, with the names of those that have it."""
+        warnings = sorted(self._nodes_by_warning)
+        for warning in warnings[:MAX_WARNINGS]:
+            listed = format_some([node for node in nodes if node in self._nodes_by_warning[warning]])
+            self.warnings.append(f"on {listed}, {warning}")
+        if len(warnings) > MAX_WARNINGS:
+            self.warnings.append(f"the nodes have {len(warnings) - MAX_WARNINGS} more warnings")
+
     def _warn_about_failed_definitions(self, node: str, rows: Sequence[DeclaredChange]) -> None:
         """Warn about each resource that a failed change has defined, and that the apply leaves behind."""
         for row in rows:
@@ -228,5 +245,5 @@ def _with_diff(row: DeclaredChange, rendered: DeclaredChange | None) -> Declared
     if rendered is None or row.action == "release":
         return row
     if row.action == "unknown":  # The node did not have the template yet.
-        return rendered
+        return replace(rendered, warnings=row.warnings)
     return replace(row, note=rendered.note or row.note, diffs=rendered.diffs)

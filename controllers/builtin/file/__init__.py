@@ -35,6 +35,7 @@ from ...schema.content import (
 )
 from .changes import Changer, find_id
 from .diff import format_diff
+from .host_checks import find_change_warnings, find_removal_warnings
 from .location import Signature, Snapshot, locate, read_signature
 from .siblings import SiblingChecks
 from .spec import BODY_ATTRIBUTES, Spec, parse_spec
@@ -169,7 +170,11 @@ class File(Controller, Restorable, Previewable):
         if proposal.wants_diffs and spec.body == "Template":
             lines = self.diff(resource)["Diff"].removesuffix("\n").split("\n")
             diffs["Template"] = lines[2:] or lines  # The first two name the file, unless there is only a note.
-        return Preview(attributes=attributes, diffs=diffs)
+        if proposal.wants_attributes or proposal.wants_diffs:
+            return Preview(attributes=attributes, diffs=diffs)
+        if proposal.is_removal or spec.kind == "absent":
+            return Preview(warnings=list(find_removal_warnings(spec.path, self._changer.environment())))
+        return Preview(warnings=list(find_change_warnings(spec, proposal.declared)))
 
     def _preview_attributes(self, spec: Spec) -> dict[str, Any] | None:
         rendering = None

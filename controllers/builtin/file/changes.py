@@ -174,7 +174,7 @@ class Changer:
             with suppress(OSError, CoveyError):  # A failed reload is retried, and must not hide the first error.
                 self._reload_units()
             raise
-        if _is_unit(path):
+        if is_unit(path):
             self._reload_units()
 
     def _identify(self, path: str, found: Snapshot | None) -> str:
@@ -188,7 +188,7 @@ class Changer:
         self._owe_reload(path)
 
     def _owe_reload(self, path: str) -> None:
-        if _is_unit(path) and SYSTEMD_MARKER.is_dir():
+        if is_unit(path) and SYSTEMD_MARKER.is_dir():
             self._unfinished.reload = True
             self._store.dump(_OWED, self._unfinished)
 
@@ -257,19 +257,20 @@ class Changer:
     def _run(self, command: Sequence[str]) -> CommandResult:
         from ...commands.subprocesses import run_command
 
-        return run_command(command, env=self._environment(), timeout=COMMAND_TIMEOUT_SECONDS, max_output=1 << 20)
+        return run_command(command, env=self.environment(), timeout=COMMAND_TIMEOUT_SECONDS, max_output=1 << 20)
 
     def _reload_units(self) -> None:
         if not self._unfinished.reload:
             return
         from ...commands.systemctl import run_systemctl
 
-        run_systemctl("daemon-reload", env=self._environment(), timeout=COMMAND_TIMEOUT_SECONDS)
+        run_systemctl("daemon-reload", env=self.environment(), timeout=COMMAND_TIMEOUT_SECONDS)
         self._unfinished.reload = False
         with suppress(OSError):  # At worst, the next start reloads once more.
             self._store.dump(_OWED, self._unfinished)
 
-    def _environment(self) -> dict[str, str]:
+    def environment(self) -> dict[str, str]:
+        """Return the environment of the commands that the controller runs."""
         inherited = {name: os.environ[name] for name in ("PATH", "HOME", "TMPDIR") if name in os.environ}
         return inherited | {"LC_ALL": "C.UTF-8", "COVEY_STATE": self._node.state, "COVEY_NODE_NAME": self._node.name}
 
@@ -284,7 +285,8 @@ def find_id(attribute: str, name: str) -> int:
         raise Failed(f"{attribute}: this host has no {'user' if attribute == 'Owner' else 'group'} {name!r}") from None
 
 
-def _is_unit(path: str) -> bool:
+def is_unit(path: str) -> bool:
+    """Return whether a path is in one of systemd's directories of units."""
     return f"{os.path.realpath(path.rpartition('/')[0] or '/')}/".startswith(UNIT_DIRECTORIES)
 
 
