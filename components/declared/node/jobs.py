@@ -26,6 +26,9 @@ CHECK_PASSES = 2
 CHECK_FAILURES = 4
 """The failures after which a change is given up."""
 
+MAX_UNFINISHED_RUNS = 3
+"""A job is run again after a restart. One that restarts covey or the host would do so for ever, so it fails instead."""
+
 MAX_RUNNING_ACTIONS = 16
 MAX_RUNNING_CHECKS = 4
 
@@ -40,6 +43,11 @@ class Job(NamedTuple):
     command: tuple[str, ...]
     timeout: float
     records: list[tuple[Record, Attempts]]
+
+    @property
+    def text(self) -> str:
+        """Identifies the action or the check."""
+        return str(self.trigger) if self.trigger else " ".join(self.command)
 
     @property
     def current(self) -> list[Record]:
@@ -82,7 +90,14 @@ class JobScheduler:
                 next_at = now
             else:
                 ready.append(record)
-        return self._start(now, ready, waiting), next_at
+        started = []
+        for job in self._start(now, ready, waiting):
+            if _count_run(job):
+                started.append(job)
+            else:
+                self._refuse(now, job)
+                next_at = now
+        return started, next_at
 
     def _changing_names(self) -> set[str]:
         """Return the declarations whose resources are about to be changed, or to have a change undone."""
@@ -172,6 +187,15 @@ class JobScheduler:
 
     def finish(self, now: float, job: Job, error: str) -> None:
         """Note the result of a job. `error` is empty after a success."""
+        _forget_runs(job)
+        self._end(now, job, error)
+
+    def _refuse(self, now: float, job: Job) -> None:
+        """Fail a job without running it. Its count stays, so each retry is refused until the resource changes again."""
+        self._end(now, job, f"covey has ended {MAX_UNFINISHED_RUNS} times while it ran, so it is not run again")
+
+    def _end(self, now: float, job: Job, error: str) -> None:
+        """Take the records of a job to their next step, or note its error."""
         self._running = [each for each in self._running if each is not job]
         current = set(map(id, job.current))
         for declared, _, record in self._workload.active():
@@ -186,9 +210,25 @@ class JobScheduler:
 
     def postpone(self, now: float, job: Job) -> None:
         """Try an action again shortly, because its controller is starting or stopping."""
+        _forget_runs(job)
         self._running = [each for each in self._running if each is not job]
         for record in job.current:
             record.attempts.retry_at = now + CHECK_INTERVAL_SECONDS
+
+
+def _count_run(job: Job) -> bool:
+    """Note in the journal that a job is about to run, unless it has too often had no result. Return whether it may."""
+    if all(record.unfinished_jobs.get(job.text, 0) >= MAX_UNFINISHED_RUNS for record in job.current):
+        return False
+    for record in job.current:
+        record.unfinished_jobs = record.unfinished_jobs | {job.text: record.unfinished_jobs.get(job.text, 0) + 1}
+    return True
+
+
+def _forget_runs(job: Job) -> None:
+    """Note that covey has outlived a job."""
+    for record, _ in job.records:
+        record.unfinished_jobs = {text: count for text, count in record.unfinished_jobs.items() if text != job.text}
 
 
 def _needs_job(record: Record) -> bool:

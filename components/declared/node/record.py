@@ -15,6 +15,7 @@ from . import transitions
 from .states import Change, GivenUp, SetBack, Settled, State, Undefine, Undo, Undoing
 from .transitions import (
     ChangeAbandoned,
+    ChangeBegun,
     ChangeFailed,
     ChangeWithdrawn,
     Closed,
@@ -68,6 +69,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """The version of the tombstone that has been carried out."""
     note: str = ""
     """Why that tombstone has left the resource in place."""
+    unfinished_jobs: dict[str, int] = {}
+    """How often in a row each action or check of the present change was started without a result, by its text."""
 
     @cached_property
     def attempts(self) -> Attempts:
@@ -77,6 +80,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     def handle(self, now: float, event: Event) -> None:
         """Move on to the state that follows an event, and update what depends on that."""
         self.state = transitions.transition(self.state, event)
+        if isinstance(event, ChangeBegun | Closed):
+            self.unfinished_jobs = {}
         match event:
             case Opened() | ResourceChanged() | ChangeAbandoned() | ChangeFailed():
                 self.attempts = Attempts(now)

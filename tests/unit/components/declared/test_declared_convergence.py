@@ -227,6 +227,28 @@ def test_going_back_after_a_crash_restores_what_only_the_newer_version_had(text:
         assert (host.live, host.resources["site"], host.items()) == ("old", {"Text": "old", "Mode": "644"}, {}), point
 
 
+@pytest.mark.parametrize("rollout", [None, POLICY])
+@pytest.mark.parametrize("turn", ["", "t1"])
+def test_an_action_that_ends_covey_is_given_up_and_a_correction_still_applies(
+    monkeypatch: pytest.MonkeyPatch, rollout: RolloutPolicy | None, turn: str
+) -> None:
+    host, crashes = serving(), []
+
+    def end_covey(job: Job) -> str:
+        crashes.append(job.text)
+        raise Crash
+
+    with monkeypatch.context() as patch:
+        patch.setattr(host, "perform", end_covey)
+        host.assign(site("new", rollout=rollout), turn)
+        host.run(120)
+    assert crashes == [str(RELOAD)] * 3
+    assert "covey has ended 3 times while it ran" in host.items()["site"]
+    host.assign(site("newer", rollout=rollout), "t2")
+    host.run(20)
+    assert (host.live, host.items()) == ("newer", {})
+
+
 def test_a_failure_is_held_until_the_found_values_change_or_a_turn_comes() -> None:
     host = serving()
     host.assign(site("broken"))
@@ -369,7 +391,7 @@ def test_many_changes_share_one_action_and_a_few_writes() -> None:
     host.assign({name: each for file in files for name, each in file.items()}, "t1")
     host.run(4)
     assert (host.log[100:], host.outcomes) == (["Reload", "check", "check"], [Outcome()])
-    assert host.writes <= 5
+    assert host.writes <= 8  # Three of them count the runs of the action and the check.
 
 
 @pytest.mark.parametrize(("discoveries", "failed"), [(4, ""), (2, "c")])
