@@ -254,7 +254,7 @@ def test_a_renamed_node_follows_the_declarations_for_its_new_name(node: HostedNo
         node.call("dcm", "node_modify", number=1, name="alpha")
     node.call("dcm", "node_modify", number=1, name="alpha", force=True)
     assert node_changes(apply(node, account("bob", entry={"nodes": ["alpha"]}))) == ["define bob alpha"]
-    assert (world.calls, states(node)) == (["n1 define ann", "n1 define bob"], {"ann": "invalid"})
+    assert (world.calls, states(node)) == (["n1 define ann", "n1 define bob"], {})
 
 
 def test_many_changes_do_not_keep_a_discovery_repeating(node: HostedNode, world: Any) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 from support.nodes.debian_cluster import (
@@ -122,3 +124,69 @@ def test_the_upstreams_follow_a_stopped_node_which_then_catches_up(hosts: Hosts,
     wait_for_cluster(first)
     wait_for_no_drift(first)
     assert [finding for finding in query(first, "doctor") if finding["severity"] == "error"] == []
+
+
+def apply_resources(host: DebianHost, resources: dict[str, Any], options: str = "--wait") -> tuple[int, str]:
+    (host.files / "root/more.yaml").write_text(json.dumps({"covey": 1, "resources": resources}))
+    return host.attempt(f"covey cluster apply more.yaml {options}")
+
+
+@pytest.mark.parametrize("is_one_file", [True, False])
+def test_a_key_that_is_renewed_before_its_certificate_breaks_no_host(hosts: Hosts, is_one_file: bool) -> None:
+    name, port = ("joined", 8443) if is_one_file else ("split", 8444)
+    request = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:prime256v1"
+    on_all(hosts, f"for n in old new; do {request} -subj /CN=$n -keyout /root/$n.key -out /root/$n.crt; done")
+
+    def renew(part: str, age: str) -> None:
+        on_all(hosts, f"install -m 600 /root/{age}.{part} /etc/covey/{name}.{part}")
+
+    def from_secrets(suffix: str, *parts: str) -> dict[str, Any]:
+        variables = {part: {"file": f"/etc/covey/{name}.{part}"} for part in parts}
+        template = "".join(f"{{{{ {part} }}}}\n" for part in parts)
+        values = {"Path": f"/etc/nginx/{name}.{suffix}", "Template": template, "Variables": variables}
+        return {"class": "File", "values": values}
+
+    def serve(subject: str) -> bool:
+        return all(f"CN={subject}" in each for each in on_all(hosts, f"curl -kv https://localhost:{port}/ 2>&1; true"))
+
+    renew("key", "old")
+    renew("crt", "old")
+    reload = {"on_change": [{"class": "Service", "key": "nginx", "action": "Reload"}]}
+    if is_one_file:
+        resources = {f"{name}-crt": from_secrets("crt", "crt", "key") | reload}
+    else:
+        resources = {f"{name}-key": from_secrets("key", "key")}
+        resources[f"{name}-crt"] = from_secrets("crt", "crt") | reload | {"after": [f"{name}-key"]}
+    resources[f"{name}-crt"]["values"]["Validate"] = ["nginx", "-t"]
+    paths = f"ssl_certificate {name}.crt; ssl_certificate_key {name}.{'crt' if is_one_file else 'key'};"
+    site = {"Path": f"/etc/nginx/sites-enabled/{name}", "Content": f"server {{ listen {port} ssl; {paths} }}"}
+    resources[name] = {"class": "File", "values": site, "after": [f"{name}-crt"]} | reload
+    code, output = apply_resources(hosts[0], resources)
+    assert code == 0, output
+    wait_for(lambda: serve("old"), "the first certificate")
+
+    renew("key", "new")
+    wait_for(lambda: hosts[0].attempt("covey cluster drift")[1].count("set failed: nginx") == 3, "the drift")
+    # Each retry has the rejected file in place for a moment.
+    wait_for(lambda: all(host.attempt("nginx -t")[0] == 0 for host in hosts), "a valid configuration")
+    assert serve("old")
+    renew("crt", "new")
+    wait_for(lambda: serve("new"), "the renewed certificate")
+    wait_for_no_drift(hosts[0])
+
+
+def test_a_plan_warns_before_the_unit_file_of_a_running_service_is_removed(hosts: Hosts) -> None:
+    absent = {"class": "File", "values": {"Path": "/etc/systemd/system/nginx.service", "Type": "absent"}}
+    assert "is the unit file of nginx.service" in apply_resources(hosts[0], {"unit": absent}, "--plan")[1]
+
+
+def test_on_change_restarts_covey_neither_by_its_name_nor_by_an_alias(hosts: Hosts) -> None:
+    on_all(hosts, "ln -s $(systemctl show -P FragmentPath covey) /etc/systemd/system/bus.service")
+    on_all(hosts, "systemctl daemon-reload")
+    pids = [main_pid(host, "covey") for host in hosts]
+    for unit, message in (("covey", "runs covey itself"), ("bus", "would end covey itself")):
+        entry = {"class": "File", "values": {"Path": "/etc/motd", "Content": unit}, "rollout": {}}
+        entry["on_change"] = [{"class": "Service", "key": unit, "action": "Restart"}]
+        code, output = apply_resources(hosts[0], {"motd": entry}, "--wait --yes")
+        assert code != 0 and message in output, output
+    assert [main_pid(host, "covey") for host in hosts] == pids

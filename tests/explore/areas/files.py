@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import json
 import math
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from ..host import BROKEN
 from ..sites import NODES
@@ -59,6 +61,26 @@ class Files(Area):
             await world.covey(line, node)
         if bundle.exists():
             world.check_for_secrets("bundle", gzip.decompress(bundle.read_bytes()).decode(errors="replace"))
+
+    @step("files", node=NODES, flaw=("directory", "owner", "restart"))
+    async def plan_flawed_file(self, node: str, flaw: str) -> None:
+        """A plan in which a node would write the file must warn of the flaw, or say that it could not check."""
+        world = self.world
+        entry: dict[str, Any] = {"class": "File", "nodes": [node], "values": {"Path": str(self._path(node, "flawed"))}}
+        if flaw == "directory":
+            entry["values"]["Path"] += "/file"
+        elif flaw == "owner":
+            entry["values"]["Owner"] = "nobody-at-all"
+        else:
+            entry["on_change"] = [{"class": "Service", "key": "covey", "action": "Restart"}]
+        (world.site.folder / "flawed.yaml").write_text(json.dumps({"covey": 1, "resources": {"flawed": entry}}))
+        outcome = await world.covey("cluster apply flawed.yaml --plan")
+        if outcome.code != 0:
+            return
+        is_written = any((row["name"], row["action"]) == ("flawed", "define") for row in outcome.data["node_changes"])
+        is_warned = any("resources/flawed" in warning for warning in outcome.warnings)
+        if flaw == "restart" or (is_written and not is_warned):
+            world.report("plan-hides-flaw", f"the plan accepts a file with a wrong {flaw} on {node}")
 
     async def _follow_pages(self) -> None:
         """`Validate` checks a copy, so the broken page is never in place. A host keeps a page that is declared."""
