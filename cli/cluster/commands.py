@@ -249,6 +249,7 @@ def offline(if_safe: bool, wait: bool | None) -> int:
     Prints each node's result. Exits with code 1 if the request or the stop of a service failed on any node. It is safe
     to repeat, on any node.
     """
+    from msgspec import UNSET
     from msgspec.structs import replace
 
     async def request(session: Session) -> list[NodeOutcome]:
@@ -256,6 +257,7 @@ def offline(if_safe: bool, wait: bool | None) -> int:
         async with guarding(session, if_safe, "services", numbers), session.allowing_for_stops(*numbers):
             results = await session.dcm().cluster_offline()
             session.warnings += [warning for result in results for warning in result.warnings or ()]
+            results = [replace(result, warnings=UNSET) for result in results]
             if should_wait(wait):
                 await _wait_for_own_state(session, "offline")
                 results[-1] = replace(results[-1], state="offline")

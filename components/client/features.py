@@ -56,6 +56,8 @@ async def require_feature(
             with suppress(CoveyError):
                 return await _query_node(bus, node["number"], feature, component)
         features = advertised.get(node["definition_id"])
+        if features is None or not _includes(features, feature):
+            features = await _query_in_other_cluster(bus, node["number"]) or features
         return None if features is None else _includes(features, feature)
 
     for node, is_qualified in zip(nodes, await asyncio.gather(*map(qualifies, nodes)), strict=True):
@@ -77,6 +79,16 @@ async def _query_node(bus: Client, node: int, feature: str, component: str) -> b
         with suppress(CoveyError):
             return not any(plugin.name == component and plugin.state != "blocked" for plugin in await dcm.plugins())
     return False
+
+
+async def _query_in_other_cluster(bus: Client, node: int) -> list[str]:
+    """Return the features of a node that is in another cluster, where it cannot advertise them, or else nothing."""
+    with suppress(CoveyError):
+        dcm = call_dcm(bus, timeout=QUERY_TIMEOUT_SECONDS)
+        if (await dcm.node_show(number=node)).other_cluster:
+            (place,) = await dcm.cluster_places(numbers=[node])
+            return place.features or []
+    return []
 
 
 def _includes(features: Collection[str], feature: str) -> bool:

@@ -245,12 +245,14 @@ class Whereabouts(Result, frozen=True):
     state: str
     server: bool
     move: MoveProgress
+    features: Maybe[list[str]] = msgspec.UNSET
 
 
 class NodePlacement(Result, frozen=True):
     """A node's current cluster (None: none or unknown) and its state there.
 
     `clusters` lists all its clusters, `server` marks a registry server, and `problem` is why it did not respond.
+    `features` are those of its components.
     """
 
     number: int
@@ -262,6 +264,7 @@ class NodePlacement(Result, frozen=True):
     problem: str = ""
     cluster_id: str | None = None
     move: MoveProgress | None = None
+    features: Maybe[list[str]] = msgspec.UNSET
 
 
 # --- clusters ---------------------------------------------------------------------------------------------------

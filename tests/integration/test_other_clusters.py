@@ -59,6 +59,8 @@ def test_a_node_is_known_to_be_in_another_cluster_from_the_define_onwards(cluste
     first.clock.advance("100s")
     assert_nothing_is_missed(first)
     assert_nothing_is_missed(founder)
+    # A silence needs a feature on all nodes, and n3 has never advertised any in this cluster.
+    assert founder.call("resources", "condition_silence", seconds=1, reason="test", name="node-down")
 
     move(visitor, "night")
     assert (other_clusters(first), other_clusters(founder)) == ({"n2": "night", "n3": "night"}, {})

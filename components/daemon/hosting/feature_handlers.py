@@ -37,7 +37,7 @@ class FeatureHandlers:
     async def features(self) -> list[str]:
         """Return the features that this node's components declare."""
         await self._host.loaded(LOAD_WAIT_SECONDS)
-        return self._declared_features()
+        return self.declared_features()
 
     @verb()
     async def contributions(self) -> list[Contributions]:
@@ -51,7 +51,7 @@ class FeatureHandlers:
         advertised: tuple[str, list[str]] | None = None
         while True:
             await self._host.loaded()
-            boot_id, features = machine.boot_id, self._declared_features()
+            boot_id, features = machine.boot_id, self.declared_features()
             if machine.state not in ("configuring", "online") or (boot_id, features) == advertised:
                 await self._host.wait_for_change()
                 continue
@@ -64,5 +64,6 @@ class FeatureHandlers:
                 advertised = boot_id, features
                 retry.reset()
 
-    def _declared_features(self) -> list[str]:
+    def declared_features(self) -> list[str]:
+        """Return the features of the components that have been loaded so far."""
         return sorted({feature for component in self._host.contributions() for feature in component.features})

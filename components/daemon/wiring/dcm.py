@@ -143,7 +143,7 @@ async def main(context: DcmContext) -> None:
         relocator,
         plugin_handlers,
         reload,
-        BalanceHandlers(rpc, mover),
+        BalanceHandlers(rpc, mover, features.declared_features),
         files,
         HoldHandlers(rpc, files, history),
         HistoryHandlers(rpc, history),

@@ -6,6 +6,7 @@ A node that is in another cluster is called on its join port, where it accepts m
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import msgspec
 
@@ -21,7 +22,8 @@ from .driver import Mover
 class BalanceHandlers:
     """Locates and moves nodes that may currently be in another cluster."""
 
-    def __init__(self, rpc: RpcContext, mover: Mover) -> None:
+    def __init__(self, rpc: RpcContext, mover: Mover, features: Callable[[], list[str]]) -> None:
+        self._features = features
         self._rpc = rpc
         self._local_node = rpc.local_node
         self._daemon = rpc.daemon
@@ -53,6 +55,7 @@ class BalanceHandlers:
             state=machine.state,
             server=local_node.is_server,
             move=self._mover.progress(),
+            features=self._features(),
         )
 
     # --- called on a member ------------------------------------------------------------------------------------

@@ -90,6 +90,23 @@ class Procedures(Area):
             await faults.boot(SPARE_NODE)
             await self._follow(f"cluster wait-for members={len(NODES)}", on="n1")
 
+    @step("membership", seconds=(1, 30))
+    async def change_address(self, seconds: float) -> None:
+        """The spare node restarts with other addresses, and later with its own again."""
+        world, faults = self.world, self.world.area(Faults)
+        if not await self._prepare():
+            return
+        own = list(world.site.nodes[SPARE_NODE].adapters)
+        with world.disturbed.during([SPARE_NODE]):
+            for adapters in ([adapter.replace(".4/", ".104/") for adapter in own], own):
+                await world.site.stop(SPARE_NODE)
+                self._edit_node_file(adapters=adapters)
+                await faults.boot(SPARE_NODE)
+                await self._follow(f"cluster wait-for members={len(NODES)}", on=SPARE_NODE)
+                if (shown := await world.insist(f"node show {SPARE_NODE}", "n1")).data["addresses"] != adapters:
+                    world.report("address-not-followed", f"{SPARE_NODE} has {adapters}, and n1 shows {shown.data}")
+                await asyncio.sleep(seconds)
+
     def _edit_node_file(self, **settings: object) -> None:
         file = self.world.site.nodes[SPARE_NODE].file
         content = json.loads(file.read_text())
