@@ -254,7 +254,8 @@ def offline(if_safe: bool, wait: bool | None) -> int:
 
     async def request(session: Session) -> list[NodeOutcome]:
         numbers = await _node_numbers(session)
-        async with guarding(session, if_safe, "services", numbers), session.allowing_for_stops(*numbers):
+        guard = guarding(session, if_safe, "services", numbers, reports_stops=True)
+        async with guard, session.allowing_for_stops(*numbers):
             results = await session.dcm().cluster_offline()
             session.warnings += [warning for result in results for warning in result.warnings or ()]
             results = [replace(result, warnings=UNSET) for result in results]

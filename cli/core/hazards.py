@@ -136,12 +136,19 @@ async def _has_services(session: Session, timeout: float) -> bool:
 
 @asynccontextmanager
 async def guarding(
-    session: Session, if_safe: bool, loss: Loss, nodes: Collection[int | str | None], known: Sequence[str] = ()
+    session: Session,
+    if_safe: bool,
+    loss: Loss,
+    nodes: Collection[int | str | None],
+    known: Sequence[str] = (),
+    *,
+    reports_stops: bool = False,
 ) -> AsyncIterator[None]:
     """Announce the hazards of a block that takes something from nodes, given by number or name. None is the local one.
 
     `known` are further hazards, which the caller has found.
-    Afterwards, raise Failed if the stop of a service has failed on one of the nodes meanwhile.
+    Afterwards, raise Failed if the stop of a service has failed on one of the nodes meanwhile, unless the block
+    `reports_stops` itself.
     """
     status = await session.dcm().cluster_status()
     wanted = {str(session.bus.node.number if node is None else node) for node in nodes}
@@ -159,7 +166,8 @@ async def guarding(
             hazards = ["this node has no quorum, so the effects are unknown"]
         await _announce_in(session, [*known, *hazards], if_safe)
         failures: list[str] = []
-        for name in numbers.keys() & {effect.node for effect in effects}:
+        owners = set() if reports_stops else {effect.node for effect in effects}
+        for name in numbers.keys() & owners:
             await _follow_stops(session, stack, name, failures)
         yield
     if failures:
@@ -219,5 +227,9 @@ async def _follow_stops(session: Session, stack: AsyncExitStack, node: str, fail
                 failure = f"the stop of {event.body['name']} failed on {node} ({event.body['problem']})"
                 failures.append(f"{failure}, so the service is blocked unless {node} is fenced")
 
-    events = await stack.enter_async_context(session.bus.subscribe("failover.service", node=node))
+    try:
+        events = await stack.enter_async_context(session.bus.subscribe("failover.service", node=node))
+    except CoveyError as error:  # A node that has just died must not keep a command from taking it away.
+        session.warnings.append(f"it is unknown whether the services on {node} have stopped: {error.message}")
+        return
     stack.callback(asyncio.create_task(follow()).cancel)

@@ -127,12 +127,11 @@ def test_a_rebuilt_host_keeps_its_name_and_a_namesake_waits_for_a_name_that_sett
     new.start()
     waits_for(new, "run `covey node replace web1`")
     server.wait("the finding", lambda found: "waiting to replace web1" in str(found), ask=("dcm", "doctor"))
-    server.wait("web1 to leave the view", lambda status: status["view"]["members"] == [1])
     replaced = server.covey("node", "replace", "web1", "--wait", "-o", "json").data
     assert (replaced["node"]["number"], replaced["fence_devices"]) == (2, ["bmc"])
 
     old.start()
-    waits_for(old, "it was undefined as web1")
+    waits_for(old, "it was undefined or replaced as web1")
     assert list((old.state / "quarantine").iterdir())
     assert len(formed(new, "n1 web1", "n1")["nodes"]) == 2
 

@@ -179,3 +179,20 @@ def test_a_resource_that_is_restarted_alone_loses_its_leftover_processes(start_f
     flags.wait_for_row(flags.cluster[1], lambda row: (row["state"], row["failures"]) == ("running", 1))
     assert (process.is_running(), flags.journal(), flags.active) == (False, [], ["n2.a"])
     assert failover(flags.cluster[1], "undefine", "web", "--yes")["stopped"]
+
+
+def test_a_cluster_goes_offline_in_order_just_after_its_primary_has_died_with_a_service(start_flags):
+    flags: Flags = start_flags(3)
+    first = flags.cluster[1]
+    assert first.covey("registry", "define-server", "n2", "n3", "--wait").code == 0
+    primary = flags.cluster[first.call("registry", "status")["primary"]]
+    survivor = next(node for node in flags.cluster if node is not primary)
+    failover(first, "define", flags.file(nodes=[primary.name, survivor.name]))
+    flags.wait(survivor, "running", primary.name)
+    flags.power_off(primary)
+
+    answer = survivor.covey("cluster", "offline", "--wait", "-o", "json")
+    rows = json.loads(answer.out)["data"]
+    assert answer.code == 1 and [row["name"] for row in rows if row["state"] != "offline"] == [primary.name]
+    assert "not stopped first" not in answer.out and "whether failover services have stopped" not in answer.out
+    assert flags.active == []

@@ -48,7 +48,9 @@ def definition_to_replace(application: Application, facts: MemberFacts) -> NodeD
     """
     if facts.excluded:
         raise Excluded(
-            f"it was undefined as {facts.excluded}", f"run `covey node readmit {facts.excluded}` on a member"
+            f"it was undefined or replaced as {facts.excluded}",
+            f"run `covey node readmit {facts.excluded}` on a member; if another host has that name now, first give "
+            "this one its own",
         )
     if len(facts.nodes) == 1 and facts.servers > 1 and not facts.listed:
         # If the only server were wiped now, the others would bootstrap again and leave this node in a lost cluster.

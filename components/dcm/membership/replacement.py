@@ -81,11 +81,10 @@ async def require_replaceable(bus: Client, node: NodeDefinition) -> None:
         raise NodeOnline(f"{name} is online, so it cannot be replaced", hint)
     failover = await FailoverUses.read(bus, name)
     if services := failover.unconfirmed:
-        raise Refused(
-            f"{name} may only be cut off, and has not confirmed the stop of {', '.join(services)}",
-            f"wait for a takeover, or run `covey failover fence {name}`; if you are sure that the host is down, run "
-            f"`covey failover clear {services[0]} --force`",
-        )
+        hint = f"if you are sure that the host is down, run `covey failover clear {services[0]} --force`"
+        if not failover.states[services[0]].paused:  # The node of a paused service is neither fenced nor succeeded.
+            hint = f"wait for a takeover, or run `covey failover fence {name}`; {hint}"
+        raise Refused(f"{name} may only be cut off, and has not confirmed the stop of {', '.join(services)}", hint)
     if failover.is_being_fenced:
         raise Refused(f"{name} is being fenced", "try again when that has ended")
     if failover.locks:

@@ -20,7 +20,7 @@ from contextlib import asynccontextmanager, suppress
 from msgspec.structs import replace
 
 from ....bus.rpc.driver import Background
-from ....errors import CoveyError, Failed, NoService
+from ....errors import CoveyError, Failed, NoService, Refused
 from ...client.features import require_feature
 from ...failover.interface import call_failover
 from ...failover.model.messages import SERVICES, STATES
@@ -40,6 +40,9 @@ KEY_TTL_SECONDS = 10.0
 
 RENEW_SECONDS = 2.0
 POLL_SECONDS = 0.2
+
+ELECTION_TIMEOUT_SECONDS = 15.0
+"""How long an unavailable registry may delay the shutdown, before the nodes leave without stopping the services."""
 
 STALL_TIMEOUT_SECONDS = 45.0
 """How long the coordinator waits while no guard is known to be stopping anything. A stop has its own deadlines."""
@@ -65,12 +68,22 @@ class Shutdown:
 
     async def run(self, *, may_delegate: bool) -> list[NodeOutcome]:
         """Return each node's outcome. The last is that of this node, which may only have begun to leave."""
-        status = await call_dcm(self._bus).cluster_status()
+        status = await self._await_election()
         if may_delegate and not status.quorate and (delegated := await self._delegate()):
             return delegated
         async with self.services_stopped(status):
             results = [self._with_remainders(each) for each in await self._take_nodes_offline(status)]
         return [*results[:-1], _with_warnings(results[-1], self._warnings)]
+
+    async def _await_election(self) -> ClusterStatus:
+        """Return the cluster's status. An online node waits a little for a quorum, as a server may have just died."""
+        deadline = self._clock() + ELECTION_TIMEOUT_SECONDS
+        while True:
+            status = await call_dcm(self._bus).cluster_status()
+            is_writable = status.quorate and status.registry.writable
+            if is_writable or status.node_state != "online" or self._clock() >= deadline:
+                return status
+            await asyncio.sleep(POLL_SECONDS)
 
     # --- services ---------------------------------------------------------------------------------------------
 
@@ -88,20 +101,29 @@ class Shutdown:
     async def _begin(self, status: ClusterStatus) -> bool:
         """Store the key, and return whether there are services that will now stop."""
         if not status.quorate:
-            self._warnings.append("the cluster has no quorum, so failover services were not stopped first")
+            self._warnings.append("the cluster has no quorum, so it is unknown whether failover services have stopped")
+            return False
+        deadline = self._clock() + ELECTION_TIMEOUT_SECONDS
+        while True:
+            try:
+                return await self._store_key_if_needed(status)
+            except CoveyError as error:
+                if error.code == Refused.code or self._clock() >= deadline:
+                    self._warnings.append(
+                        f"failover services were not stopped first ({error.message}), {AS_NODES_LEAVE}"
+                    )
+                    return False
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _store_key_if_needed(self, status: ClusterStatus) -> bool:
+        """Return whether there are services. Raises Refused if an online node would ignore the key."""
+        registry = call_registry(self._bus, timeout=READ_TIMEOUT_SECONDS)
+        if not (await registry.ls(prefix=(SERVICES, STATES), limit=1)).items:
             return False
         # An offline node takes over no service, so its release does not matter.
         exempt = {node.name: True for node in status.nodes if node.state == "offline"}
-        try:
-            registry = call_registry(self._bus, timeout=READ_TIMEOUT_SECONDS)
-            if not (await registry.ls(prefix=(SERVICES, STATES), limit=1)).items:
-                return False
-            subject = "that"
-            await require_feature(self._bus, SHUTDOWN_FEATURE, subject, component="failover", known=exempt)
-            await self._store_key()
-        except CoveyError as error:
-            self._warnings.append(f"failover services were not stopped first ({error.message}), {AS_NODES_LEAVE}")
-            return False
+        await require_feature(self._bus, SHUTDOWN_FEATURE, "that", component="failover", known=exempt)
+        await self._store_key()
         return True
 
     async def _store_key(self) -> None:

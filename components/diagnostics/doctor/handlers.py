@@ -96,7 +96,7 @@ class DoctorHandlers:
         drift, unchecked_declarations = await self._drift([each.number for each in survey.health], online, brief)
         findings += drift
         if survey.status.quorate and survey.status.node_state == "online" and not brief:
-            findings += await check_node_names(self._local_node.bus, self._local_node.nodes)
+            findings += await check_node_names(self._local_node.bus, self._local_node.nodes, survey.status.view.members)
         findings += [
             Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
             for message in _describe_section_conflicts(self._host.graphs().offered_by)

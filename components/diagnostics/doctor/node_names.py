@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from ....bus.rpc.client import Client
 from ....config.suggestions import format_some
@@ -13,8 +13,8 @@ from ...dcm.node.name_uses import read_settings_by_name
 from ...interfaces.health import Finding
 
 
-async def check_node_names(bus: Client, nodes: Mapping[int, NodeDefinition]) -> list[Finding]:
-    """Return the findings. This needs a quorum."""
+async def check_node_names(bus: Client, nodes: Mapping[int, NodeDefinition], members: Collection[int]) -> list[Finding]:
+    """Return the findings, given the `members` of the view. This needs a quorum."""
     try:
         settings = await read_settings_by_name(bus)
         waiting = await read_successors(bus, WAITING_PREFIX)
@@ -29,7 +29,15 @@ async def check_node_names(bus: Client, nodes: Mapping[int, NodeDefinition]) -> 
     by_definition = {node.definition_id: node for node in nodes.values()}
     for successor in waiting:
         if node := by_definition.get(successor.predecessor):
-            message = f"the host at {successor.endpoint} is waiting to replace {node.name}"
-            hint = f"run `covey node replace {node.name}`, or give that host a name and an address of its own"
-            findings.append(Finding("doctor.enrolment", "warning", node.number, message, hint))
+            findings.append(_describe_waiting_host(successor.endpoint, node, is_online=node.number in members))
     return findings
+
+
+def _describe_waiting_host(endpoint: str, node: NodeDefinition, *, is_online: bool) -> Finding:
+    hint = "give that host a name, an id and an address of its own"
+    if is_online:
+        message = f"the host at {endpoint} cannot enrol, because it conflicts with {node.name}, which is online"
+    else:
+        message = f"the host at {endpoint} is waiting to replace {node.name}"
+        hint = f"run `covey node replace {node.name}`, or {hint}"
+    return Finding("doctor.enrolment", "warning", node.number, message, hint)

@@ -11,7 +11,7 @@ from covey.bus.messages import NodeInfo
 from covey.cli.core.session import _check_cluster
 from covey.cli.registry.commands import _parse_json
 from covey.components.daemon.process import supervisor
-from covey.components.dcm.node_handlers import _resolve_endpoint
+from covey.components.dcm.network.resolver import resolve_endpoint
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
 from covey.errors import CoveyError, LocalDamaged, NotFound, UsageError, WrongCluster
@@ -55,7 +55,7 @@ def test_state_directory_that_is_a_file_is_reported(tmp_path: Path) -> None:
 
 async def test_overlong_host_name_is_not_found() -> None:
     with pytest.raises(NotFound):
-        await _resolve_endpoint("a" * 300 + ":7400")
+        await resolve_endpoint("a" * 300 + ":7400")
 
 
 @pytest.mark.parametrize("cluster", ["", "other"])

@@ -43,7 +43,9 @@ class Disk:
 @pytest.fixture
 def local_node(tmp_path: Path) -> LocalNode:
     node = SimpleNamespace(name="n2", port=7400, adapters=("127.1.0.2/16",), identity=SimpleNamespace(value="x"))
-    config = SimpleNamespace(node=node, security=SimpleNamespace(mode="open"), liveness={}, controllers={})
+    config = SimpleNamespace(
+        node=node, security=SimpleNamespace(mode="open"), liveness={}, controllers={}, is_default_name=False
+    )
     node_state = LocalNode(config, tmp_path, Bus(), {})  # type: ignore[arg-type]
     node_state.store.make_cluster(CLUSTER)
     node_state.store.commit_replica(REPLICA)

@@ -13,6 +13,7 @@ import pytest
 from covey.bus.machine import Address, Received
 from covey.bus.messages import MAX_CONCURRENT_REQUESTS, Header, Kind, NodeInfo, Role
 from covey.bus.peers.flows import flow_of
+from covey.bus.rpc.binding import ClusterBinding
 from covey.bus.rpc.long_polls import MAX_LONG_POLLS, LongPolls
 from covey.bus.rpc.service import Request
 from covey.bus.transport.priorities import Priority, mixed_topic
@@ -39,6 +40,7 @@ class SlowBus:
     """Polls take 0.4 s, except at the `silent` node, and other calls take 5 s."""
 
     closed = False
+    binding = ClusterBinding()
     node = NodeInfo(4, "n4", "id4", "c1", "blue", "boot")
 
     def __init__(self, result: Any = "result", silent: int = 0) -> None:

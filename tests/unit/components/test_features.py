@@ -26,6 +26,7 @@ async def judge(
     """Return why a node is refused, or "". It is offline without a `response`, and `failover` is its plugin's state."""
     dcm = Mock(
         local=AsyncMock(return_value=Mock(nodes={2: {"number": 2, "name": "db", "definition_id": "d"}})),
+        node_show=AsyncMock(return_value=Mock(other_cluster="")),
         features=AsyncMock(side_effect=[response]),
         plugins=AsyncMock(return_value=[SimpleNamespace(name="failover", state=failover)] if failover else []),
     )
