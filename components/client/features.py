@@ -69,6 +69,15 @@ async def require_feature(
             raise Refused(message, "upgrade it")
 
 
+async def has_feature(bus: Client, feature: str) -> bool:
+    """Return whether every defined node is known to have a feature."""
+    try:
+        await require_feature(bus, feature, feature)
+    except Refused:
+        return False
+    return True
+
+
 async def _query_node(bus: Client, node: int, feature: str, component: str) -> bool:
     """Return whether a node has a feature, or is exempt. Raises CoveyError only if its features are unknown."""
     dcm = call_dcm(bus, node=node, timeout=QUERY_TIMEOUT_SECONDS)

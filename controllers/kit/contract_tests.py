@@ -121,6 +121,10 @@ def _tests_for_class(cls: ClassDescription, bound: BoundController) -> Iterator[
         attribute.required or attribute.writable for attribute in cls.attributes
     ):
         yield ContractTest(f"{name}-define", partial(_check_define, cls=cls))
+    if cls.is_restorable:
+        yield ContractTest(f"{name}-save-restore", partial(_check_restore, cls=cls))
+    if cls.is_previewable:
+        yield ContractTest(f"{name}-preview-changes-nothing", partial(_check_preview, cls=cls))
     for action in cls.actions:
         yield ContractTest(f"{name}-{action.name}", partial(_check_action, cls=cls, action=action))
 
@@ -277,6 +281,50 @@ async def _check_set(contract: Contract, cls: ClassDescription) -> None:
     async with contract.open_harness() as harness, _resources_or_skip(contract, harness, cls) as resources:
         await _set_twice(harness, cls, resources[0]["key"], values)
         assert_no_problems(contract.controller, harness.problems)
+
+
+async def _check_restore(contract: Contract, cls: ClassDescription) -> None:
+    """A removal is undone, even after a restart, and restoring the original of a new resource removes it."""
+    if cls.name not in contract.define:
+        raise Skipped(f'creates a resource: give its key and attributes in define={{"{cls.name}": {{…}}}}')
+    key, values = checked_definition(cls, contract.define[cls.name])
+    target = {"cls": cls.name, "key": key}
+    async with contract.open_harness() as harness:
+        await _require_absent(harness, cls, key)
+        await harness.save(cls.name, key, "original")
+        await harness.call("define", **target, values=values)
+        try:
+            before = _persistent_attributes(harness, await _discover_by_key(harness, cls, key))
+            await harness.save(cls.name, key, "removal")
+        finally:
+            await harness.call("undefine", **target)
+    async with contract.open_harness() as harness:
+        try:
+            for _ in range(2):
+                returned = (await harness.call("restore", **target, point="removal"))["attributes"]
+                after = _persistent_attributes(harness, await _discover_by_key(harness, cls, key))
+                assert after == before, f"restore did not undo the removal: {_describe_difference(before, after)}"
+                assert returned is not None, "restore must return the attributes of a resource that exists"
+            for _ in range(2):
+                returned = (await harness.call("restore", **target, point="original"))["attributes"]
+                is_gone = returned is None and not await _discover_by_key(harness, cls, key)
+                assert is_gone, f"{cls.name} {key} did not exist when it was saved, so restore must remove it"
+        finally:
+            await _allow_refusal(harness.call("undefine", **target))
+        assert_no_problems(contract.controller, harness.problems)
+
+
+async def _check_preview(contract: Contract, cls: ClassDescription) -> None:
+    """A preview finds a resource that exists, and changes nothing, whether it is of a change or of a removal."""
+    async with contract.open_harness() as harness, _resources_or_skip(contract, harness, cls) as resources:
+        key = resources[0]["key"]
+        before = _persistent_attributes(harness, await _discover_by_key(harness, cls, key))
+        values = checked_changes(cls, contract.set[cls.name]) if cls.name in contract.set else {}
+        for is_removal in (False, True):
+            preview = await harness.preview(cls.name, key, values, is_removal)
+            assert preview.attributes is not None, f"preview says that {cls.name} {key} does not exist"
+        after = _persistent_attributes(harness, await _discover_by_key(harness, cls, key))
+        assert after == before, f"preview changed the resource: {_describe_difference(before, after)}"
 
 
 async def _set_twice(harness: Harness, cls: ClassDescription, key: Mapping[str, Any], values: dict[str, Any]) -> None:

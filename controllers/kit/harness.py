@@ -15,15 +15,18 @@ from ...bus.virtual_clock import run_in_real_time
 from ...errors import CoveyError, Unsupported
 from ...plugins.tracebacks import find_plugin_root
 from ..api import partial_discovery
+from ..api.abilities import SavePoint
 from ..api.base import MAX_RESOURCE_BYTES, MAX_RESOURCES, Controller, Node
 from ..runtime.binding import BoundController, add_described_classes, bind
 from ..runtime.executor import Executor
+from ..runtime.interface import ReportedPreview
 from ..runtime.inventory import TASK_FAILED_CODE
 from ..runtime.lifecycle import is_single_threaded
 from ..runtime.options import create_controller
 from ..runtime.rpc import MAX_PAGE_RESOURCES, ControllerService
 from ..schema.classes import ClassDescription
 from ..schema.conformance import must_report
+from ..schema.queries import AssignedResource
 
 CREATE_TIMEOUT_SECONDS = 10.0
 """Timeout in seconds for creating a controller, as on a node."""
@@ -45,6 +48,26 @@ class Harness:
         response = msgspec.structs.asdict(await getattr(self._service, method)(_REQUEST, **arguments))
         self._record_findings(response["findings"])
         return {name: value for name, value in response.items() if value is not msgspec.UNSET}
+
+    async def save(self, cls: str, key: dict[str, Any], point: SavePoint) -> None:
+        """Have a restorable controller save one resource."""
+        [failure] = await self._service.save(_REQUEST, cls=cls, items=[AssignedResource(key, {})], point=point)
+        assert not failure, f"save failed: {failure}"
+
+    async def preview(self, cls: str, key: dict[str, Any], values: dict[str, Any], is_removal: bool) -> ReportedPreview:
+        """Return all that a previewable controller can tell about one declaration."""
+        items = [AssignedResource(key, values)]
+        previews: list[ReportedPreview] = await self._service.preview(
+            _REQUEST,
+            cls=cls,
+            items=items,
+            declared=items,
+            is_removal=is_removal,
+            wants_attributes=True,
+            wants_diffs=True,
+        )
+        assert previews, "preview did not return in time"
+        return previews[0]
 
     async def discover(self) -> list[dict[str, Any]]:
         """Return the discovered resources as `{class, id, key, attributes}`."""

@@ -16,12 +16,14 @@ from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.interface import Interface
 from ....config.suggestions import format_some
-from ....errors import CoveyError, NoVerb, Timeout
+from ....controllers.schema.content import is_content_reference
+from ....errors import BadAttribute, CoveyError, NoVerb, ResourceNotFound, Timeout
 from ...interfaces.cluster_file import NODE_IS_OFFLINE, Change, NodeChange
 from ...interfaces.resources import DeclaredChange
 from ...resources.messages import SERVICE
 from ...sections.plan import ClusterFile
-from ..model.declaration import FILE_CLASS, SECTION, Declaration
+from ..model.compatibility import is_restorable, may_have_diffs
+from ..model.declaration import SECTION, Declaration
 from ..store.content_store import ContentStore
 from .parsing import as_declarations
 from .removal_plan import Classes, declared_resources
@@ -144,7 +146,7 @@ class NodePreview:
         differing = [row.name for row in rows if row.action in ("define", "set", "skip", "unknown")]
         # A change that only drops `Variables` or `Syntax` has no row yet, since no declared value differs.
         rowless = sorted(self._changed - {row.name for row in rows})
-        templates = _templates_among([*differing, *rowless], declarations, node)
+        templates = _with_possible_diffs([*differing, *rowless], declarations, self._classes, node)
         rendered = await self._render(node, number, templates)
         completed = [_with_diff(row, rendered.get(row.name)) for row in rows]
         return completed + [rendered[name] for name in rowless if name in rendered]
@@ -156,11 +158,13 @@ class NodePreview:
         templates = {name: templates[name] for name in names[:MAX_RENDERED_DIFFS]}
         if not templates:
             return {}
+        values = [value for each in templates.values() for value in each.values.values()]
+        references = set(filter(is_content_reference, values))
         try:
-            contents = [await self._contents.read(each.values["Template"]) for each in templates.values()]
+            contents = [await self._contents.read(reference) for reference in sorted(references)]
             peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
             rows = await peer.declared_diffs(after=templates, contents=contents)
-        except NoVerb:
+        except (NoVerb, BadAttribute, ResourceNotFound):  # An older node also takes any class for files.
             self._warn_unrendered(node, list(templates), "that needs a newer release")
             return {}
         except Timeout:
@@ -206,9 +210,9 @@ class NodePreview:
         """Warn about each file that a rollback releases without giving its original back."""
         for row in rows:
             is_given_back = (row.cls, row.key, row.nodes[0]) in self._file.undefine
-            if row.is_adopted and row.cls == FILE_CLASS and not is_given_back:
+            if row.is_adopted and any(map(is_restorable, self._classes.get(row.cls, ()))) and not is_given_back:
                 self.warnings.append(
-                    f"File {row.key} stays as it is; with --undefine, covey gives back what it has found"
+                    f"{row.cls} {row.key} stays as it is; with --undefine, covey gives back what it has found"
                 )
 
 
@@ -234,10 +238,17 @@ def _unknown_row(name: str, declaration: Declaration, note: str) -> DeclaredChan
     return DeclaredChange(name, declaration.cls, "", "unknown", note)
 
 
-def _templates_among(names: Sequence[str], declarations: _Declarations, node: str) -> _Declarations:
-    """Return those of the named declarations that have a template on a node, with that node's own values."""
-    own = {name: declarations[name].for_node(node) for name in names if name in declarations}
-    return {name: each for name, each in own.items() if each.cls == FILE_CLASS and each.values.get("Template")}
+def _with_possible_diffs(
+    names: Sequence[str], declarations: _Declarations, classes: Classes, node: str
+) -> _Declarations:
+    """Return those of the named declarations whose controller may have diffs, with a node's own values."""
+    chosen = {}
+    for name in filter(declarations.__contains__, names):
+        own = declarations[name].for_node(node)
+        descriptions = classes.get(own.cls, ())
+        if descriptions and all(may_have_diffs(description, own) for description in descriptions):
+            chosen[name] = own
+    return chosen
 
 
 def _with_diff(row: DeclaredChange, rendered: DeclaredChange | None) -> DeclaredChange:

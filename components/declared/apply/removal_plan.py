@@ -11,13 +11,13 @@ from ....bus.rpc.client import Client
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.key_notation import key_text
 from ....errors import ChangedMeanwhile, Refused, Unsupported
-from ...client.features import require_feature
+from ...client.features import has_feature, require_feature
 from ...interfaces.hold import REMOVALS_KEY
 from ...registry.client import NODES_PREFIX, read_prefix
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored
 from ..model.compatibility import is_restorable
-from ..model.declaration import FEATURE, GUARD_KEY, MAX_DECLARATIONS, Declaration, declared_key
+from ..model.declaration import FEATURE, GUARD_KEY, MAX_DECLARATIONS, RESTORE_FEATURE, Declaration, declared_key
 from ..model.removals import CONTROLLERS_PREFIX, Removal, Removals
 from ..store.removals import read_removals
 
@@ -90,6 +90,8 @@ async def plan_removals(
         added = planner.list_new(ended_absences, online, settings)
     if added:
         await _require_support(bus, [*kept.items, *added])
+        if not await has_feature(bus, RESTORE_FEATURE):
+            added = [msgspec.structs.replace(removal, is_reversible=False) for removal in added]
     elif kept == stored:
         return RemovalUpdate(stored, stored)
     result = Removals([*kept.items, *added], planner.definition_ids)
@@ -180,6 +182,8 @@ class _RemovalPlanner:
             on_change=declaration.triggers,
             rollout=policy and msgspec.structs.replace(policy, check=()),  # The check needs the resource.
             restores=self._file.is_rollback and is_restorable(description),
+            is_reversible=is_restorable(description),
+            last_values={"Type": "absent"} if _is_absence(declaration) and not self._file.is_rollback else {},
             follows=self._file.version,
         )
 

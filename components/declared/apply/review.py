@@ -18,12 +18,13 @@ from ....controllers.schema.classes import ClassDescription, Field, from_wire
 from ....controllers.schema.key_notation import key_text
 from ....controllers.schema.values import format_value, octal_warnings
 from ....errors import Refused
-from ...client.features import require_feature
+from ...client.features import has_feature, require_feature
 from ...resources.change_roles import requires_admin
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan, Stored
 from ...sections.service import read_stored
-from ..model.declaration import FEATURE, FILE_CLASS, Declaration, declared_key
+from ..model.compatibility import is_restorable
+from ..model.declaration import FEATURE, FILE_CLASS, RESTORE_FEATURE, Declaration, declared_key
 from ..model.units import UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
 from .parsing import Entries, problem_at
 
@@ -34,9 +35,9 @@ MAX_WARNINGS = 20
 """The warnings of a review that an apply prints."""
 
 
-def without_approval(entry: Any) -> Any:
+def as_written(entry: Any) -> Any:
     """Return a stored entry as a file has it. None stays None."""
-    return entry and {key: value for key, value in entry.items() if key != "approval"}
+    return entry and {key: value for key, value in entry.items() if key not in ("approval", "gives_back")}
 
 
 class Review:
@@ -79,7 +80,7 @@ class Review:
         unapproved = []
         for name, entry in wanted.items():
             explicit = self.spell_out_units(entry)
-            before = self.spell_out_units(without_approval(stored[name])) if name in stored else None
+            before = self.spell_out_units(as_written(stored[name])) if name in stored else None
             self._warn_about_octal_numbers(name, entry)
             self._check_units(name, entry, explicit, before)
             if explicit != before:
@@ -89,9 +90,37 @@ class Review:
             revised[name] = stored[name]
             if self._requires_admin(entry) and "approval" not in stored[name]:  # Its class has become stricter.
                 unapproved.append(name)
+        await self._mark_given_back(bus, revised, stored)
         if unapproved and self._file.role >= Role.ADMIN:
             await self._approve(bus, revised, unapproved, stored)
         return revised
+
+    async def _mark_given_back(self, bus: Client, revised: dict[str, Any], stored: Entries) -> None:
+        """Add `gives_back` to the changed entries, unless some node would drop it."""
+        changed = [name for name in revised.keys() & stored.keys() if revised[name] is not stored[name]]
+        given_back = {name: self._list_given_back(stored[name], revised[name]) for name in changed}
+        if any(given_back.values()) and await has_feature(bus, RESTORE_FEATURE):
+            for name in filter(given_back.get, changed):
+                revised[name] = revised[name] | {"gives_back": given_back[name]}
+
+    def _list_given_back(self, before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
+        """Return the attributes that a rollback drops from an entry of a restorable class, on any node.
+
+        Those of an earlier rollback are kept while they are undeclared, since an offline node may not have seen it.
+        """
+        descriptions = self.classes[after["class"]]
+        if before["class"] != after["class"] or not descriptions or not is_restorable(descriptions[0]):
+            return []
+        if not self._file.is_rollback and "gives_back" not in before:
+            return []
+        old, new = msgspec.convert([before, after], list[Declaration])
+        names: set[str] = set()
+        for node in ("", *old.per_node, *new.per_node):
+            earlier = dict.fromkeys(old.gives_back)
+            if self._file.is_rollback:
+                earlier |= old.for_node(node).values
+            names |= _dropped_attributes(descriptions[0], earlier, new.for_node(node).values)
+        return sorted(names - set(descriptions[0].key))
 
     def complete(self, plan: Plan, nodes: Collection[str]) -> None:
         """Add the role, the units to record and the warnings to the section's plan, and hide the approvals."""
@@ -109,7 +138,7 @@ class Review:
         if more := len(self._warnings[MAX_WARNINGS:]):
             plan.warnings.append(f"there are {more} more warnings about declarations")
         plan.changes = [
-            msgspec.structs.replace(each, before=without_approval(each.before), after=without_approval(each.after))
+            msgspec.structs.replace(each, before=as_written(each.before), after=as_written(each.after))
             for each in plan.changes
         ]
 
@@ -189,7 +218,7 @@ class Review:
             earlier = old.for_node(node).values
             later = new.for_node(node).values
             is_removed = old.cls == FILE_CLASS and later.get("Type") == "absent"
-            gone = _dropped_attributes(description, earlier, later)
+            gone = _dropped_attributes(description, earlier, later) - set(new.gives_back)
             if is_removed or not gone:
                 continue
             key = declared_key(description, later)

@@ -36,7 +36,7 @@ from .effects import declared_effects
 from .node_preview import NodePreview, call_peer
 from .parsing import as_declarations, parse_section
 from .removal_plan import plan_removals
-from .review import Review, without_approval
+from .review import Review, as_written
 from .rollout_plan import plan_rollout
 from .validation import needs_admin
 
@@ -146,7 +146,7 @@ class DeclarationSection(SectionOwner):
         entries = (await super().dump()).get(SECTION, {})
         if not entries:
             return {}
-        return {SECTION: {name: without_approval(entry) for name, entry in entries.items()}}
+        return {SECTION: {name: as_written(entry) for name, entry in entries.items()}}
 
 
 def _add_rows(plan: Plan, rows: Sequence[NodeChange]) -> None:

@@ -27,9 +27,11 @@ def is_restorable(description: ClassDescription) -> bool:
     return description.is_restorable or _is_built_in_file(description)
 
 
-def is_previewable(description: ClassDescription) -> bool:
-    """Return whether a class can preview a change, given a description that an older node may have sent."""
-    return description.is_previewable or _is_built_in_file(description)
+def may_have_diffs(description: ClassDescription, declaration: Declaration) -> bool:
+    """Return whether to ask a node for the diffs of a declaration. An older node takes any file for a template."""
+    if _is_built_in_file(description):
+        return bool(declaration.values.get("Template"))
+    return description.is_previewable
 
 
 def _is_built_in_file(description: ClassDescription) -> bool:
@@ -46,8 +48,8 @@ def is_reversible(declaration: Declaration) -> bool:
 
 
 def released_part(tombstone: Tombstone) -> Tombstone:
-    """Return a tombstone without the field that an older node drops when it rewrites the pending removals."""
-    return replace(tombstone, is_reversible=False)
+    """Return a tombstone without the fields that an older node drops when it rewrites the pending removals."""
+    return replace(tombstone, is_reversible=False, last_values={})
 
 
 def is_never_undefined(cls: str) -> bool:

@@ -31,7 +31,8 @@ CHECKS_FEATURE = "rollouts.2"
 """A node with this feature also understands parked and unchecked changes, and takes its turn for a removal."""
 
 RESTORE_FEATURE = "rollouts.3"
-"""A node with this feature also undoes the removals of any restorable class, and gives attributes back."""
+"""A node with this feature also undoes the removals of any restorable class, gives attributes back, and checks
+a skipped change in a later turn."""
 
 PREFIX = "/declared/"
 """A `Declaration` for each name."""
@@ -87,6 +88,7 @@ class Tombstone(msgspec.Struct, frozen=True, omit_defaults=True):
     settings: int
     restores: bool
     is_reversible: bool = False
+    last_values: dict[str, Any] = {}
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
@@ -102,6 +104,8 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     rollout: RolloutPolicy | None = None
     approval: str = ""
     """Set if an admin has applied it: `required` if its class required that at the time, and otherwise `given`."""
+    gives_back: tuple[str, ...] = ()
+    """The attributes that a rollback has dropped, and that get their earlier values once. No cluster file has this."""
     tombstone: Tombstone | None = None
     """Set if this stands for a pending removal, and never in a cluster file. `values` then has only the key, and
     `nodes` and `per_node` have the nodes' definition ids instead of their names."""
@@ -219,9 +223,16 @@ def declared_key(description: ClassDescription, values: Mapping[str, Any]) -> di
 
 def has_reference(value: Any) -> bool:
     """Return whether anything in a value has the form `{file: PATH}`."""
+    return bool(list_references(value))
+
+
+def list_references(value: Any) -> list[str]:
+    """Return the path of everything in a value that has the form `{file: PATH}`."""
+    if _is_reference(value):
+        return [value["file"]]
     if isinstance(value, Mapping):
-        return _is_reference(value) or any(map(has_reference, value.values()))
-    return isinstance(value, list | tuple) and any(map(has_reference, value))
+        value = list(value.values())
+    return [path for item in value for path in list_references(item)] if isinstance(value, list | tuple) else []
 
 
 def _is_reference(value: Any) -> bool:

@@ -41,6 +41,8 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """Whether it gives the resource back as covey has found it, as a rollback does."""
     is_reversible: bool = False
     """Whether its class is restorable, so that it need not wait for the check of the other changes."""
+    last_values: dict[str, Any] = {}
+    """What the controller is told is declared until the removal, if the declaration itself has asked for that."""
     follows: int | None = None
     """The version of the settings before the apply that confirmed it. 0.4.0 does not record that."""
 
@@ -103,5 +105,7 @@ class Removals(msgspec.Struct, frozen=True):
             after=tuple(dict.fromkeys(dependants.get(common.name, ()))),
             on_change=common.on_change,
             rollout=common.rollout,
-            tombstone=Tombstone(common.token, common.role, common.settings, common.restores, common.is_reversible),
+            tombstone=Tombstone(
+                common.token, common.role, common.settings, common.restores, common.is_reversible, common.last_values
+            ),
         )

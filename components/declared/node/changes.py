@@ -95,6 +95,16 @@ class PlannedChange:
         record.handle(now, ChangeBegun(attributes, undo, is_new))
         if self.assessment.action == "undefine":
             record.note = ""
+        elif self.assessment.action == "set" and self._declared.is_restorable:
+            self._keep_earlier_values(record, observation)
+
+    def _keep_earlier_values(self, record: Record, observation: Observation) -> None:
+        """Remember the values of the attributes that this change is the first to set, for a rollback."""
+        assert self._declared.description is not None
+        first_set = [name for name in self.assessment.attributes if name not in record.managed]
+        if first_set and not record.is_new:
+            actual = observation.attributes(self.entry.id) or {}
+            record.earlier = _with_replaced_values(record.earlier, self._declared.description, first_set, actual)
 
     def _extend_undo(self, record: Record, attributes: tuple[str, ...], observation: Observation) -> Undo | None:
         """Return what takes back both this change and the earlier ones that the record's undo covers."""
@@ -131,6 +141,7 @@ class PlannedChange:
         values = resolve(self._declared.description, self._declared.declared_values(self.entry), secrets)
         if self.assessment.action == "define":
             return ChangeRequest("define", cls, "", values)
+        values |= self._declared.values_to_give_back(self.entry)
         return ChangeRequest("set", cls, self.entry.id, {name: values[name] for name in self.assessment.attributes})
 
     def _removal_request(self) -> ChangeRequest | None:
@@ -183,6 +194,7 @@ class PlannedChange:
             entry.applied = True
             entry.changed_at = now
             entry.sent_secrets = {path: observation.secrets.get(path, "") for path in entry.secret_files}
+            entry.used_secrets = entry.read_secrets(observation)
         if record := self._declared.records.get(entry.id):
             self._finish_record(now, record, observation, error)
 
@@ -201,6 +213,7 @@ class PlannedChange:
             self._declared.note_error(now, record, f"{action} failed: {error.message}")
         elif isinstance(record.state, Changing):
             record.secrets = self.entry.stamp(observation)
+            record.given_back = self.entry.version if self.entry.declaration.gives_back else ""
             record.handle(now, ResourceChanged())
 
 

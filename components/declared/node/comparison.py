@@ -23,6 +23,7 @@ MAX_WHOLE_TEXT_CHARACTERS = 75
 
 NOT_WRITABLE = "only a new resource can get that value"
 DRIFT_IS_REPORTED = "its declaration has `drift: report`"
+AWAITS_TURN = "a secret file has changed, so it waits for its turn in a rollout"
 
 MATCHES = Assessment("ok")
 
@@ -72,6 +73,9 @@ def _assess_values(
     is_resend = is_first_sending and declared.record_of(entry).secrets == entry.stamp(observation)
     is_refresh = all(str(actual.get(name)).startswith(OUTDATED_PREFIX) for name in differences)
     obstacle = _find_obstacle(declared, entry, observation, is_refresh)
+    has_only_new_inputs = all(str(actual.get(name)).startswith(OUTDATED_PREFIX) for name in visible)
+    if not obstacle and has_only_new_inputs and _must_wait_with_secrets(declared, entry, observation):
+        obstacle = AWAITS_TURN
     return Assessment("different", message, writable, "" if obstacle else "set", obstacle, is_resend, is_refresh)
 
 
@@ -86,11 +90,27 @@ def _find_differences(declared: DeclaredClass, entry: Entry, actual: Mapping[str
         is_normal_form = record.normal.get(name) == (wanted, actual[name])
         if not is_normal_form:
             differences[name] = _describe_difference(name, actual[name], wanted)
+    for name, earlier in declared.values_to_give_back(entry).items():
+        if name not in actual or actual[name] != earlier:
+            differences[name] = _describe_giving_back(name, earlier)
     if isinstance(record.state, Changing):
         for name in record.state.attributes:
             if name in entry.target.values or name in entry.target.files:
                 differences.setdefault(name, f"{name} has not been set successfully")
     return differences
+
+
+def _must_wait_with_secrets(declared: DeclaredClass, entry: Entry, observation: Observation) -> bool:
+    """Return whether a declaration with `rollout:` has a changed secret file, and is not part of the node's turn."""
+    if not declared.secrets_take_turns or entry.declaration.rollout is None:
+        return False
+    if declared.names_by_id[entry.id] in declared.guarded:
+        return False
+    if entry.used_secrets is not None:
+        return entry.used_secrets != entry.read_secrets(observation)
+    # This run has not seen the previous contents, so the modification times in the journal decide.
+    recorded = declared.record_of(entry).secrets
+    return bool(recorded and entry.watched_files) and recorded != entry.stamp(observation)
 
 
 def unsent_secrets(declared: DeclaredClass, entry: Entry, secrets: Secrets) -> list[str]:
@@ -138,6 +158,14 @@ def _can_define_anywhere(description: ClassDescription, target: Target, resource
     actions = map(description.action, (resource.start_action, resource.stop_action))
     effects = {name for action in actions if action for name in action.effects}
     return effects.isdisjoint(target.values)
+
+
+def _describe_giving_back(name: str, earlier: Any) -> str:
+    """Say that an attribute gets its earlier value, and quote that if it is short."""
+    text = scrub(format_value(hide_private_keys(earlier)))
+    if str(earlier).startswith(FOUND_PREFIX) or len(text) > MAX_WHOLE_TEXT_CHARACTERS:
+        return f"{name} goes back to what covey has found"
+    return f"{name} goes back to {text}"
 
 
 def _describe_difference(name: str, actual: Any, wanted: Any) -> str:

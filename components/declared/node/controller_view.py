@@ -95,6 +95,8 @@ class ControllerView:
             keys.update(trigger.key for trigger in declaration.on_change if trigger.cls == cls)
             if declaration.cls == cls and declaration.tombstone:
                 admin_keys.add(key_text(declaration.values))
+                if last_values := declaration.tombstone.last_values:
+                    declarations.append(msgspec.structs.replace(declaration, values=declaration.values | last_values))
             elif declaration.cls == cls:
                 declarations.append(declaration)
         return _Inputs(declarations, sorted(admin_keys | operator_keys), operator_keys - admin_keys)

@@ -227,6 +227,10 @@ class Convergence:
                     reasons[name] = KEEPS_CHANGING
         return {name: reason for name, reason in reasons.items() if name not in self._turn_names}
 
+    def awaiting_turn(self) -> list[str]:
+        """Return the declarations for which this node needs a turn, because their secret files have changed."""
+        return sorted(name for name, entry in self.workload.entries.items() if entry.awaits_turn)
+
     def finished_removals(self) -> list[str]:
         """Return the tombstones that have been carried out for good."""
         finished = []

@@ -10,7 +10,7 @@ from ....controllers.schema.classes import ClassDescription, resource_id
 from ....errors import BadAttribute
 from ..model.compatibility import is_reversible
 from ..model.declaration import Declaration, Target, interpret
-from ..model.units import Units, with_units
+from ..model.units import Units, parse_quantities, with_units
 from .entries import Entry, Wait
 from .record import Record
 from .states import Applying, Failure, Settled
@@ -29,6 +29,8 @@ class DeclaredClass:
         self.description: ClassDescription | None = None
         self.guarded: Mapping[str, str] = {}
         """The declarations of a guarded turn, each with the turn's id."""
+        self.secrets_take_turns = False
+        """Whether a changed secret of a declaration with `rollout:` waits until that is among the `guarded`."""
         self.awaited: Collection[str] = ()
         """The declarations that a later turn brings to this node, or removes from it. Their records are kept."""
         self.needs_plan = False
@@ -116,7 +118,7 @@ class DeclaredClass:
 
     def secret_files(self) -> set[str]:
         """Return the paths that an observation must have in `secrets`."""
-        return {path for entry in self.entries.values() for path in entry.secret_files}
+        return {path for entry in self.entries.values() for path in entry.watched_files}
 
     def applied_digests(self) -> dict[str, str]:
         """Return what must outlast this run: the applied declarations whose drift is only reported."""
@@ -170,6 +172,15 @@ class DeclaredClass:
         if entry.target is None or entry.invalid:
             return _NO_RECORD
         return self.records.get(entry.id, _NO_RECORD)
+
+    def values_to_give_back(self, entry: Entry) -> dict[str, Any]:
+        """Return the earlier values of the attributes that a rollback has dropped, until they have been set."""
+        record = self.record_of(entry)
+        if not entry.declaration.gives_back or record.given_back == entry.version:
+            return {}
+        assert self.description is not None
+        values = {name: value for name, value in record.earlier.values.items() if name in dropped_attributes(entry)}
+        return parse_quantities(self.description, with_units(self.description, values, record.earlier.units))
 
     def entry_of(self, resource_id: str) -> Entry | None:
         """Return the declaration of a resource, if it has one."""
@@ -242,3 +253,8 @@ class DeclaredClass:
     def forget_secrets(self, resource_id: str) -> None:
         """Note that somebody else may have replaced the sensitive values of a resource."""
         self.entries[self.names_by_id[resource_id]].sent_secrets = {}
+
+
+def dropped_attributes(entry: Entry) -> list[str]:
+    """Return the attributes that a rollback has dropped on this node. With `per_node`, it may still have some."""
+    return [name for name in entry.declaration.gives_back if name not in entry.declaration.values]

@@ -15,7 +15,7 @@ from ....controllers.schema.key_notation import key_text
 from ....errors import CoveyError
 from ...resources.rpc.failover_rules import ManagedResource
 from ..model.compatibility import released_part
-from ..model.declaration import Declaration, Secrets, Target
+from ..model.declaration import Declaration, Secrets, Target, list_references
 
 ATTEMPT_MEMORY_SECONDS = 300.0
 """The back-off starts over after this long without an attempt. A success does not reset it, so that covey does not
@@ -120,6 +120,8 @@ class Entry:
     reason: str = ""
     wait: Wait | None = None
     had_obstacle: bool = False
+    awaits_turn: bool = False
+    """Whether a secret file has changed, and the resource must wait for a turn to get it."""
     grace_until: float | None = None
     """Until when a class that cannot be checked is no failure. It is None before the first plan."""
 
@@ -130,6 +132,8 @@ class Entry:
     """Whether a discovery has shown the declared values."""
     sent_secrets: Secrets | None = None
     """The contents of the secret files that the controller last accepted, since a discovery does not show them."""
+    used_secrets: Secrets | None = None
+    """The contents of the `watched_files` with which the resource was last set or found to match."""
     changed_at: float = -math.inf
 
     # The attempts to change the resource.
@@ -175,9 +179,20 @@ class Entry:
         """The paths of the files from which sensitive values are read."""
         return [path for paths in self.target.files.values() for path in paths] if self.target else []
 
+    @property
+    def watched_files(self) -> list[str]:
+        """The `secret_files`, and with `rollout:` also those that the controller reads itself, as for a template."""
+        if self.declaration.rollout is None or self.target is None:
+            return self.secret_files
+        return self.secret_files + [path for path in list_references(self.target.values) if path.startswith("/")]
+
     def stamp(self, observation: Observation) -> str:
-        """Return a text that changes whenever one of the secret files does."""
-        return " ".join(f"{path}:{observation.stamps.get(path, '')}" for path in self.secret_files)
+        """Return a text that changes whenever one of the watched files does."""
+        return " ".join(f"{path}:{observation.stamps.get(path, '')}" for path in self.watched_files)
+
+    def read_secrets(self, observation: Observation) -> Secrets:
+        """Return the present contents of the watched files."""
+        return {path: observation.secrets.get(path, "") for path in self.watched_files}
 
     def start_over(self, now: float) -> None:
         """Require a new discovery, and end the back-off."""

@@ -56,6 +56,9 @@ log = logging.getLogger(__name__)
 MAX_REMEMBERED_CORRECTIONS = 20
 """The corrections of drift that a status lists."""
 
+SECRET_DELAY_SECONDS = 5.0
+"""How long a node waits before it asks for a turn, so that the nodes whose secrets change together share a rollout."""
+
 DESCRIBE_WAIT_SECONDS = 5.0
 """How long the description of a declaration waits for the current declarations."""
 
@@ -88,6 +91,7 @@ class DeclaredResources:
         self._corrected: deque[DeclaredCorrection] = deque(maxlen=MAX_REMEMBERED_CORRECTIONS)
         self._checks: list[tuple[Job, asyncio.Task[None]]] = []
         self._removal_finished = asyncio.Event()
+        self._secret_changed = asyncio.Event()
         self._tasks = asyncio.TaskGroup()
         self.rollouts = RolloutDriver(bus, local.node, machine.versions, self._mirror)
         self.view = ControllerView(lambda cls: self._surroundings.discover(cls, now()), units)
@@ -104,6 +108,7 @@ class DeclaredResources:
         async with self._tasks:
             self._tasks.create_task(self._follow_up())
             self._tasks.create_task(self._drop_finished_removals())
+            self._tasks.create_task(self._ask_for_turns())
             await self._mirror.follow(self._on_registry_change)
 
     # --- requests ---
@@ -236,6 +241,8 @@ class DeclaredResources:
             await self._journal.save()
             if self._convergence.finished_removals():
                 self._removal_finished.set()
+            if self._convergence.awaiting_turn():
+                self._secret_changed.set()
             if step.report:
                 self._mirror.report(*step.report)
             for job in step.jobs:
@@ -286,6 +293,26 @@ class DeclaredResources:
 
         await drop_removals(self._context.bus, is_over)
 
+    async def _ask_for_turns(self) -> None:
+        """Have a rollout started whenever a changed secret waits for a turn, until cancelled."""
+        while await self._secret_changed.wait():
+            self._secret_changed.clear()
+            while self._convergence.awaiting_turn():
+                await asyncio.sleep(SECRET_DELAY_SECONDS)
+                try:
+                    is_supported = await self.rollouts.roll_out_secrets()
+                except CoveyError as error:
+                    log.info("cannot start a rollout of the changed secrets yet: %s", error)
+                    continue
+                if not is_supported:
+                    self._apply_secrets_at_once()
+
+    def _apply_secrets_at_once(self) -> None:
+        """Stop holding changed secrets back until the next assignment, because an older node prevents their rollout."""
+        for reconciler in self._reconcilers.values():
+            reconciler.declared.secrets_take_turns = False
+            reconciler.wake.set()
+
     def _applied(self) -> Applied:
         """Return what the cluster must know about this node's work outside its turns."""
         digests: dict[str, str] = {}
@@ -298,6 +325,7 @@ class DeclaredResources:
             given_up=dict.fromkeys(reasons, "see `covey cluster drift`") | _shorten(reasons),
             given_up_digests={name: entries[name].declaration.digest for name in reasons.keys() & entries.keys()},
             failing=_shorten(self._convergence.failing(now())),
+            awaiting=self._convergence.awaiting_turn(),
         )
 
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 import math
 
 from ....errors import Failed
-from .comparison import DRIFT_IS_REPORTED, MATCHES, NOT_WRITABLE, assess, unsent_secrets
+from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, MATCHES, NOT_WRITABLE, assess, unsent_secrets
 from .declared_class import DeclaredClass
 from .entries import PATIENT_ATTEMPTS, Assessment, Entry, Observation, Standing, Work
 from .record import Record
-from .states import Applying, Changing, Ineffective, Verifying
+from .states import Applying, Changing, Ineffective, Settled, Verifying
 from .transitions import (
     DifferenceTolerated,
     ResourceChanged,
@@ -68,11 +68,35 @@ class _Planner:
             entry.error = None
             if isinstance(record.state, Changing):  # Nothing is left to set of a change that was interrupted.
                 record.handle(self._now, ResourceChanged())
+            if not entry.declaration.tombstone:
+                self._note_attributes(entry, record)
+                self._note_secrets(entry)
         return standing, reason
+
+    def _note_attributes(self, entry: Entry, record: Record) -> None:
+        """Note which attributes of a matching resource are covey's, and forget those that have been given back."""
+        assert entry.target is not None
+        if not self._declared.is_restorable:
+            return
+        if unnoted := [name for name in entry.target.values if name not in record.managed]:
+            record = self._declared.keep_record(entry)
+            record.managed = (*record.managed, *unnoted)
+        if entry.declaration.gives_back and isinstance(record.state, Settled):
+            self._declared.keep_record(entry).forget_attributes_except(entry.target.values)
+
+    def _note_secrets(self, entry: Entry) -> None:
+        """Note the secret files with which a resource matches. A controller may be slow to notice other contents."""
+        if entry.declaration.rollout is None or not entry.watched_files:
+            return
+        present = entry.read_secrets(self._observation)
+        if entry.used_secrets in (None, present):
+            entry.used_secrets = present
+            self._declared.keep_record(entry).secrets = entry.stamp(self._observation)
 
     def _leave_failed(self, entry: Entry, record: Record) -> tuple[Standing, str]:
         """Return the standing of a declaration whose resource has a failed change. A retry will start afresh."""
         entry.applied = False
+        entry.awaits_turn = False
         entry.error = None
         entry.retry_at = -math.inf
         if self._declared.is_outdated(entry.id):
@@ -141,6 +165,7 @@ class _Planner:
         if entry.had_obstacle and assessment.action:  # Failover may have started the resource since the last discovery.
             entry.retry_at = max(entry.retry_at, self._now)
         entry.had_obstacle = bool(assessment.obstacle)
+        entry.awaits_turn = assessment.obstacle == AWAITS_TURN
         not_before = entry.declared_at
         if assessment.action:
             not_before = max(not_before, entry.retry_at)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -59,6 +60,12 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """Whether covey has created the resource, as opposed to having found it."""
     is_original_saved: bool = False
     """Whether the controller has saved the resource as it was before covey's first change."""
+    managed: tuple[str, ...] = ()
+    """The attributes that have had their declared values. Only a restorable class has this and the next two."""
+    earlier: SetBack = SetBack()
+    """The values that attributes had before they were first declared, which a rollback gives back."""
+    given_back: str = ""
+    """The version of the declaration for which that has been done."""
     secrets: str = ""
     """Identifies the secret files that were last sent, by their modification times."""
     normal: dict[str, tuple[Any, Any]] = {}
@@ -83,8 +90,11 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         if isinstance(event, ChangeBegun | Closed):
             self.unfinished_jobs = {}
         match event:
-            case Opened() | ResourceChanged() | ChangeAbandoned() | ChangeFailed():
+            case Opened() | ResourceChanged() | ChangeAbandoned():
                 self.attempts = Attempts(now)
+            case ChangeFailed():
+                self.attempts = Attempts(now)
+                self.given_back = ""
             case ChangeWithdrawn():
                 self.attempts = Attempts()
             case RemovedByHand(version):
@@ -103,6 +113,14 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         """Note that the resource is no longer covey's, so that the next change finds a new original."""
         self.is_created = False
         self.is_original_saved = False
+        self.forget_attributes_except(())
+
+    def forget_attributes_except(self, declared: Collection[str]) -> None:
+        """Forget the attributes that are no longer declared. If one is declared again, it has a new earlier value."""
+        self.managed = tuple(name for name in self.managed if name in declared)
+        values = {name: value for name, value in self.earlier.values.items() if name in declared}
+        self.earlier = SetBack(values, self.earlier.units if values else {})
+        self.given_back = ""
 
     @property
     def change(self) -> Change | None:

@@ -26,8 +26,8 @@ from ...interfaces.resources import (
 from ...resources.messages import ChangeRequest
 from ..model.declaration import Declaration, Target, source_name
 from .changes import secret_problem
-from .comparison import NOT_WRITABLE, assess
-from .declared_class import DeclaredClass
+from .comparison import AWAITS_TURN, NOT_WRITABLE, assess
+from .declared_class import DeclaredClass, dropped_attributes
 from .entries import Assessment, Entry, Observation
 from .record import Record
 from .states import Changing, GivenUp, RunningActions
@@ -69,7 +69,7 @@ def differences(now: float, declared: DeclaredClass, observation: Observation) -
             continue
         state, message, hint = explanation or _explain_difference(now, entry, record, found)
         item = status_item(name, entry, state, message, hint, found.attributes)
-        is_meant_to_differ = state != "failed" and found.obstacle not in ("", NOT_WRITABLE)
+        is_meant_to_differ = state != "failed" and found.obstacle not in ("", NOT_WRITABLE, AWAITS_TURN)
         yield replace(item, is_left=True) if is_meant_to_differ else item
 
 
@@ -173,6 +173,9 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
     """Yield a row for each declaration whose resource does not match it."""
     for name, entry in declared.entries.items():
         found = assess(declared, entry, observation)
+        for attribute in _without_earlier_value(declared, entry, observation):
+            note = f"{attribute} stays as it is, because covey knows no earlier value"
+            yield DeclaredChange(name, entry.declaration.cls, entry.key, "skip", note)
         if found.state == "ok":
             continue
         action, note = _describe_action(found)
@@ -180,6 +183,14 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
             note = f"will fail: {problem.message}"
         diffs = _text_diffs(entry, observation) if action in ("set", "skip") else {}
         yield DeclaredChange(name, entry.declaration.cls, entry.key, action, note, diffs or UNSET)
+
+
+def _without_earlier_value(declared: DeclaredClass, entry: Entry, observation: Observation) -> list[str]:
+    """Return the attributes that a rollback drops but cannot give back, such as those given at the creation."""
+    record = declared.record_of(entry)
+    managed = [name for name in dropped_attributes(entry) if name in record.managed]
+    unknown = [name for name in managed if name not in record.earlier.values]
+    return [name for name in unknown if (observation.attributes(entry.id) or {}).get(name) is not None]
 
 
 def _describe_action(found: Assessment) -> tuple[str, str]:

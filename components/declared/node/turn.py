@@ -265,6 +265,12 @@ class LocalTurn:
         for record in self._workload.active_records(passed):
             if isinstance(record.state, Passed):
                 record.handle(now, TurnPassed())
+        for name in passed & self._workload.entries.keys():
+            entry = self._workload.entries[name]
+            record = self._workload.record_of(name)
+            # An edit has dropped the attributes for good. Those of a rollback are kept until its undo is.
+            if record.managed and entry.target and not entry.declaration.gives_back:
+                record.forget_attributes_except(entry.target.values)
 
 
 def is_rename(declarations: Iterable[Declaration]) -> bool:

@@ -68,6 +68,7 @@ class Workload:
         for cls, declared in self.classes.items():
             declared.node_name = node_name
             declared.awaited = awaited
+            declared.secrets_take_turns = True
             declared.declare(since, by_class.get(cls, {}), applied)
             self.entries |= declared.entries
         self._sort()

@@ -190,6 +190,24 @@ class RolloutDriver:
                 return True
         raise Busy("the rollout keeps changing; nothing was retried", "try again")
 
+    async def roll_out_secrets(self) -> bool:
+        """Start a rollout for the nodes with changed secrets, if this node needs one and none is running.
+
+        A failed declaration stays parked. Return False if some node is too old for that. Raises CoveyError.
+        """
+        cluster = await self._fetch_cluster()
+        if not all(member.node.is_upgraded for member in cluster.members):
+            return False
+        present = self._mirror.rollout
+        revision = self._mirror.revision(PROGRESS_KEY)
+        if self._mirror.held or present.progress.state in ("running", "stuck"):
+            return True
+        for member in cluster.members:
+            if member.number == self._node and _lacks_turn(present, member.node):
+                values = encode_rollout(next_rollout(present, present.wanted, cluster, listed=()))
+                await self._store(revision, values, [] if CHANGES_KEY in values else [CHANGES_KEY])
+        return True
+
     async def _fetch_cluster(self) -> Cluster:
         entries, _ = await asyncio.gather(read_prefix(self._bus, CLUSTER_PREFIXES), self._catch_up())
         return read_cluster(entries, self._table, self._mirror.rollout)
@@ -352,6 +370,12 @@ def read_cluster(entries: Iterable[RegistryEntry], table: VersionTable, present:
     """Interpret the entries under `CLUSTER_PREFIXES`."""
     values = {entry.key: entry.value for entry in entries}
     return Cluster(read_members(values, table.nodes, present.wanted), read_services(values))
+
+
+def _lacks_turn(rollout: Rollout, node: Node) -> bool:
+    """Return whether a node has a changed secret for which neither this rollout nor its retry has a turn."""
+    upcoming = frozenset() if rollout.turn_state(node) == "done" else rollout.pending(node)
+    return bool(node.awaiting - upcoming - rollout.parked.keys())
 
 
 def next_rollout(

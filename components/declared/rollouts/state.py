@@ -9,6 +9,7 @@ The *wanted* version of a declaration is the newest one. A change is in one of t
 - *unproved*: no node has applied it with its actions and its check. Only nodes that are taking their turn have it.
 - *unchecked*: it is unproved, and its failover service does not run on any node that needs it, so nobody can prove
   it now. Nodes keep it after their turn, and the next start of the service is the check.
+  A change that every node has *skipped* for another reason is unchecked too, until a later turn runs its check.
 - *proved*: some node has succeeded with it. Nodes keep it after their turn.
 - *parked*: it has failed, and a later apply has left it out. No turn includes it until it is retried.
 """
@@ -56,6 +57,10 @@ class Node(NamedTuple):
     """The reason for each declaration that has failed on the node outside a turn, and that it no longer tries."""
     is_upgraded: bool = True
     """Whether it has `CHECKS_FEATURE`."""
+    checks_skipped: bool = True
+    """Whether it has `RESTORE_FEATURE`, and so understands `Progress.skipped`."""
+    awaiting: frozenset[str] = frozenset()
+    """The declarations for which it needs a turn, because their secret files have changed there."""
 
 
 class Received(msgspec.Struct, frozen=True):
@@ -162,6 +167,8 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
     """The names of the changes of a complete rollout, since the changes themselves are deleted then."""
     unchecked: dict[str, bool] = {}
     """For each unchecked change, whether the nodes go back to their earlier versions if its check fails."""
+    skipped: tuple[str, ...] = ()
+    """The unchecked changes that have no failover service. Each later turn includes them, and may check them."""
 
     @property
     def is_open(self) -> bool:
@@ -274,7 +281,7 @@ class Rollout:
         record = self.progress.turns.get(node.id)
         if record and record.run:
             return self.pending(node)
-        unchecked = self.changes.keys() & self.progress.unchecked.keys()
+        unchecked = (self.changes.keys() & self.progress.unchecked.keys()).difference(self.progress.skipped)
         already_there = {name for name in unchecked if node.id in self.changes[name].begun}
         return self.pending(node) - already_there
 

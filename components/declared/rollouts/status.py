@@ -40,6 +40,8 @@ def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int)
     if state == "waiting" and unchecked:
         message = f"the rollout is not complete: no node could check {format_some(unchecked, MAX_NAMED)}"
         hint = "the change is checked when its failover service starts on a node that has it"
+        if progress.skipped:
+            hint = "it is checked by the next apply or `covey cluster rollout retry` at which its check can run"
     unfinished = _source_names(unfinished_changes(rollout, [member.node for member in members]))
     return RolloutStatus(
         state=state,

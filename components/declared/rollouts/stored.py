@@ -12,7 +12,7 @@ import msgspec
 from ...client.features import FEATURES_PREFIX
 from ...registry.client import NODES_PREFIX
 from ...resources.messages import APPLIED_PREFIX, ROLLOUT_KEY
-from ..model.declaration import CHECKS_FEATURE, FEATURE, Declaration
+from ..model.declaration import CHECKS_FEATURE, FEATURE, RESTORE_FEATURE, Declaration
 from .services import SERVICE_PREFIXES
 from .state import Change, Node, Progress, Rollout
 
@@ -43,6 +43,8 @@ class Applied(msgspec.Struct, frozen=True):
     """The digests of the versions that it has given up."""
     failing: dict[str, str] = {}
     """Why it keeps retrying some declarations."""
+    awaiting: list[str] = []
+    """The declarations for which it needs a turn, because their secret files have changed."""
 
 
 class Member(NamedTuple):
@@ -74,9 +76,12 @@ def read_members(
             name=definition["name"],
             is_online=number in online and not is_outdated,
             is_upgraded=CHECKS_FEATURE in (features or ()),
+            checks_skipped=RESTORE_FEATURE in (features or ()),
         )
         applied = msgspec.convert(stored_work.get(number, {}), Applied)
         node = node._replace(given_up=_still_given_up(applied, node, wanted))
+        if node.is_online:
+            node = node._replace(awaiting=frozenset(applied.awaiting).intersection(wanted))
         members.append(Member(number, node, is_outdated, applied.failing))
     return sorted(members)
 

@@ -47,7 +47,7 @@ def successor(
     unchecked = {}
     for name in sorted(succession.candidates):
         change = succession.change(name)
-        is_proved = succession.is_proved(name, change)
+        is_proved = succession.is_proved(name, change) and not succession.must_try_secret(name, services)
         # An offline node catches up with a proved change by itself, so only the online ones count for that.
         awaited = [node for node in succession.nodes if node.is_online or not is_proved]
         if not change.parked and not any(change.needs_turn(wanted[name], node) for node in awaited):
@@ -61,7 +61,8 @@ def successor(
     progress = Progress(
         start.id, start.started, "running", tuple(unproved), ranks=succession.ranks(), unchecked=unchecked
     )
-    rollout = Rollout(wanted, changes, progress)
+    skipped = tuple(name for name in present.progress.skipped if name in unchecked)
+    rollout = Rollout(wanted, changes, replace(progress, skipped=skipped))
     rollout.set_progress(advance(rollout, succession.nodes, services=services))
     return rollout
 
@@ -100,7 +101,8 @@ class _Succession:
         """The nodes, whose `given_up` now has what they are to try again."""
 
         given_up = {name for node in self.nodes for name in node.given_up}
-        self.candidates = wanted.keys() & (self._changed | present.changes.keys() | given_up)
+        awaiting = {name for node in self.nodes for name in node.awaiting}
+        self.candidates = wanted.keys() & (self._changed | present.changes.keys() | given_up | awaiting)
         """The declarations for which some node may need a turn."""
         if not self._is_upgraded:  # An older node removes a resource without a turn.
             self.candidates = {name for name in self.candidates if not wanted[name].tombstone}
@@ -116,7 +118,10 @@ class _Succession:
         change = replace(self._versions(name), parked=self._parked.get(name))
         if self._is_upgraded:
             is_interrupted = name in self._changed or name in self._parked
-            change = replace(change, doubtful=_doubtful(self._present, name, self.nodes, is_interrupted))
+            doubtful = _doubtful(self._present, name, self.nodes, is_interrupted)
+            # A node with a changed secret also needs a turn for the version that it has already.
+            awaiting = [node.id for node in self.nodes if name in node.awaiting and node.id not in doubtful]
+            change = replace(change, doubtful=(*doubtful, *awaiting))
         if self._wanted[name].tombstone:
             change = replace(change, companions=self._companions(name))
         return change
@@ -127,6 +132,14 @@ class _Succession:
         if self._wanted[name] in earlier_versions:
             return True
         return name not in self._changed and name not in self._present.unproved
+
+    def must_try_secret(self, name: str, services: Sequence[Service]) -> bool:
+        """Return whether a changed secret must succeed on one node first. Standbys alone could never show that."""
+        nodes = [node for node in self.nodes if name in node.awaiting]
+        if not nodes:
+            return False
+        own = services_of(self._wanted[name], services)
+        return not own or any(service.runs_on(node.name) for service in own for node in nodes)
 
     def stays_unchecked(self, name: str, services: Sequence[Service]) -> bool:
         """Return whether an unproved change was unchecked and still is. A new version is if its services are down."""
@@ -181,7 +194,7 @@ class _Succession:
         if is_new_there and node.id in self._undoing_rename:
             return _Position(None)
         has_wanted = is_unchanged and version is present.wanted[name]
-        if not has_wanted:
+        if not has_wanted or name in node.awaiting:
             return _Position(version)
         has_passed_turn = present.turn_state(node) == "done" and not old.parked
         if has_passed_turn or node.id in old.done or name in present.kept(node):

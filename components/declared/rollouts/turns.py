@@ -78,6 +78,7 @@ class _Step:
         self.issued = rollout.progress.issued
         self.unproved = rollout.changes.keys() & rollout.unproved
         self.unchecked = {name: each for name, each in rollout.progress.unchecked.items() if name in self.unproved}
+        self.skipped = self.unchecked.keys() & rollout.progress.skipped
         self.services: dict[str, list[Service]] = {}
         """The failover services of each change that has some and is not parked."""
         if services:
@@ -94,6 +95,7 @@ class _Step:
             turns=self.turns,
             issued=self.issued,
             unchecked=self.unchecked,
+            skipped=tuple(sorted(self.skipped & self.unchecked.keys())),
         )
 
     # --- Outcomes ---
@@ -136,7 +138,7 @@ class _Step:
         """Mark the changes that a successful turn has proved."""
         proved = set(self.rollout.pending(node)).difference(report.absent)
         if not record.run:  # No service ran on the node, so it has checked none of the unchecked changes.
-            proved -= self.unchecked.keys()
+            proved -= self.unchecked.keys() - self.skipped
         if record.run != self._run_on(node):  # A service has stopped meanwhile, and an action on it shows nothing.
             proved -= self.services.keys()
         self.unproved -= proved
@@ -343,6 +345,7 @@ class _Step:
             return self.progress("waiting")
         if awaiting_checker or any(node.is_online for node in unfinished):
             return self.progress("running")
+        self._mark_skipped(awaited)
         if any(map(self._is_checked_by_a_start, awaited & self.unchecked.keys())):
             return self.progress("waiting")
         if self.rollout.parked:
@@ -354,6 +357,17 @@ class _Step:
             turns=self.turns | {node.id: TurnRecord("", "offline") for node in unfinished},
             completed=tuple(sorted(self.rollout.changes)),
         )
+
+    def _mark_skipped(self, awaited: set[str]) -> None:
+        """Count the changes as unchecked whose check has run on no node, although all have had their turn."""
+        if not all(node.checks_skipped for node in self.nodes):
+            return
+        for name in awaited - self.unchecked.keys():
+            policy = self.rollout.wanted[name].rollout
+            has_had_turn = any(self._has_passed(node) and name in self.rollout.pending(node) for node in self.nodes)
+            if policy and policy.check and has_had_turn:
+                self.unchecked[name] = False  # Nothing shows that the earlier version works any better.
+                self.skipped.add(name)
 
     def _is_stuck(self) -> bool:
         """Return whether a node has been failing for too long."""

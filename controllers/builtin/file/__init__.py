@@ -69,6 +69,10 @@ class _Entry:
     rendering: Rendering | None = None
     signature: Signature | None = None
     reported: dict[str, Any] | None = None
+    is_left_absent: bool = False
+    """Whether a former declaration has removed the path. It stays listed, so that this can be taken back."""
+    is_managed: bool | None = None
+    """What the path's history says of its content, or None if this run has not noted that yet."""
 
     @property
     def differs(self) -> bool:
@@ -194,10 +198,10 @@ class File(Controller, Restorable, Previewable):
         return self._apply(resource, values, is_new=False)
 
     def undefine(self, resource: Resource) -> None:
-        """Remove a file, a link or an empty directory after saving it."""
+        """Remove a file, a link or an empty directory after saving it, if it is covey's to remove."""
         path = resource.key["Path"]
         with self._changing(path) as entry:
-            self._changer.remove(path, is_release=True)
+            self._changer.release(path, is_declared_absent=entry.declared.get("Type") == "absent")
             entry.reported = None
 
     def save(self, resource: Resource, point: SavePoint) -> None:
@@ -251,7 +255,7 @@ class File(Controller, Restorable, Previewable):
             if values.get("Type") == "absent":
                 if os.path.lexists(parse_spec(path, values).path):
                     self._changer.remove(path)
-            elif found_id or (was_absent and not bodies and values.get("Type")):
+            elif found_id or (not bodies and self._brings_back(path, values, was_absent)):
                 permissions = {name: values[name] for name in _PERMISSIONS if values.get(name) is not None}
                 self._changer.restore(path, found_id, parse_spec(path, permissions).values)
             else:
@@ -285,6 +289,12 @@ class File(Controller, Restorable, Previewable):
             raise
         if not differing:
             self._siblings.end_series()
+
+    def _brings_back(self, path: str, values: Mapping[str, Any], was_absent: bool) -> bool:
+        """Return whether values without a content undo `Type: absent`, instead of creating something empty."""
+        if was_absent and values.get("Type"):
+            return True
+        return self._changer.can_bring_back(path, values.get("Type") or "file")
 
     @contextmanager
     def _changing(self, path: str) -> Iterator[_Entry]:
@@ -359,15 +369,38 @@ class File(Controller, Restorable, Previewable):
             with suppress(Failed):
                 entry.spec = parse_spec(path, values)
                 self._note_path(entry.spec)
-        released = [path for path in self._entries if path not in declared and path != self._changing_path]
-        absent = [path for path in released if self._entries[path].spec is None or not os.path.lexists(path)]
-        for path in {*absent, *released[:-MAX_RELEASED_PATHS]}:
-            del self._entries[path]
-            self._has_held_secret.pop(path, None)
+        self._drop_released(declared)
         specs = [entry.spec for entry in self._entries.values()]
         self._templates.retain([spec for spec in specs if spec and spec.body == "Template"])
         with suppress(OSError):  # On a full disk, differences are still reported, and each change says why it fails.
             self._store_paths()
+
+    def _drop_released(self, declared: Collection[str]) -> None:
+        """Stop listing the undeclared paths that are gone, and the oldest ones beyond the limit."""
+        for path, entry in self._entries.items():
+            is_missing = not entry.declared and not os.path.lexists(path)
+            entry.is_left_absent = is_missing and self._store.history(path).is_left_absent
+        released = [path for path in self._entries if path not in declared and path != self._changing_path]
+        dropped = set(released[:-MAX_RELEASED_PATHS])
+        for path in released:
+            entry = self._entries[path]
+            if entry.spec is None or not (entry.is_left_absent or os.path.lexists(path)):
+                dropped.add(path)
+        for path in dropped:
+            del self._entries[path]
+            self._has_held_secret.pop(path, None)
+
+    def _note_management(self, path: str, entry: _Entry) -> None:
+        """Record whether covey manages the content of a declared path, which decides whether it may remove it."""
+        if not entry.declared or entry.spec is None or entry.reported is None:
+            return
+        body = entry.spec.body
+        if body and entry.reported.get(body) != entry.spec.values[body]:
+            return  # The content is still somebody else's, or has been edited.
+        if entry.is_managed is not bool(body):
+            with suppress(OSError):  # On a full disk, the file then counts as not managed, and is kept.
+                self._store.update_history(path, is_managed=bool(body))
+                entry.is_managed = bool(body)
 
     def _record_declaration(self, path: str, is_declared: bool) -> None:
         def read() -> Snapshot | None:
@@ -397,12 +430,13 @@ class File(Controller, Restorable, Previewable):
             if reported != entry.reported:
                 changed.append(path)
             entry.reported = reported
+            self._note_management(path, entry)
         return changed
 
     def _describe(self, path: str, entry: _Entry) -> dict[str, Any] | None:
         if (spec := entry.spec) is None:
             return None
-        if spec.kind == "absent" and not os.path.lexists(path):
+        if (spec.kind == "absent" or entry.is_left_absent) and not os.path.lexists(path):
             return {**dict.fromkeys(_PERMISSIONS), "Type": "absent"}
         try:
             with locate(path, self._state) as location:

@@ -115,20 +115,45 @@ class Changer:
             if self._identify(path, saved) == self._store.history(path).original:
                 self._store.record_release(path, ("", ""))  # Nothing is left to give back.
 
-    def remove(self, path: str, is_release: bool = False) -> None:
-        """Remove a file, a link or an empty directory after saving it. A release ends covey's charge of the path."""
+    def remove(self, path: str) -> None:
+        """Remove a file, a link or an empty directory after saving it, as `Type: absent` asks."""
         with self._changing(path) as location:
-            self._remove(path, location, is_release)
+            self._remove(path, location, is_release=False)
+
+    def release(self, path: str, is_declared_absent: bool) -> None:
+        """Remove a path, and end covey's charge of it. Raises ResourceStays if it is not covey's to remove."""
+        with self._changing(path) as location:
+            self._require_removable(path, location.read(), is_declared_absent)
+            self._remove(path, location, is_release=True)
+
+    def _require_removable(self, path: str, found: Snapshot | None, is_declared_absent: bool = False) -> None:
+        """Raise ResourceStays if a removal would take away something that covey has neither written nor managed."""
+        if found is None:
+            return
+        if found.kind == "directory" and any(Path(path).iterdir()):
+            raise ResourceStays(f"the directory {path} is not empty")
+        history = self._store.history(path)
+        is_own = history.is_managed or self._identify(path, found) in history.written
+        if not is_own and not is_declared_absent:
+            hint = "to remove it, declare it with `Type: absent`"
+            raise ResourceStays(f"covey has neither written nor managed the content of {path}", hint)
+
+    def can_bring_back(self, path: str, kind: str) -> bool:
+        """Return whether `Type: absent` has removed something of this kind from a path, which is still missing."""
+        history = self._store.history(path)
+        is_missing = history.is_left_absent and not os.path.lexists(path)
+        return is_missing and bool(history.copies) and history.copies[0].metadata.kind == kind
 
     def give_back(self, path: str) -> None:
-        """Release a path as covey has found it. Raises ResourceStays, and leaves it, if the original is gone."""
+        """Release a path as covey has found it. Raises ResourceStays, and leaves it, if that is impossible."""
         with self._changing(path) as location:
             history, old = self._store.history(path), location.read()
             if history.release and history.release[0] != self._identify(path, old):
                 return
             found = history.permissions
-            permissions = {"Owner": str(found.uid), "Group": str(found.gid), "Mode": f"{found.mode:o}"} if found else {}
+            permissions = _permissions_of(found) if found else {}
             if history.original == "":
+                self._require_removable(path, old)
                 self._remove(path, location, is_release=True)
             elif history.original:
                 try:
@@ -139,12 +164,17 @@ class Changer:
                 self._store.record_release(path, (self._identify(path, old), history.original))
                 location.replace(_with_permissions(saved, permissions))
             elif old is not None and found is not None and old.kind == found.kind:
+                self._store.update_history(path, taken_permissions=msgspec.structs.replace(old, data=None))
                 location.set_permissions(_with_permissions(old, permissions))
 
     def undo_release(self, path: str) -> None:
         """Undo the last removal or `give_back`, unless it did not happen or the path has changed since."""
         with self._changing(path) as location:
-            taken, left = self._store.history(path).release or ("", "")
+            history = self._store.history(path)
+            if history.taken_permissions and (present := location.read()):
+                location.set_permissions(_with_permissions(present, _permissions_of(history.taken_permissions)))
+                self._store.update_history(path, taken_permissions=None)
+            taken, left = history.release or ("", "")
             if taken and self._identify(path, location.read()) == left:
                 saved = self._store.find_copy(path, taken)
                 self._owe_reload(path)
@@ -162,6 +192,8 @@ class Changer:
             self._record_replacement(path, old)
         if is_release or self._store.history(path).original == "":
             self._store.record_release(path, (self._identify(path, old) if is_release else "", ""))
+        else:
+            self._store.update_history(path, is_left_absent=True)
         location.remove()
 
     @contextmanager
@@ -288,6 +320,10 @@ def find_id(attribute: str, name: str) -> int:
 def is_unit(path: str) -> bool:
     """Return whether a path is in one of systemd's directories of units."""
     return f"{os.path.realpath(path.rpartition('/')[0] or '/')}/".startswith(UNIT_DIRECTORIES)
+
+
+def _permissions_of(found: Snapshot) -> dict[str, str]:
+    return {"Owner": str(found.uid), "Group": str(found.gid), "Mode": f"{found.mode:o}"}
 
 
 def _with_permissions(base: Snapshot, values: Mapping[str, Any]) -> Snapshot:

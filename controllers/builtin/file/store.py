@@ -39,16 +39,23 @@ class History(msgspec.Struct):
 
     `original` is the id of the content that covey has first replaced, or "" if it has created the path. `permissions`
     are those that it has first replaced. `release` has the ids before and after covey has given the path up, so that
-    the next change finds a new original. A path that `is_undeclared` is not looked after. Format 1 lacks these four.
+    the next change finds a new original. A path that `is_undeclared` is not looked after. Format 1 lacks these four,
+    and format 2 those that follow.
     """
 
     written: list[str] = []
     copies: list[_Copy] = []
-    format: Literal[1, 2] = 1
+    format: Literal[1, 2, 3] = 1
     original: str | None = None
     permissions: Snapshot | None = None
     release: tuple[str, str] | None = None
     is_undeclared: bool = False
+    is_managed: bool = False
+    """Whether the path has had the content that its last declaration gave, even if covey has not written it."""
+    is_left_absent: bool = False
+    """Whether `Type: absent` has removed the path, and covey still has an original to give back."""
+    taken_permissions: Snapshot | None = None
+    """The owner and the mode that were replaced when only the original ones were given back."""
 
 
 class Store:
@@ -125,6 +132,12 @@ class Store:
         """Note that covey is about to give a path up, or with None that it has taken that back."""
         self._save_history(path, msgspec.structs.replace(self.history(path), release=ids))
 
+    def update_history(self, path: str, **fields: Any) -> None:
+        """Change some fields of a path's history, and write it if that makes a difference."""
+        history = self.history(path)
+        if (updated := msgspec.structs.replace(history, **fields)) != history:
+            self._save_history(path, updated, sync=bool(history.copies))
+
     def record_declaration(self, path: str, is_declared: bool, read: Callable[[], Snapshot | None]) -> None:
         """Note that a path is declared, or no longer. What somebody has written in between is the new original."""
         history = self.history(path)
@@ -133,7 +146,11 @@ class Store:
         history.is_undeclared = not is_declared
         if is_declared and not history.release:
             found = read()
-            if found is None or self.identify(path, found.kind, found.data) not in history.written:
+            if found is None:
+                is_as_left = history.is_left_absent
+            else:
+                is_as_left = self.identify(path, found.kind, found.data) in history.written
+            if not is_as_left:
                 history.release = ("", "")
         self._save_history(path, history, sync=False)
 
@@ -144,10 +161,10 @@ class Store:
         """
         history = self.history(path)
         if history.release and not (history.release[0] and history.release[0] == (old_id or new_id)):
-            history = History(copies=history.copies, format=2)
+            history = History(copies=history.copies, format=3, is_managed=history.is_managed)
         if old and history.original is None and history.permissions is None:
             history.permissions = msgspec.structs.replace(old, data=None)
-        return msgspec.structs.replace(history, release=None)
+        return msgspec.structs.replace(history, release=None, is_left_absent=False, taken_permissions=None)
 
     def _save_history(self, path: str, history: History, sync: bool = True) -> None:
         self.write(self.copies_directory(path) / ".history.json", msgspec.json.encode(history), sync)
@@ -170,10 +187,10 @@ class Store:
 
     def history(self, path: str) -> History:
         """Return what covey has done to a path."""
-        history = self.load(self.copies_directory(path) / ".history.json", History, History(format=2))
+        history = self.load(self.copies_directory(path) / ".history.json", History, History(format=3))
         if history.format == 1:
             history.original = next((copy.ids[0] for copy in history.copies if copy.reason == "original"), "")
-        return msgspec.structs.replace(history, format=2)
+        return msgspec.structs.replace(history, format=3)
 
     def _add_copy(self, path: str, history: History, old: Snapshot, ids: list[str]) -> _Copy:
         """Write a copy, and delete those that it displaces. Content that is saved again keeps its one copy."""

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from covey import Failed, Resource
-from covey.testing import check_controller
+from covey.testing import check_controller, contract
 from covey_notes import Notes
 
 
@@ -15,6 +15,9 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("COVEY_NOTES", str(tmp_path))
     (tmp_path / "milk.txt").write_text("buy milk\n")
     return tmp_path
+
+
+test_contract = contract(Notes, define={"Note": {"Name": "tea", "Text": "green"}}, set={"Note": {"Text": "black"}})
 
 
 def test_it_keeps_its_description() -> None:

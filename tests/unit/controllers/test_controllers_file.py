@@ -297,7 +297,7 @@ def test_a_released_file_stays_until_it_is_undefined(host: Host) -> None:
     host.node.declarations.clear()
     host.restart()
     assert len(host.controller.discover()) == 2
-    with pytest.raises(covey.Failed, match="not empty"):
+    with pytest.raises(covey.ResourceStays, match="not empty"):
         host.controller.undefine(directory)
     host.controller.undefine(host.resource)
     host.controller.undefine(directory)

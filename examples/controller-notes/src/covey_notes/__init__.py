@@ -1,7 +1,8 @@
-"""A controller with define, set, undefine and actions. Its resources are text files in a directory."""
+"""A controller that changes, restores and previews its resources, which are text files in a directory."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Iterator
@@ -9,10 +10,24 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from covey import Controller, Failed, Found, Gone, Resource, action
+from covey import (
+    Controller,
+    Failed,
+    Found,
+    Gone,
+    Preview,
+    Previewable,
+    Proposal,
+    Resource,
+    ResourceStays,
+    Restorable,
+    SavePoint,
+    action,
+    write_atomic,
+)
 
 
-class Notes(Controller):
+class Notes(Controller, Restorable, Previewable):
     """Notes of this node."""
 
     description = "notes.yaml"
@@ -37,10 +52,13 @@ class Notes(Controller):
         return {"Size": found.st_size, "Changed": datetime.fromtimestamp(found.st_mtime, UTC)}
 
     def define(self, resource: Resource, values: dict[str, Any]) -> None:
-        """Create the file. covey has already checked that Text is given and the name is unused."""
+        """Create the file. covey has already checked that Text is given."""
         self.folder.mkdir(parents=True, exist_ok=True)
-        with self._path(resource).open("x") as file:
-            file.write(values["Text"])
+        try:
+            with self._path(resource).open("x") as file:
+                file.write(values["Text"])
+        except FileExistsError:
+            raise Failed(f"the note {resource.key['Name']} already exists") from None
 
     def set(self, resource: Resource, values: dict[str, Any]) -> None:
         """Replace the text if it is among the changed values."""
@@ -50,6 +68,37 @@ class Notes(Controller):
     def undefine(self, resource: Resource) -> None:
         """Delete the file."""
         self._path(resource).unlink(missing_ok=True)
+
+    def save(self, resource: Resource, point: SavePoint) -> None:
+        """Keep the text and the colour. An empty copy stands for a note that does not exist."""
+        path, copy = self._path(resource), self._copy_path(resource, point)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        if path.exists():
+            write_atomic(copy, json.dumps({**resource.attributes, "Text": path.read_text()}).encode())
+        else:
+            copy.write_bytes(b"")
+
+    def restore(self, resource: Resource, point: SavePoint) -> dict[str, Any] | None:
+        """Bring the saved note back, or delete the note if there was none."""
+        copy = self._copy_path(resource, point)
+        if not copy.exists():
+            raise ResourceStays(f"the copy of the note {resource.key['Name']} is gone")
+        if not copy.read_bytes():
+            self.undefine(resource)
+            return None
+        attributes: dict[str, Any] = json.loads(copy.read_text())
+        self._path(resource).write_text(attributes["Text"])
+        return attributes
+
+    def preview(self, resource: Resource, proposal: Proposal) -> Preview:
+        """Warn before a removal destroys a text. Each note that exists is discovered, so an unlisted one does not."""
+        path = self._path(resource)
+        if not path.exists():
+            return Preview(attributes=None)
+        text = path.read_text()
+        is_text_lost = proposal.is_removal and text != resource.attributes.get("Text")
+        warnings = ["its text is not the declared one"] if is_text_lost else []
+        return Preview(attributes={"Text": text}, warnings=warnings)
 
     @action("Note", "Append")
     def append(self, resource: Resource, *, Line: str, Times: int) -> None:
@@ -66,6 +115,9 @@ class Notes(Controller):
         if IgnoreCase:
             word, text = word.lower(), text.lower()
         return {"Lines": [number for number, line in enumerate(text.splitlines(), 1) if word in line]}
+
+    def _copy_path(self, resource: Resource, point: SavePoint) -> Path:
+        return self.folder / ".saved" / f"{self._path(resource).stem}.{point}"
 
     def _path(self, resource: Resource) -> Path:
         name = resource.key["Name"]

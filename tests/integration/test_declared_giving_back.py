@@ -1,0 +1,148 @@
+"""covey takes away only what it gave, changed secrets take turns, and a skipped check proves nothing."""
+
+import stat
+
+import pytest
+import yaml
+from covey.testing import clock, cluster
+from support.waiting import block_until
+
+__all__ = ["clock", "cluster"]  # fixtures
+
+pytestmark = pytest.mark.slow
+
+
+class Site:
+    """A cluster with the class File. A path in a declaration is relative to `root`."""
+
+    def __init__(self, nodes, root):
+        self.node, self.root = nodes[1], root
+        self.version = self.apply({})["current_version"]
+
+    def run(self, method, wait="8s", **arguments):
+        result = self.node.call("dcm", method, **arguments)
+        self.node.clock.advance(wait)
+        return result
+
+    def file(self, name, keys=None, **values):
+        return {name: {"class": "File", "values": {"Path": str(self.root / name), **values}, **(keys or {})}}
+
+    def apply(self, resources, **options):
+        return self.run(
+            "cluster_apply", text=yaml.safe_dump({"covey": 1, "resources": resources}), prune=True, **options
+        )
+
+    def undefine(self, method, **arguments):
+        """Confirm the removal of all that the plan releases, as `--undefine` does."""
+        rows = self.run(method, wait="0s", plan=True, **arguments)["node_changes"]
+        released = [(row["class"], row["key"], "n1") for row in rows if row["action"] == "release"]
+        self.run(method, undefine=released, **arguments)
+
+    def prune(self, resources):
+        self.undefine("cluster_apply", text=yaml.safe_dump({"covey": 1, "resources": resources}), prune=True)
+
+    @property
+    def rollout(self):
+        return self.node.call("resources", "rollout_status")
+
+    def state(self, name):
+        path = self.root / name
+        return path.read_text(), stat.S_IMODE(path.stat().st_mode)
+
+
+@pytest.fixture
+def site(cluster, tmp_path):
+    (tmp_path / "found").write_text("theirs")
+    (tmp_path / "found").chmod(0o644)
+    return Site(cluster(1, controllers={"file": {}}), tmp_path)
+
+
+def test_a_pruned_path_is_removed_only_if_its_content_is_coveys(site):
+    (site.root / "same").write_text("same")
+    declared = site.file("found", Mode="0600") | site.file("log") | site.file("same", Content="same")
+    version = site.apply(declared | site.file("full", Type="directory") | site.file("new"))["current_version"]
+    (site.root / "log").write_text("data")
+    (site.root / "full/data").touch()
+    site.prune({})
+    assert [(site.root / name).exists() for name in ("log", "full", "same", "new")] == [True, True, False, False]
+    assert (site.state("found"), site.rollout["state"]) == (("theirs", 0o644), "complete")
+    assert all(reason in site.rollout["nodes"][0]["message"] for reason in ("not empty", "neither written nor managed"))
+    assert not site.node.call("resources", "declared")["items"]
+    site.run("cluster_rollback", version=version)
+    assert site.state("found") == ("theirs", 0o600)
+
+
+@pytest.mark.parametrize("keys", [{}, {"rollout": {"check": ["sh", "-c", "exit 0"]}}])
+def test_a_rollback_brings_back_what_failed_attempts_have_declared_absent(site, keys):
+    version = site.apply(site.file("other"))["current_version"]
+    for text in ("bad", "worse"):
+        bad = site.file("new", {"after": ["found"], **keys}, Content=text, Validate=["false"])
+        site.apply(site.file("other") | site.file("found", Type="absent") | bad, wait="20s")
+    site.undefine("cluster_rollback", version=version)
+    assert (site.state("found"), site.rollout["state"]) == (("theirs", 0o644), "complete")
+
+
+def test_a_rollback_from_absent_brings_back_the_content(site):
+    version = site.apply(site.file("found", Mode="0600"))["current_version"]
+    site.apply(site.file("found", Type="absent"))
+    site.run("cluster_rollback", version=version)
+    assert site.state("found") == ("theirs", 0o600)
+
+
+def test_a_rollback_gives_back_the_attributes_that_it_drops_and_an_edit_does_not(site):
+    version = site.apply(site.file("found"))["current_version"]
+    site.apply(site.file("found", Mode="0600", Content="ours"))
+    site.apply(site.file("found", Mode="0400", Content="ours"))
+    (row,) = site.run("cluster_rollback", version=version, plan=True)["node_changes"]
+    assert 'Mode goes back to "0644"' in row["note"].replace("'", '"')
+    site.run("cluster_rollback", version=version)
+    assert (site.state("found"), site.rollout["state"]) == (("theirs", 0o644), "complete")
+    assert "gives_back" not in site.run("cluster_dump")["resources"]["found"]
+
+    site.apply(site.file("found", Mode="0640"))
+    version = site.apply(site.file("found"))["current_version"]
+    site.apply(site.file("found", Mode="0600"))
+    site.run("cluster_rollback", version=version)
+    assert site.state("found") == ("theirs", 0o640)
+
+
+def test_a_change_whose_check_no_node_has_run_is_unchecked_until_one_does(site, monkeypatch):
+    checked = site.file("new", {"rollout": {"check": ["true"]}}, Content="text")
+    with monkeypatch.context() as patch:
+        patch.setattr("covey.components.declared.node.workload.Workload.is_stopped", lambda *_: True)
+        site.apply(checked)
+        site.apply(checked | site.file("other"))
+        assert (site.rollout["state"], site.rollout["unchecked"]) == ("waiting", ["new"])
+        assert site.state("new")[0] == "text" and (site.root / "other").exists()
+    site.node.call("resources", "rollout_retry")
+    site.node.clock.advance("8s")
+    assert site.rollout["state"] == "complete"
+
+
+def test_a_changed_secret_takes_turns_and_a_failure_stops_the_others(cluster, tmp_path):
+    site, secret = Site(cluster(2, controllers={"file": {}}), tmp_path), tmp_path / "secret"
+    secret.touch(0o600)
+    secret.write_text("first-secret")
+    script = f"cd {tmp_path}; echo $COVEY_NODE_NAME >> checks; ! grep -q bad $COVEY_NODE_NAME"
+    keys = {"per_node": {name: {"Path": str(tmp_path / name)} for name in ("n1", "n2")}}
+    keys["rollout"] = {"at_once": 1, "check": ["sh", "-c", script]}
+    site.apply(site.file("conf", keys, Template="{{ key }}", Variables={"key": {"file": str(secret)}}), wait="12s")
+
+    def change(text, until):
+        (tmp_path / "checks").write_text("")
+        before = site.rollout["id"]
+        secret.write_text(text)
+        until_rollout(lambda status: status["id"] != before and status["state"] == until)
+        return [site.state(name)[0] for name in ("n1", "n2")], (tmp_path / "checks").read_text().split()
+
+    def until_rollout(is_reached):
+        def step():
+            site.node.clock.advance("0.2s")
+            return is_reached(site.rollout)
+
+        block_until(step, "the rollout of the secret")
+
+    assert change("second-secret", "complete") == (["second-secret"] * 2, ["n1", "n1", "n2", "n2"])
+    assert change("bad-secret", "halted") == (["second-secret"] * 2, ["n1"] * 4)
+    site.node.clock.advance("20s")
+    assert (site.rollout["state"], site.state("n2")[0]) == ("halted", "second-secret")
