@@ -1,4 +1,4 @@
-"""Seeded episodes of applies, removals, rollbacks, stops, moves and lost nodes, on modelled hosts.
+"""Seeded episodes of applies, removals, adoptions, rollbacks, secrets, stops, moves and lost nodes, on modelled hosts.
 
 `make sim-declared` runs many more.
 """
@@ -6,8 +6,9 @@
 import os
 
 import pytest
-from covey.components.declared.node import planner, undo, waits
+from covey.components.declared.node import comparison, planner, undo, waits
 from covey.components.declared.node.changes import PlannedChange
+from covey.components.declared.node.declared_class import DeclaredClass
 from covey.components.declared.node.transitions import UndoEnded
 from covey.components.declared.rollouts import succession, turns
 from support.declared.world import generate, play, shrink
@@ -31,7 +32,7 @@ def take_for_granted(self, entry, record, assessment):
 
 RULES = {
     "done is observed": (planner._Planner, "_verify", take_for_granted, 0, [("edit", 3, 20)]),
-    "unchecked is a state": (turns, "services_of", lambda *_: [], 0, [("stop_or_start", 0, 2), ("edit", 2, 8)]),
+    "unchecked is a state": (turns, "services_of", lambda *_: [], 4, [("stop_or_start", 0, 2), ("edit", 2, 8)]),
     "a removal is undone": (
         undo._Review,
         "_choose_undo",
@@ -47,6 +48,14 @@ RULES = {
         1,
         [("adopt", 0, 20), ("roll_back", 0, 20)],
     ),
+    "an attribute is given back": (
+        DeclaredClass,
+        "values_to_give_back",
+        lambda *_: {},
+        1,
+        [("page", 2, 20), ("page", 1, 20), ("roll_back", 0, 20)],
+    ),
+    "a secret takes turns": (comparison, "_must_wait_with_secrets", lambda *_: False, 1, [("rotate", 0, 20)]),
     "a rollback is a turn": (succession, "_doubtful", lambda *_: (), 5, [("edit", 2, 20), ("roll_back", 0, 8)]),
     "a halt is parked": (succession, "_park", lambda *_: {}, 1, [("edit", 1, 20), ("other_team", 0, 8)]),
 }

@@ -39,7 +39,7 @@ from .services import Service, read_services
 from .state import Node, Progress, Report, Rollout, RolloutState
 from .status import describe_rollout
 from .stored import CHANGES_KEY, CLUSTER_PREFIXES, PROGRESS_KEY, REPORTS_PREFIX, Member, encode_rollout, read_members
-from .succession import Identify, successor
+from .succession import Identify, needs_secret_rollout, successor
 from .turns import advance
 
 log = logging.getLogger(__name__)
@@ -200,10 +200,10 @@ class RolloutDriver:
             return False
         present = self._mirror.rollout
         revision = self._mirror.revision(PROGRESS_KEY)
-        if self._mirror.held or present.progress.state in ("running", "stuck"):
+        if self._mirror.held:
             return True
         for member in cluster.members:
-            if member.number == self._node and _lacks_turn(present, member.node):
+            if member.number == self._node and needs_secret_rollout(present, member.node):
                 values = encode_rollout(next_rollout(present, present.wanted, cluster, listed=()))
                 await self._store(revision, values, [] if CHANGES_KEY in values else [CHANGES_KEY])
         return True
@@ -370,12 +370,6 @@ def read_cluster(entries: Iterable[RegistryEntry], table: VersionTable, present:
     """Interpret the entries under `CLUSTER_PREFIXES`."""
     values = {entry.key: entry.value for entry in entries}
     return Cluster(read_members(values, table.nodes, present.wanted), read_services(values))
-
-
-def _lacks_turn(rollout: Rollout, node: Node) -> bool:
-    """Return whether a node has a changed secret for which neither this rollout nor its retry has a turn."""
-    upcoming = frozenset() if rollout.turn_state(node) == "done" else rollout.pending(node)
-    return bool(node.awaiting - upcoming - rollout.parked.keys())
 
 
 def next_rollout(

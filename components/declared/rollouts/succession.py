@@ -67,6 +67,17 @@ def successor(
     return rollout
 
 
+def needs_secret_rollout(present: Rollout, node: Node) -> bool:
+    """Return whether to start a successor because a node has a changed secret, and no turn for it is in sight.
+
+    A rollout that is in progress is not interrupted for that. A failed declaration waits for its retry.
+    """
+    if not node.awaiting or present.progress.state in ("running", "stuck"):
+        return False
+    upcoming = frozenset() if present.turn_state(node) == "done" else present.pending(node)
+    return bool(node.awaiting - upcoming - present.parked.keys())
+
+
 class _Position(NamedTuple):
     """Where a node stands with a declaration: its version before its next turn, and how far it got with the wanted."""
 

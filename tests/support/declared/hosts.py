@@ -15,6 +15,7 @@ from covey.components.declared.node.journal import decode_records, encode_record
 from covey.components.declared.node.undo import note_undo, undo_request
 from covey.components.declared.rollouts.state import Node, Report
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
+from msgspec.structs import replace
 
 
 class Text:
@@ -32,6 +33,7 @@ class Text:
 def _describe(name, controller, *more, **abilities):
     key = Attribute(name="Path", type="string", kind="persistent")
     fields = [Attribute(name=each, type=kind, kind="persistent", writable=True, optional=True) for each, kind in more]
+    fields = [replace(field, sensitive=field.name == "Password") for field in fields]
     return ClassDescription(
         name=name, version=1, controller=controller, key=("Path",), attributes=(key, *fields), **abilities
     )
@@ -42,7 +44,12 @@ CLASSES = {
         "File", "file", ("Type", "string"), ("Content", "string"), ("Template", "content"), is_restorable=True
     ),
     "Database": _describe("Database", "database", ("Content", "string")),
+    "Page": _describe("Page", "plugin", ("Content", "string"), ("Mode", "string"), is_restorable=True),
+    "Login": _describe("Login", "plugin", ("Password", "string")),
 }
+"""`File` keeps its originals by itself. `Page` is a plugin's class, which keeps only what it is told to save."""
+
+SECRET_FILE = "/secret"
 
 
 def kind(text):
@@ -57,6 +64,10 @@ class Host:
         self.resources = resources
         self.removed = {}
         self.originals = {"config": resources["File"]["config"]}
+        self.modes = {"index": "644"}
+        self.copies = {}
+        self.secret = self.resources["Login"]["login"]
+        self.awaiting = frozenset()
         self.live = None
         self.is_online = True
         self.disk = encode_records({})
@@ -66,7 +77,7 @@ class Host:
 
     @property
     def node(self):
-        return Node(f"id{self.number}", self.name, self.is_online, self.given_up)
+        return Node(f"id{self.number}", self.name, self.is_online, self.given_up, awaiting=self.awaiting)
 
     @property
     def sites(self):
@@ -95,12 +106,14 @@ class Host:
     def _show(self, cls, path, text):
         identity = self.world.ids.get(path) or self.world.ids.setdefault(path, resource_id(1, {"Path": path}))
         self.paths[identity] = path
-        self.seen[cls][identity] = None if text is None else {"Path": path, "Type": "file", "Content": text}
+        attributes = {"Path": path, "Type": "file", "Content": text, "Mode": self.modes.get(path)}
+        self.seen[cls][identity] = None if text is None else attributes
 
     def observe(self, cls):
         if cls not in CLASSES:
             return Observation(None, managed=self.world.failover.managed)
-        return Observation(CLASSES[cls], "", self.listed_at[cls], self.seen[cls].get)
+        secrets = {SECRET_FILE: self.secret}
+        return Observation(CLASSES[cls], "", self.listed_at[cls], self.seen[cls].get, secrets, stamps=secrets)
 
     def assign(self, assignment: Assignment):
         if assignment != self.assignment:
@@ -124,6 +137,7 @@ class Host:
                 break
         self.wake_at = -math.inf if is_busy or self.jobs else min(self.wake_at, step.next_at)
         self.disk, self.given_up = encode_records(self.records), self.convergence.given_up()
+        self.awaiting = frozenset(self.convergence.awaiting_turn())
 
     def _reconcile(self, cls, planner):
         """Plan only if the real reconciler would have been woken."""
@@ -141,9 +155,11 @@ class Host:
         for name in [] if work.undos else work.due:
             change = PlannedChange(planner, name, assess(planner, planner.entries[name], observation))
             for point in change.save_points():
+                path = change.key["Path"]
+                self.copies[path, point] = self.resources[cls].get(path), self.modes.get(path)
                 change.note_saved(point)
             change.begin(now, observation)
-            if request := change.request({}):
+            if request := change.request(observation.secrets):
                 self._change(request)
             change.finish(now, observation, None)
         if work.discover_since is not None:
@@ -157,7 +173,12 @@ class Host:
         resources, path = self.resources[request.cls], request.values.get("Path") or self.paths[request.id]
         text = request.values.get("Content")
         is_original = request.action == "original"
-        if is_original and path in self.originals:
+        if request.cls == "Login":
+            self.world.note_password(self, request.values["Password"])
+            resources[path] = text = request.values["Password"]
+        elif request.cls == "Page":
+            text = self._change_page(request, path)
+        elif is_original and path in self.originals:
             self.removed[path] = resources.get(path)
             resources[path] = text = self.originals[path]
         elif request.what == "undefine" or request.values.get("Type") == "absent" or is_original:
@@ -170,7 +191,26 @@ class Host:
             resources[path] = text
         self._show(request.cls, path, text)
 
+    def _change_page(self, request, path):
+        """Return the text that the page has afterwards."""
+        pages = self.resources["Page"]
+        if request.what == "restore":
+            text, mode = self.copies[path, request.action]
+        elif request.what == "undefine":
+            text = mode = None
+        else:
+            text = request.values.get("Content", pages.get(path))
+            mode = request.values.get("Mode", self.modes.get(path))
+        pages.pop(path, None)
+        pages |= {path: text} if text else {}
+        self.modes[path] = mode
+        return text
+
     def _perform(self, job):
+        if job.command == ("true",):
+            return ""
+        if job.command == ("login",):
+            return "" if kind(self.resources["Login"]["login"]) == Text.GOOD else "denied"
         if job.trigger:
             self.world.note_restart(self)
             is_left_alone = self.live is None and self.world.failover.is_used

@@ -3,6 +3,7 @@
 An episode is a list of `(operation, argument, seconds to run afterwards)`.
 """
 
+import copy
 import math
 import random
 
@@ -16,7 +17,7 @@ from covey.components.declared.rollouts.stored import Member
 from msgspec.structs import replace
 
 from support.declared.failover import Failover
-from support.declared.hosts import Host, Text, kind
+from support.declared.hosts import SECRET_FILE, Host, Text, kind
 
 RESTART = Trigger(cls="Unit", key="web", action="Restart")
 POLICIES = [RolloutPolicy(check=("probe",), timeout="20s"), RolloutPolicy(at_once=1, check=("probe",), timeout="20s")]
@@ -29,6 +30,8 @@ OPERATIONS = {
     "drop_database": 1,
     "other_team": 2,
     "adopt": 1,
+    "page": 2,
+    "rotate": 2,
     "roll_back": 2,
     "retry": 1,
     "stop_or_start": 2,
@@ -52,11 +55,17 @@ class World:
         self.is_held = False
         self.declarations = self._site("site0", "good 0")
         self.declarations["data"] = Declaration(cls="Database", values={"Path": "data", "Content": "good 0"})
+        login = {"Path": "login", "Password": {"file": SECRET_FILE}}
+        pace = RolloutPolicy(at_once=1, check=("login",), timeout="20s")
+        self.declarations["login"] = Declaration(cls="Login", values=login, rollout=pace)
+        self.has_had_bad_secret = self.has_lost_host = False
+        self.rotated_at = 0
         self.history = [self.declarations]
         self.removals = Removals([], {str(number): f"id{number}" for number in (1, 2, 3)})
         self.rollout = Rollout(self.declarations, {}, Progress())
-        files = {"site0": "good 0", "config": PACKAGED}
-        self.hosts = [Host(self, n, {"File": dict(files), "Database": {"data": "good 0"}}) for n in (1, 2, 3)]
+        found = {"File": {"site0": "good 0", "config": PACKAGED}, "Database": {"data": "good 0"}}
+        found |= {"Page": {"index": PACKAGED}, "Login": {"login": "good 0"}}
+        self.hosts = [Host(self, number, copy.deepcopy(found)) for number in (1, 2, 3)]
         for host in [] if self.failover.is_used else self.hosts:
             host.load()
         self.first_seen = {}
@@ -82,6 +91,7 @@ class World:
                     is_active = True
             if self.rollout.progress.is_open and not self.is_held and (is_active or not quiet):
                 is_active |= self._advance()
+            is_active |= self._roll_out_secrets()
             is_waiting = self.failover.is_used and not self.failover.is_stopped and self.failover.phase != "running"
             is_waiting |= self.failover.is_used and not (self.failover.is_stopped or self.failover.owner)
             is_waiting |= any(host.is_online and host.wake_at < math.inf for host in self.hosts)
@@ -102,9 +112,21 @@ class World:
         self._check_completion()
         return True
 
+    def _roll_out_secrets(self):
+        """Start a rollout as a node with a changed secret does. Return whether one has begun."""
+        nodes = self._nodes()
+        if self.is_held or not any(succession.needs_secret_rollout(self.rollout, node) for node in nodes):
+            return False
+        start = Progress(f"s{self.now}")
+        self.rollout = succession.successor(
+            self.rollout, self.rollout.wanted, nodes, start, services=self.failover.services, listed=()
+        )
+        self._distribute()
+        return True
+
     def _nodes(self):
         nodes = [host.node for host in self.hosts]
-        return [each._replace(given_up=each.given_up if each.is_online else {}) for each in nodes]
+        return [each if each.is_online else each._replace(given_up={}, awaiting=frozenset()) for each in nodes]
 
     def _distribute(self):
         for host in (host for host in self.hosts if host.is_online):
@@ -145,7 +167,8 @@ class World:
         for name in self.declarations.keys() - declarations.keys() - {"note"}:
             each = self.declarations[name]
             details = {"values": {"Path": name}, "token": self.serial, "nodes": [1, 2, 3], "role": Role.ADMIN}
-            details["restores"] = is_rollback and each.cls == "File"
+            details["restores"] = is_rollback and each.cls in ("File", "Page")
+            details["is_reversible"] = each.cls in ("File", "Page")
             policy = each.rollout and replace(each.rollout, check=())
             kept.append(Removal(name=name, cls=each.cls, key=name, on_change=each.triggers, rollout=policy, **details))
         self.removals = Removals(kept, self.removals.definitions)
@@ -182,6 +205,25 @@ class World:
         config = Declaration(cls="File", values=values, on_change=(RESTART,), rollout=self.policy)
         self.apply(self.declarations | {"config": config}, ["config"])
 
+    def page(self, choice):
+        """Adopt a plugin's resource, perhaps with a further attribute, or create one. Only a rollback drops either."""
+        name = "extra" if choice % 3 == 0 else "index"
+        policy = self.policy and replace(self.policy, check=("true",))
+        before = self.declarations.get(name, Declaration(cls="Page", values={"Path": name}, rollout=policy))
+        values = before.values | {"Content": self._text(0)} | ({"Mode": "600"} if choice % 3 == 1 else {})
+        gives_back = tuple(each for each in before.gives_back if each not in values)
+        self.apply(self.declarations | {name: replace(before, values=values, gives_back=gives_back)}, [name])
+
+    def rotate(self, choice):
+        """Replace the secret file on all hosts."""
+        self.serial += 1
+        is_bad = choice % 3 == 0
+        self.has_had_bad_secret |= is_bad
+        self.rotated_at = self.serial
+        for host in self.hosts:
+            host.secret = f"{Text.BAD if is_bad else Text.GOOD} {self.serial}"
+            host.plan_at, host.wake_at = {}, -math.inf
+
     def other_team(self, _):
         is_halted = self.rollout.progress.state == "halted" and self.site[0] in self.status.unfinished
         self.run(3 * is_halted)
@@ -198,12 +240,16 @@ class World:
         if is_halted and kind(self.site[1]) != Text.GOOD and not self.was_down and not self.is_held:
             # Without `rollout:`, a host that still has the site keeps retrying its restart by itself.
             self.rejected = {(host, self.site[1]) for host in self.hosts if self.site[1] not in host.sites.values()}
-            if self.run(SETTLE_SECONDS):
+            # The other team's change may share a turn with a bad secret.
+            if self.run(SETTLE_SECONDS) and not self.has_had_bad_secret:
                 self._check_other_team(note.values["Content"])
 
     def roll_back(self, choice):
         self.noted = []
         version = self.history[max(len(self.history) - 2 - choice % 2, 0)]
+        if "index" in version and (present := self.declarations.get("index")):
+            dropped = {*present.values, *present.gives_back} - version["index"].values.keys()
+            version = version | {"index": replace(version["index"], gives_back=tuple(dropped))}
         self.apply(version, [name for name, each in version.items() if each != self.declarations.get(name)], True)
 
     def retry(self, _):
@@ -218,7 +264,7 @@ class World:
     def power(self, choice):
         host = self.hosts[choice % 3]
         if host.is_online and all(each.is_online for each in self.hosts):
-            host.is_online, host.live = False, None
+            host.is_online, host.live, self.has_lost_host = False, None, True
         elif host := next(each for each in self.hosts if not each.is_online):
             host.is_online = True
             host.boot()
@@ -249,6 +295,18 @@ class World:
         )
         if self.policy and len(host.sites) > 1 and not (self.was_down or is_parked):
             raise Broken("order", f"{host.name} has restarted with a renamed site under both names")
+
+    def note_password(self, host, password):
+        others = [each for each in self.hosts if each is not host]
+        is_new = password != host.resources["Login"]["login"]
+        has_failed_here = kind(host.resources["Login"]["login"]) == Text.BAD
+        if is_new and not has_failed_here and not self.rollout.progress.active_turn(host.node.id):
+            raise Broken("secret", f"{host.name} has taken a secret outside its turn")
+        is_second = is_new and any(each.resources["Login"]["login"] == password for each in others)
+        # After a further apply, or the loss of a host, another host may have to go first.
+        is_undisturbed = self.rotated_at == self.serial and not self.has_lost_host
+        if is_second and kind(password) == Text.BAD and is_undisturbed:
+            raise Broken("secret", f"a bad secret has reached a second host, {host.name}")
 
     def note_removal(self, host, cls):
         is_first_version = cls == "Database" and self.site[1] == self.database_needs
@@ -299,6 +357,8 @@ class World:
         if self.run(SETTLE_SECONDS // 3):
             self.check_settled()
         self.failover.is_stopped = False
+        if self.has_had_bad_secret:
+            self.rotate(1)
         self.apply(self.declarations | self._site(self.site[0], self._text(0)), None)
         self.run(SETTLE_SECONDS)
         wanted, online = dict([self.site]), [host for host in self.hosts if host.is_online]
@@ -310,6 +370,18 @@ class World:
         config = self.declarations["config"].values["Content"] if "config" in self.declarations else PACKAGED
         if (found := {host.resources["File"].get("config") for host in online}) != {config}:
             raise Broken("give back", f"the package's file is {found}")
+        for host in online:
+            self._check_plugin_resources(host)
+
+    def _check_plugin_resources(self, host):
+        declared = {name: each.values for name, each in self.declarations.items() if each.cls == "Page"}
+        pages = {"index": PACKAGED} | {name: values["Content"] for name, values in declared.items()}
+        if host.resources["Page"] != pages:
+            raise Broken("give back", f"{host.name} has the pages {host.resources['Page']}")
+        if host.modes["index"] != declared.get("index", {}).get("Mode", "644"):
+            raise Broken("give back", f"the page on {host.name} has the mode {host.modes['index']}")
+        if host.resources["Login"]["login"] != host.secret:
+            raise Broken("secret", f"{host.name} lacks its secret")
 
 
 def generate(seed):

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import copy
+import json
 import math
 import random
+from base64 import b64decode
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
 import pytest
 from covey.components.declared.model.assignment import Assignment, Outcome, Turn
 from covey.components.declared.model.declaration import Declaration, RolloutPolicy, Trigger
@@ -20,11 +23,12 @@ from covey.components.declared.node.entries import Observation
 from covey.components.declared.node.jobs import Job
 from covey.components.declared.node.journal import decode_records, encode_records
 from covey.components.declared.node.reports import differences
-from covey.components.declared.node.states import Settled
+from covey.components.declared.node.states import Restore, Settled, Undefine
 from covey.components.declared.node.undo import note_undo, undo_request
 from covey.components.resources.rpc.failover_rules import ManagedResource
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
 from covey.errors import Failed
+from upgrade.releases import FIXTURES, V0_4, since
 
 TICK_SECONDS = 0.5
 RELOAD = Trigger(cls="Unit", key="web", action="Reload")
@@ -419,3 +423,29 @@ def test_a_controller_that_restarts_briefly_does_not_make_a_turn_fail(seconds: i
     host.faults.clear()
     host.run(10)
     assert [outcome.failed for outcome in host.outcomes] == failures
+
+
+@pytest.mark.parametrize("release", since(V0_4))
+def test_the_journal_of_a_release_resumes_from_every_phase(release: str) -> None:
+    """make_journal_fixtures.py has recorded each journal that the release wrote for a good and for a bad change."""
+    states = set()
+    for case in json.loads((FIXTURES / release / "journals.json").read_text()):
+        declared = site(case["text"], "600", POLICY if case["is_guarded"] else None)
+        assignment, disk = Assignment(declared, Turn("t1", frozenset(declared))), b64decode(case["journal"])
+        host = Host(case["resources"], faults=set(case["faults"]), live=case["live"], disk=disk, assignment=assignment)
+        states |= {type(record.state).__name__ for record in host.records["File"].values()}
+        host.run(16)
+        text, mode = ("new", "600") if case["text"] == "new" else ("old", "644")
+        assert (host.live, host.resources["site"]) == (text, {"Text": text, "Mode": mode}), case
+        assert host.outcomes[-1].failed == ("" if text == "new" else "site"), case
+    assert states >= {"Changing", "RunningActions", "Checking", "Passed", "Failed", "Reverting", "GivenUp"}
+
+
+@pytest.mark.parametrize(
+    ("found", "undo"),
+    [({"Type": "absent"}, Undefine()), ({"Path": "/a", "Content": "found:removed"}, Restore({"Path": "/a"}))],
+)
+def test_the_special_values_of_a_released_journal_become_undos(found: dict[str, str], undo: Any) -> None:
+    record = {"name": "a", "phase": "returning", "is_guarded": True, "is_new": undo == Undefine(), "found": found}
+    records = decode_records(msgspec.msgpack.encode({"format": 2, "records": {"File": {"id": record}}}))
+    assert records["File"]["id"].undo == undo
