@@ -706,7 +706,7 @@ class ResourceExists(Refused):
     code = "resource.exists"
 
 
-class ResourceStays(Refused):
+class ResourceStays(Failed):
     """The controller leaves this resource in place, because removing or restoring it would destroy something that
     covey has not put there, or because its saved copy is gone. Remove it by hand if it is no longer needed."""
 
