@@ -5,7 +5,8 @@ text, the rollout is complete and no node reports a difference. The program fail
 writes to the registry.
 
 The CPU time is that of the command and of all nodes' processes until then. With `--against`, the rounds alternate with
-those of another installation of covey, and the ratios of the CPU times are computed round by round.
+those of another installation of covey, and the ratios of the CPU times are computed round by round. A release
+before 0.6.0 cannot load today's example, so give it its own with `--against-example`.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ Round = dict[str, dict[str, float]]
 """The `seconds` and the `cpu` seconds of each figure."""
 
 
-def install_notes(site: Path) -> None:
+def install_notes(site: Path, example: Path) -> None:
     """Install the example controller in a directory, as pip would."""
     info = site / "covey_notes-1.dist-info"
     info.mkdir()
-    (site / "covey_notes").symlink_to(EXAMPLE / "covey_notes")
+    (site / "covey_notes").symlink_to(example.resolve() / "covey_notes")
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: covey-notes\nVersion: 1\n")
     (info / "entry_points.txt").write_text("[covey.controllers]\nnotes = covey_notes:Notes\n")
 
@@ -135,6 +136,7 @@ def measure(options: argparse.Namespace, site: str) -> Round:
 def measure_other(options: argparse.Namespace) -> Round:
     """Measure one round of another installation, by running this program with its interpreter."""
     arguments = [f"--{name}={getattr(options, name)}" for name in ("nodes", "resources", "isolation")]
+    arguments.append(f"--example={options.against_example}")
     if options.everywhere:
         arguments.append("--everywhere")
     report = json.loads(subprocess.check_output([options.against, __file__, *arguments, "--rounds=1", "--json"]))
@@ -167,13 +169,15 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--isolation", choices=("process", "inline"), default="inline")
     parser.add_argument("--against", metavar="PYTHON", help="the interpreter of an installation to compare with")
+    parser.add_argument("--example", type=Path, default=EXAMPLE, help="the `src` of examples/controller-notes")
+    parser.add_argument("--against-example", type=Path, default=EXAMPLE, help="the same, for the other installation")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     if min(options.nodes, options.resources, options.rounds) < 1:
         parser.error("use at least 1 node, resource and round")
     rounds, other_rounds = [], []
     with TemporaryDirectory() as site:
-        install_notes(Path(site))
+        install_notes(Path(site), options.example)
         for _ in range(options.rounds):
             rounds.append(measure(options, site))
             if options.against:
