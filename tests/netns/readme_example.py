@@ -112,12 +112,13 @@ def test_a_bad_site_costs_no_request_at_the_address(hosts: Hosts) -> None:
 
 def test_the_address_stays_during_a_reload_and_a_slow_restart(hosts: Hosts, seen: Observations) -> None:
     (holder,) = holders(hosts)
+    earlier_stops = holder.run("covey failover history shop").count("stopped")
     drop_in = "/etc/systemd/system/nginx.service.d/slow.conf"
     holder.run(f"mkdir -p $(dirname {drop_in}); printf '[Service]\\nExecStartPre=/bin/sleep 13\\n' >{drop_in}")
     holder.run("systemctl daemon-reload; for i in $(seq 15); do systemctl reload nginx; sleep 0.2; done")
     holder.run(f"systemctl restart nginx; rm {drop_in}; systemctl daemon-reload")
     holder.run("for i in 1 2 3; do systemctl restart nginx; sleep 1; done")
-    assert "stopped" not in holder.run("covey failover history shop")
+    assert holder.run("covey failover history shop").count("stopped") == earlier_stops
     assert holders(hosts) == [holder]
     assert {alert["condition"] for alert in seen.alerts} <= {"rollout-failed"}  # That of the last test may be late.
 
