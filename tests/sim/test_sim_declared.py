@@ -85,6 +85,7 @@ def test_an_episode_breaks_without_each_rule(rule, monkeypatch):
         (3, [("power", 1, 20), ("rename", 0, 20), ("rename", 2, 0), ("power", 1, 8)]),
         (2, [("drop_database", 1, 2), ("stop_or_start", 8, 2)]),
         (0, [("power", 1, 20), ("edit", 2, 20), ("rename", 0, 4), ("stop_or_start", 7, 20)]),
+        (2, [("page", 1, 1), ("other_team", 2, 20), ("roll_back", 3, 2), ("edit", 6, 2)]),
         (1, [("rename", 4, 4), ("retry", 3, 2), ("rename", 2, 0)]),
     ],
 )

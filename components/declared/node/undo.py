@@ -5,6 +5,7 @@ from __future__ import annotations
 from ....controllers.schema.classes import ClassDescription
 from ....errors import CoveyError, ResourceStays
 from ...resources.messages import ChangeRequest
+from ..model.declaration import source_name
 from ..model.units import parse_quantities, units_in_use, with_units
 from .declared_class import DeclaredClass
 from .entries import PATIENT_ATTEMPTS, Entry, Observation, Work, digest
@@ -43,7 +44,7 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
 
 def _forget_if_undeclared(declared: DeclaredClass, resource_id: str) -> None:
     """Drop the record of a resource that is no longer covey's concern."""
-    is_awaited = declared.records[resource_id].name in declared.awaited
+    is_awaited = source_name(declared.records[resource_id].name) in declared.awaited
     if resource_id not in declared.names_by_id and not is_awaited:
         del declared.records[resource_id]
 
