@@ -157,7 +157,7 @@ def test_a_host_that_was_forced_away_with_its_service_is_not_fenced(pumps, clust
     first.call("failover", "pause", name="water")
     first.clock.advance("2s")
     visitor.call("dcm", "node_offline", wait=True, timeout=60)
-    with pytest.raises(Refused, match="may still run these services of test: water"):
+    with pytest.raises(Refused, match="may still run these services, which covey has started: water"):
         move(visitor, "night")
     with pytest.raises(Refused, match="may still run"):
         visitor.call("dcm", "cluster_define", name="third")

@@ -31,6 +31,8 @@ UNCONFIRMED_HINT = (
     "fences this host if it cannot reach it"
 )
 
+LEFT_OVER_HINT = "its present cluster does not manage them; once you have stopped them by hand, use --force"
+
 
 def require_movable(node: str, states: Mapping[str, State], definitions: Mapping[str, Definition]) -> None:
     """Raise Refused for a service that a node would not stop when it leaves."""
@@ -46,12 +48,10 @@ def require_movable(node: str, states: Mapping[str, State], definitions: Mapping
 
 
 async def require_no_started_service(local_node: LocalNode, hint: str) -> None:
-    """Raise Refused if the guard has left a service of the current cluster active. This needs no registry."""
-    replica = local_node.replica
+    """Raise Refused if the guard has left a service active, for any cluster. This needs no registry."""
     started = await asyncio.to_thread(started_services, local_node.layout.state_dir / FOLDER)
-    if started and replica is not None:
-        services = ", ".join(started)
-        raise Refused(f"this host may still run these services of {replica.cluster.name}: {services}", hint)
+    if started and local_node.replica is not None:
+        raise Refused(f"this host may still run these services, which covey has started: {', '.join(started)}", hint)
 
 
 class HandOver:
@@ -108,7 +108,8 @@ class HandOver:
         """Raise Refused for a service that stays active. Return the states of the services, if they were read."""
         if not self._takes_part_in_failover:
             if not force:
-                await require_no_started_service(self._local_node, UNCONFIRMED_HINT)
+                is_online = self._daemon.machine.state == "online"
+                await require_no_started_service(self._local_node, LEFT_OVER_HINT if is_online else UNCONFIRMED_HINT)
             return {}
         try:
             states, definitions = await self._read(STATES, State), await self._read(SERVICES, Definition)
