@@ -144,7 +144,9 @@ def steps_after_hold(situation: Situation) -> Iterator[ServiceStep]:
 def _note_on_start(situation: Situation, node: str) -> str:
     owner = situation.state.owner
     if _is_owner_lost(situation):
-        return f"after fencing {owner}" if situation.can_fence(owner) else situation.obstacle(node)
+        if not situation.can_fence(owner):
+            return situation.obstacle(node)
+        return f"after fencing {owner}; a move to another cluster since the backup may be unknown here"
     status = situation.members[node].services.get(situation.name, Status())
     if node in situation.active_nodes and status.fingerprint != situation.definition.fingerprint:
         return "it is restarted, because its resources differ from the definition"

@@ -49,7 +49,10 @@ def test_an_absent_owner_is_not_fenced_during_a_hold() -> None:
 @pytest.mark.parametrize(
     ("situation", "steps"),
     [
-        (held(OWNED, n2="stopped"), [("start", "n2", "after fencing n1")]),
+        (
+            held(OWNED, n2="stopped"),
+            [("start", "n2", "after fencing n1; a move to another cluster since the backup may be unknown here")],
+        ),
         (held(OWNED, n1="found", n2="found"), [("stop", "n2", "it is to run on n1"), ("adopt", "n1", "")]),
         (held(State(stopped=True), n1="stopped", n2="found"), [("stop", "n2", "an operator stopped it")]),
         (held(State(), UNDEFINED, n1="found"), [("stop", "n1", "it is not defined")]),
