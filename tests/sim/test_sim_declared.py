@@ -87,6 +87,7 @@ def test_an_episode_breaks_without_each_rule(rule, monkeypatch):
         (0, [("power", 1, 20), ("edit", 2, 20), ("rename", 0, 4), ("stop_or_start", 7, 20)]),
         (2, [("page", 1, 1), ("other_team", 2, 20), ("roll_back", 3, 2), ("edit", 6, 2)]),
         (1, [("rename", 4, 4), ("retry", 3, 2), ("rename", 2, 0)]),
+        (2, [("rotate", 2, 2), ("adopt", 8, 8), ("roll_back", 0, 8)]),
     ],
 )
 def test_an_episode_that_once_broke_a_promise(variant, episode):

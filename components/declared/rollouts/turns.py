@@ -216,11 +216,12 @@ class _Step:
         nodes_trying = Counter(name for node in active for name in self.rollout.pending(node) & untried)
         removals = set(filter(self.rollout.is_removal, self.rollout.changes))
         # What one node removes may be what another is about to take over, so the other changes are tried first.
-        removals_must_wait = bool(removals) and self._is_needed_online(untried - removals, [*active, *unfinished])
+        goes_before_removals = self._needing_online(untried - removals, [*active, *unfinished]) if removals else []
         for node in unfinished:
             if not node.is_online or len(active) >= pace.max_active:
                 continue
-            if removals_must_wait and self.rollout.pending(node) <= removals:
+            only_removes = self.rollout.pending(node) <= removals
+            if only_removes and not all(self._waits_for_checker(other, node) for other in goes_before_removals):
                 continue
             if self._waits_for_services(node):
                 continue
@@ -247,9 +248,9 @@ class _Step:
         """Return the changes that must succeed on one node before the others get them."""
         return self.unproved - self.unchecked.keys()
 
-    def _is_needed_online(self, names: set[str], nodes: Iterable[Node]) -> bool:
-        """Return whether an online one of some nodes needs a turn for one of these changes."""
-        return any(node.is_online and not self.rollout.pending(node).isdisjoint(names) for node in nodes)
+    def _needing_online(self, names: set[str], nodes: Iterable[Node]) -> list[Node]:
+        """Return the online ones of some nodes that need a turn for one of these changes."""
+        return [node for node in nodes if node.is_online and not self.rollout.pending(node).isdisjoint(names)]
 
     def _pace(self) -> _Pace:
         """Return the slowest pace among the changes. Without `at_once`, one node goes first and then all others."""
@@ -302,6 +303,13 @@ class _Step:
         if any(node in nodes for nodes in checkers.values()):
             return False
         return any(nodes for name, nodes in checkers.items() if name not in self.unchecked)
+
+    def _waits_for_checker(self, node: Node, checker: Node) -> bool:
+        """Return whether a node's turn cannot begin before that of a checker, which must then not wait for it."""
+        if self._is_active(node) or not self._waits_for_services(node):
+            return False
+        names = self.rollout.pending(node) & self.services.keys() & self._untried()
+        return any(checker in self._checkers(name) for name in names)
 
     def _checkers(self, name: str) -> list[Node]:
         """Return the checkers of a change that have not passed a turn since their services started."""
