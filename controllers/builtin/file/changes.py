@@ -85,7 +85,8 @@ class Changer:
                 _change_permissions(spec.path, location, old, spec.permissions(old.mode))
                 self._validate_siblings(spec, siblings)
                 return
-            new = _build_replacement(spec, old, data)
+            base = old or self._store.find_lost_permissions(spec.path, spec.kind, data or b"")
+            new = _build_replacement(spec, base, data)
             if spec.validates_copy:
                 self._validate_copy(spec, new)
             new_id = self._store.identify(spec.path, new.kind, new.data)
@@ -111,8 +112,13 @@ class Changer:
                 return
             saved = self._store.find_copy(path, content_id)
             self._record_replacement(path, old)
-            location.replace(_with_permissions(saved, permissions))
-            if self._identify(path, saved) == self._store.history(path).original:
+            location.replace(restored := _with_permissions(saved, permissions))
+            history = self._store.history(path)
+            if self._identify(path, saved) != history.original:
+                return
+            if history.permissions and _permissions_of(history.permissions) != _permissions_of(restored):
+                self._store.update_history(path, original=None, written=[])  # Only the permissions are left.
+            else:
                 self._store.record_release(path, ("", ""))  # Nothing is left to give back.
 
     def remove(self, path: str) -> None:

@@ -128,6 +128,18 @@ class Store:
         if (history := self.history(path)).release or history.permissions is None:
             self._save_history(path, self._current_history(path, old, ""))
 
+    def find_lost_permissions(self, path: str, kind: str, data: bytes) -> Snapshot | None:
+        """Return the owner and the mode with which covey has found a path that is missing and about to get `data`.
+
+        After a release they count only if that content was there before, as in a rollback. Otherwise the path is new.
+        """
+        history = self.history(path)
+        if history.release is None:
+            return history.permissions
+        removed = history.release[0]
+        returns = removed and self.identify(path, kind, data) in (removed, *history.written)
+        return history.permissions if returns else None
+
     def record_release(self, path: str, ids: tuple[str, str] | None) -> None:
         """Note that covey is about to give a path up, or with None that it has taken that back."""
         self._save_history(path, msgspec.structs.replace(self.history(path), release=ids))

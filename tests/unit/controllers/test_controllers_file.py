@@ -502,6 +502,39 @@ def test_an_absent_path_is_removed_and_can_be_put_back(host: Host) -> None:
         host.apply(host.path.parent, Type="absent")
 
 
+@pytest.mark.parametrize("removal", ["undefine", "absent", "by hand"])
+def test_an_adopted_file_comes_back_with_the_mode_that_it_had(host: Host, removal: str) -> None:
+    covey.write_atomic(host.path, b"found", mode=0o640)
+    host.apply(Content="one")
+    if removal == "undefine":
+        host.controller.undefine(host.resource)
+    elif removal == "absent":
+        host.apply(Type="absent")
+    else:
+        host.path.unlink()
+    host.apply(Content="one")
+    assert mode_of(host.path) == 0o640
+
+
+def test_other_content_at_an_undefined_path_is_a_new_file(host: Host) -> None:
+    covey.write_atomic(host.path, b"found", mode=0o666)
+    host.apply(Content="one")
+    host.controller.undefine(host.resource)
+    host.apply(Content="two")
+    assert mode_of(host.path) == 0o644
+
+
+def test_the_original_mode_outlasts_the_return_of_the_original_content(host: Host) -> None:
+    covey.write_atomic(host.path, b"found", mode=0o640)
+    host.apply(Mode="0600")
+    found = host.apply(Mode="0600", Content="one")
+    host.declare(Mode="0600")
+    host.set(found)
+    assert (host.path.read_text(), mode_of(host.path)) == ("found", 0o600)
+    host.controller.restore(host.resource, "original")
+    assert (host.path.read_text(), mode_of(host.path)) == ("found", 0o640)
+
+
 @pytest.mark.parametrize("first", [None, "first"])
 @pytest.mark.parametrize("by_hand", [None, "by hand"])
 def test_what_is_written_between_two_declarations_is_the_original(host: Host, first: Any, by_hand: Any) -> None:
