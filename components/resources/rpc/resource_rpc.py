@@ -24,7 +24,7 @@ from ....controllers.schema.queries import (
     RowListing,
 )
 from ....controllers.schema.selection import compile_selection
-from ....errors import UsageError
+from ....errors import Failed, ResourceStays, UsageError
 from ...interfaces.resources import (
     ANY_CHANGE,
     ActionOutcome,
@@ -225,7 +225,11 @@ class ResourceHandlers(ActionHandlers):
     ) -> Row:
         """Remove a resource and return its last row. One that a failover service manages needs `force`."""
         row = await self._find_changeable(cls, key, of_node)
-        return await self._changes.route(request, row.node, ChangeRequest("undefine", cls, row.id, force=force), Row)
+        change = ChangeRequest("undefine", cls, row.id, force=force)
+        try:
+            return await self._changes.route(request, row.node, change, Row)
+        except ResourceStays as error:  # Callers know this failure by the general code.
+            raise Failed(error.message, error.hint, **error.details) from None
 
     @verb(Role.OPERATOR)
     async def run(
