@@ -114,7 +114,8 @@ def test_failover_limits_corrections_and_only_undefine_removes_resources(cluster
 
     assert apply(cluster, lamps(desk="green", hall="green")).code == 0
     block_until(lambda: colours(cluster, "hall") == ["green"] * 2 and colours(cluster, "desk")[0] == "green", "green")
-    assert "it is not corrected, because the failover service light runs on n1" in obstacles(second)
+    reason = "it is not corrected, because the failover service light runs on n1"
+    block_until(lambda: reason in obstacles(second), "the end of the rollout")
     assert first.covey("failover", "pause", "light").code == 0
     (first.state / "desk.lamp").write_text("blue")
     assert "it is not corrected, because the failover service light is paused" in obstacles(first)
@@ -128,10 +129,10 @@ def test_failover_limits_corrections_and_only_undefine_removes_resources(cluster
     assert colours(cluster, "hall") == ["green", "green"]
     failed = apply(cluster, lamps(), "--prune", "--undefine", "--yes")
     assert failed.code == 1 and "belongs to the failover service light" in failed.error["message"]
-    assert (colours(cluster, "hall"), colours(cluster, "desk")) == ([None, "green"], ["green", "red"])
+    assert (colours(cluster, "hall"), colours(cluster, "desk")) == (["green", None], ["green", "red"])
     assert "Lamp 'desk' is not removed yet" in first.covey("cluster", "drift").out
     assert first.covey("resource", "keep", "Lamp", "desk", "-o", "json").data["node_names"] == ["n1", "n2"]
-    block_until(lambda: colours(cluster, "hall") == [None, None], "the turn of n2")
+    block_until(lambda: colours(cluster, "hall") == [None, None], "the turn of n1")
 
     assert first.covey("failover", "undefine", "light", "--yes").code == 0
     assert apply(cluster, lamps(desk="green")).code == 0

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from covey.errors import ChangedMeanwhile, InvalidFile
+from covey.errors import ChangedMeanwhile
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 from support.failover.pumps import pumps, wait_for_state
 
@@ -61,7 +61,6 @@ def test_a_confirmation_ends_when_the_service_moves(pumps: Any, cluster: Callabl
     apply(node, None)
     node.clock.advance("5s")
     node.call("dcm", "node_modify", number=2, name="spare")
-    with pytest.raises(InvalidFile, match="no node named 'n2'") as refusal:
-        node.call("dcm", "cluster_rollback", version=1, timeout=60)
-    assert "covey cluster dump --version 1" in refusal.value.hint
+    warnings = node.call("dcm", "cluster_rollback", version=1, timeout=60)["warnings"]
+    assert "n2 is no longer a node, so it is ignored in failover/water" in warnings
     assert node.call("dcm", "cluster_dump", version=1)["failover"]["water"]["nodes"] == ["n1", "n2"]
