@@ -60,6 +60,7 @@ class _Planner:
             if record.has_failed:
                 return "failed", record.describe_failure()
         elif assessment.state == "ok" and self._observation.listed_at >= entry.changed_at:
+            # An earlier discovery may only repeat what the controller has replied, which proves nothing.
             entry.was_seen = True
         self._schedule(name, entry, assessment)
         standing, reason = self._standing(entry, assessment)

@@ -8,7 +8,14 @@ undone:
     Failed -> Reverting -> GivenUp
 
 Any other change stays in the step that has failed, with an `error`, and that step is retried. If its verification
-fails, it is `Ineffective` until it is made again. A further change leads from any step back to `Changing`.
+fails, it is `Ineffective` until it is made again.
+
+There are three more ways between the states:
+
+- A further change leads from each `Applying` state, also from `Ineffective` and `Passed`, back to `Changing`. If its
+  request is never sent, the earlier state returns.
+- A change opens in `Passed`, or in `Checking` if it has a check, and then moves back to the first step that is due.
+- A removal by hand leads from any state to `RunningActions`, or without actions to `Verifying`.
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ class LocalTurn:
         if self.is_guarded and self.failure is None:
             self.failure = self._find_failure(now)
         if self.failure is None:
-            self._schedule_checks(now)
+            self._schedule_actions_and_checks(now)
         else:
             self._undo_changes(now, self.failure)
 
@@ -143,8 +143,11 @@ class LocalTurn:
                 message = failure.message if record.name == failure.name else blame(failure.name)
                 declared.fail(now, record, Failure(message, self.turn.id))
 
-    def _schedule_checks(self, now: float) -> None:
-        """Give each declaration whose values are in place its check, even if the turn has not had to change it."""
+    def _schedule_actions_and_checks(self, now: float) -> None:
+        """Give each declaration whose values are in place its check, even if the turn has not had to change it.
+
+        One that is `repeated` gets its `on_change` too, since the node has tried another version meanwhile.
+        """
         workload = self._workload
         for name in sorted((self.names - self._scheduled) & workload.entries.keys()):
             entry = workload.entries[name]

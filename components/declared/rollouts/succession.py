@@ -99,6 +99,7 @@ class _Succession:
         self._present = present
         self._wanted = wanted
         self._is_upgraded = all(node.is_upgraded for node in nodes)
+        """Whether all nodes can park a failure, repeat a doubtful turn, and take turns for removals."""
         all_names = wanted.keys() | present.wanted.keys()
         self._changed = {name for name in all_names if wanted.get(name) != present.wanted.get(name)}
         self._changed_declarations = {name for name in self._changed & wanted.keys() if not wanted[name].tombstone}
@@ -107,7 +108,7 @@ class _Succession:
         if self._is_upgraded and listed is not None:
             retried = self._changed | {name for name in wanted if source_name(name) in listed}
             self._parked = _park(present, nodes, retried)
-            nodes = [node._replace(given_up=dict.fromkeys(node.given_up.keys() & retried, "")) for node in nodes]
+            nodes = [_with_only_retried(node, retried) for node in nodes]
         self.nodes = [_with_its_removals(node, wanted) for node in nodes]
         """The nodes, whose `given_up` now has what they are to try again."""
 
@@ -266,6 +267,11 @@ def _park(present: Rollout, nodes: Sequence[Node], retried: Collection[str]) -> 
         if parked[removal] in retried_failures and parked_declarations.isdisjoint(companions):
             del parked[removal]
     return parked
+
+
+def _with_only_retried(node: Node, retried: set[str]) -> Node:
+    """Return a node without the failures that stay parked, so that they give it no turn."""
+    return node._replace(given_up=dict.fromkeys(node.given_up.keys() & retried, ""))
 
 
 def _with_its_removals(node: Node, wanted: Mapping[str, Declaration]) -> Node:
