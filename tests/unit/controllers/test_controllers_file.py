@@ -535,6 +535,17 @@ def test_the_original_mode_outlasts_the_return_of_the_original_content(host: Hos
     assert (host.path.read_text(), mode_of(host.path)) == ("found", 0o640)
 
 
+def test_a_file_that_stays_gets_only_its_mode_back(host: Host) -> None:
+    covey.write_atomic(host.path, b"found", mode=0o640)
+    host.apply(Content="one")
+    host.apply(Mode="0600")
+    host.path.write_text("the application's data")
+    with pytest.raises(covey.ResourceStays):
+        host.controller.undefine(host.resource)
+    host.controller.restore(host.resource, "original")
+    assert (host.path.read_text(), mode_of(host.path)) == ("the application's data", 0o640)
+
+
 @pytest.mark.parametrize("first", [None, "first"])
 @pytest.mark.parametrize("by_hand", [None, "by hand"])
 def test_what_is_written_between_two_declarations_is_the_original(host: Host, first: Any, by_hand: Any) -> None:
