@@ -78,7 +78,9 @@ def readmit(name: str) -> int:
     )
 
 
-@standalone_command("replace", examples=["covey node replace web1", "covey node replace n2 10.0.0.2 --token - --yes"])
+@standalone_command(
+    "replace", examples=["covey node replace web1 --yes", "covey node replace n2 10.0.0.2 --token - --yes"]
+)
 @click.argument("node", type=NODE)
 @click.argument("address", metavar="[HOST:PORT]", required=False)
 @click.option("--token", help="Join token of a host that does not enrol; - for stdin.")
@@ -98,9 +100,8 @@ def replace(node: str, address: str | None, token: str | None, yes: bool, wait: 
     """
     if token is not None and address is None:
         raise click.UsageError("--token needs the address of its host")
-    if token != "-" and sys.stdin.isatty():
-        prompt = f"Erase the definition of {node}, and give its name to the new host?"
-        confirm_subject(prompt, yes, lambda session: identify_node(session, node))
+    prompt = f"Erase the definition of {node}, and give its name to the new host?"
+    confirm_subject(prompt, yes, lambda session: identify_node(session, node))
     if token == "-":
         token = sys.stdin.buffer.readline().decode(errors="replace")
 

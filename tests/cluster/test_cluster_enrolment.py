@@ -97,7 +97,7 @@ def test_a_grown_cluster_survives_a_stale_list_a_lost_secret_and_a_rebuilt_serve
     rebuilt.start()
     waits_for(rebuilt, "run `covey node replace n3`")
     second.wait("n3 to leave the view", lambda status: len(status["view"]["members"]) == 2)
-    assert second.covey("node", "replace", "n3", "-o", "json").data["was_server"]
+    assert second.covey("node", "replace", "n3", "--yes", "-o", "json").data["was_server"]
     assert len(formed(rebuilt, "n1 n2 n3", "n1 n2 n3")["nodes"]) == 3
 
 
@@ -121,13 +121,13 @@ def test_a_rebuilt_host_keeps_its_name_and_a_namesake_waits_for_a_name_that_sett
     wipe(old)
     old.start()
     assert formed(old, "n1 web1", "n1")["nodes"][1]["id"] != first_id
-    assert "is online" in server.covey("node", "replace", "web1").err
+    assert "is online" in server.covey("node", "replace", "web1", "--yes").err
 
     old.kill()
     new.start()
     waits_for(new, "run `covey node replace web1`")
     server.wait("the finding", lambda found: "waiting to replace web1" in str(found), ask=("dcm", "doctor"))
-    replaced = server.covey("node", "replace", "web1", "--wait", "-o", "json").data
+    replaced = server.covey("node", "replace", "web1", "--yes", "--wait", "-o", "json").data
     assert (replaced["node"]["number"], replaced["fence_devices"]) == (2, ["bmc"])
 
     old.start()

@@ -367,7 +367,10 @@ def test_an_operators_plan_neither_reads_a_unit_nor_renders_a_template(lab: Lab)
     with_unit, with_template = plan(lab, OPERATOR, [unit, template])
     assert lab.touched() == []
     assert f"there is no {CANARY}.service" in str(with_unit["result"]["warnings"])
-    assert with_template["result"]["warnings"] == ["applying these changes requires the role admin"]
+    assert with_template["result"]["warnings"] == [
+        "the declarations were not checked on the nodes; only an admin's plan does that",
+        "applying these changes requires the role admin",
+    ]
     assert "division by zero" in plan(lab, ADMIN, [template])[0]["message"]
 
 

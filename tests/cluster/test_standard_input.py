@@ -50,6 +50,8 @@ spare_node() {  # The files of a node that is not in the lab, but has the lab's 
 spare_node joining 3
 spare_node restored 4
 spare_node empty 5
+spare_node lost 6
+spare_node successor 7
 """
 
 
@@ -121,6 +123,23 @@ PIPES = {
         empty=REFUSED,
         binary=USAGE,
         before="covey node start joining.yaml & retry 'covey --state joining cluster ls'",
+    ),
+    ("node replace", "token"): Pipe(
+        "covey --state successor node prepare | grep -Eo 'covey1\\w+'",
+        "covey node replace lost 127.1.0.7:$port --token - --yes --wait",
+        "covey node show lost | has 127.1.0.7; covey node offline lost --wait; covey node undefine lost --yes",
+        empty=REFUSED,
+        binary=USAGE,
+        before="""
+            port=$(sed -n 's/^port: //p' covey-lab/lab.yaml)
+            covey node start lost.yaml & lost=$!
+            covey node start successor.yaml &
+            retry 'covey --state lost cluster ls && covey --state successor cluster ls'
+            covey --state lost node prepare | grep -Eo 'covey1\\w+' | covey node define 127.1.0.6:$port --token - --wait
+            kill $lost
+            wait $lost
+            retry 'covey node ls | has "lost .*(offline|down)"'
+        """,
     ),
     ("publish", "value"): Pipe(
         "printf piped",
@@ -261,6 +280,7 @@ QUESTIONS = {
     "failover undefine": Question("web"),
     "group expel": Question("sys.registry registry@n2"),
     "node forget": Question("lab"),
+    "node replace": Question("n2"),
     "node undefine": Question("n2"),
     "plugin dev": Question("--pdb", says="terminal"),
     "plugin purge": Question("gpu"),

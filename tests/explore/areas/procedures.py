@@ -80,7 +80,7 @@ class Procedures(Area):
             await asyncio.sleep(seconds)
             await faults.boot(SPARE_NODE)
             for _ in range(30):  # It is refused until the old host has left the view, and its services have moved.
-                if (await world.covey(f"node replace {SPARE_NODE} --wait", "n1")).code == 0:
+                if (await world.covey(f"node replace {SPARE_NODE} --yes --wait", "n1")).code == 0:
                     break
                 await asyncio.sleep(5)
             else:

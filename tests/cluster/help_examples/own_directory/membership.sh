@@ -5,7 +5,7 @@ covey node modify web3 --name n3
 covey node offline n3 --wait
 covey node online n3 --wait
 covey node modify n3 --name web1
-exits 5 covey node replace web1
+exits 5 covey node replace web1 --yes
 covey node modify web1 --name n3
 covey node offline n3 --wait
 covey node undefine n3 --yes
@@ -39,6 +39,8 @@ JOINING_ADDRESS=127.1.0.2:$(sed -n 's/^port: //p' covey-lab/lab.yaml)
 covey --state ./n2 node prepare | grep -Eo 'covey1\w+' >token
 exec <token
 covey node define 10.0.0.2 --token -
+exec <token
+exits 5 covey node replace n2 10.0.0.2 --token - --yes
 export COVEY_STATE=./n2
 covey cluster modify --name night
 covey node move --to lab --force
