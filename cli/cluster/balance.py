@@ -36,8 +36,14 @@ def run_balance(file: str, apply: bool, at: datetime.datetime | None, if_safe: b
         moves = await _plan_moves(session, balance_file, at or datetime.datetime.now())  # noqa: DTZ005  (schedules use local time)
         if not apply:
             return {"moves": moves}
-        leaving = [move.number for move in moves if move.source == session.bus.node.cluster_name]
-        async with guarding(session, if_safe, "services", leaving):
+        here = session.bus.node.cluster_name
+        leaving = [move.number for move in moves if move.source == here]
+        unknown = [
+            f"the effects on the services of {move.source} are unknown here, so move {move.name} from that cluster"
+            for move in moves
+            if if_safe and move.source != here
+        ]
+        async with guarding(session, if_safe, "services", leaving, unknown):
             return {"moves": await _run_moves(session, moves)}
 
     return run_query(request, _render, timeout=600 if apply else 30, code=_exit_code)

@@ -38,7 +38,11 @@ DEFINED_SCENARIOS = (1, 3)
 # Maps (original = local, local = global) to the scenario, the action and the reason.
 SCENARIOS: dict[tuple[bool, bool], tuple[Literal[1, 2, 3, 4], VerdictAction, str]] = {
     (True, True): (1, "join", "all three ids agree: the node joins"),
-    (True, False): (2, "erase", "the node was undefined while it was away: its local definition is removed"),
+    (True, False): (
+        2,
+        "erase",
+        "the node was undefined or replaced while it was away: its local definition is removed",
+    ),
     (False, True): (
         3,
         "replace",
