@@ -197,6 +197,8 @@ class Changer:
             return
         if old.kind == "special file":
             raise Failed(f"{path} is a special file, which covey does not remove")
+        if old.kind == "directory" and any(Path(path).iterdir()):  # The history must not record a removal then.
+            raise Failed(f"the directory {path} is not empty")
         if old.kind == "directory":  # Its copy is empty, and only keeps the owner and the mode.
             self._store.record_change(path, old := msgspec.structs.replace(old, data=b""))
         else:

@@ -500,6 +500,7 @@ def test_an_absent_path_is_removed_and_can_be_put_back(host: Host) -> None:
     assert host.apply(host.path.parent / "no" / "directory", Type="absent") == {}
     with pytest.raises(covey.Failed, match="not empty"):
         host.apply(host.path.parent, Type="absent")
+    assert host.controller.restore(host.resource, "original")["Type"] == "directory"
 
 
 @pytest.mark.parametrize("removal", ["undefine", "absent", "by hand"])
