@@ -102,6 +102,7 @@ def test_only_an_explicit_command_promotes_an_incomplete_copy(ledger, cluster):
 @pytest.mark.slow
 def test_without_a_trusted_roster_the_most_recent_copy_is_promoted(ledger, cluster, monkeypatch):
     monkeypatch.setattr(mirror, "ROSTERS_KEY", "/app/rosters")  # Only a restore may delete the real key.
+    monkeypatch.setattr(mirror, "MARKERS", (*mirror.MARKERS, mirror.ROSTERS_KEY))
     ledger.create("n1", ["a"])
     node = define(cluster)
     wait_until(node, lambda: waits_for(ledger, "n1", "n2", "n3"))
