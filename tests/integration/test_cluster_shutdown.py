@@ -8,6 +8,7 @@ import json
 import pytest
 from covey.components.dcm.membership import shutdown
 from covey.components.dcm.membership.shutdown import Shutdown
+from covey.errors import Failed
 from covey.testing import clock, cluster
 from support.failover.devices import Devices
 from support.failover.ledger import ledger
@@ -97,6 +98,22 @@ def test_paused_and_stuck_services_and_a_missing_quorum_are_reported(pumps, clus
     (error,), warnings = take_offline(first)
     assert "the stop of water failed on n2" in error and not warnings
     assert pumps.running == {"n2"}
+
+
+def test_a_cluster_is_not_deleted_while_a_stop_has_failed(pumps, cluster):
+    first, second = with_commands(cluster(2, controllers={"pumps": {}}))
+    apply(first, f"{SERVICE}    nodes: [n2, n1]\n")
+    assert wait_for_state(first, "running") == "n2"
+    pumps.stuck.add("n2")
+    with pytest.raises(Failed, match="the stop of water failed on n2"):
+        first.call("dcm", "cluster_undefine", which="test", force=True, timeout=120)
+    assert [len(node.call("dcm", "cluster_ls")) for node in (first, second)] == [1, 1]
+
+    pumps.stuck.clear()
+    pumps.running.clear()
+    first.call("failover", "clear", name="water", timeout=60)
+    erased = first.call("dcm", "cluster_undefine", which="test", force=True, timeout=120)["nodes"]
+    assert [node["erased"] for node in erased] == [True, True] and not pumps.running
 
 
 def test_services_start_again_if_a_shutdown_ends_halfway_and_older_nodes_are_named(pumps, cluster, monkeypatch):

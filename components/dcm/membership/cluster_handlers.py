@@ -7,7 +7,7 @@ import asyncio
 from ....bus.messages import Role
 from ....bus.rpc.driver import Background
 from ....bus.rpc.service import Request, verb
-from ....errors import CoveyError, NotFound, NotOnline, Refused
+from ....errors import CoveyError, Failed, NotFound, NotOnline, Refused
 from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import DefinedCluster, ErrorSummary, ListedCluster, NodeOutcome, UndefinedCluster
 from ..definitions import check_name_not_id
@@ -92,7 +92,11 @@ class ClusterHandlers:
             )
         if not force:
             require_none_online(replica, [number for number in status.view.members if number != replica.node.number])
-        async with Shutdown(self._rpc, self._background).services_stopped(status):
+        shutdown = Shutdown(self._rpc, self._background)
+        async with shutdown.services_stopped(status):
+            if failures := shutdown.failed_stops():  # Without the cluster, nothing could find or stop such a service.
+                hint = "nothing was deleted; stop it there by hand, run `covey failover clear`, and repeat this"
+                raise Failed("; ".join(failures), hint)
             return await self._undefiner.undefine_cluster()
 
     @verb(Role.OPERATOR)

@@ -169,6 +169,10 @@ class Shutdown:
             return ""
         return "no node runs the failover component"
 
+    def failed_stops(self) -> list[str]:
+        """Describe the services whose stop has failed, once `services_stopped` has been entered."""
+        return [each.message for each in self._remainders if each.state == "blocked"]
+
     def _with_remainders(self, outcome: NodeOutcome) -> NodeOutcome:
         """A failed stop is an error of its node, and any other remainder is a warning."""
         own = [each for each in self._remainders if each.node == outcome.name]
