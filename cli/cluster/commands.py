@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...errors import CoveyError
+from ...errors import CoveyError, NoVerb
 from ..core.command_types import CommandGroup
 from ..core.hazards import announce, guarding, if_safe_option
 from ..core.imports import permanent_imports
@@ -184,9 +183,13 @@ async def _find_abandoned_services(session: Session, numbers: list[int]) -> list
     """Describe the services that would outlive their cluster. Without a quorum, the daemon checks that on each host."""
     hazards: list[str] = []
     if (await session.dcm().cluster_status()).quorate:
-        with suppress(CoveyError):
+        try:
             for number in numbers:
                 hazards += (await session.dcm(timeout=USES_TIMEOUT_SECONDS).node_uses(number=number)).hazards
+        except NoVerb:  # An older daemon lacks the method.
+            return []
+        except CoveyError as error:
+            hazards.append(f"it is unknown whether a service would keep running: {error.message}")
     return hazards
 
 
