@@ -236,7 +236,7 @@ def test_a_node_that_was_undefined_while_offline_stops_and_then_erases_its_data(
     node.boot()
     node.ready("registry.reads")
     assert node.state == "undefined"
-    assert "undefined while it was away" in node.machine.reason
+    assert "undefined or replaced while it was away" in node.machine.reason
     assert [(effect.step, effect.outcome) for effect in node.effects_of(lifecycle_events.RecordStep)][-1] == (
         7,
         "failed",
