@@ -609,5 +609,7 @@ def test_an_apply_parses_the_declarations_once_and_reports_their_syntax_errors(n
 def test_only_built_in_controllers_reuse_their_threads(world: Any, cluster: Start) -> None:
     with patch.object(Executor, "call", autospec=True, side_effect=Executor.call) as calls:
         cluster(controllers={"accounts": {}, "host": {}})[1].clock.advance("2s")
-    reuses = {each.args[0]._name: each.args[0].linger_seconds > 0 for each in calls.call_args_list}
-    assert (reuses["host"], reuses["accounts"]) == (True, False)
+    executors = {each.args[0]._name: each.args[0] for each in calls.call_args_list}
+    assert executors["host"].linger_seconds > 0
+    assert executors["host"].lingering_methods is None
+    assert executors["accounts"].lingering_methods == []
