@@ -18,6 +18,7 @@ from ..schema.classes import ClassDescription, resource_id
 from ..schema.code_values import attributes_for_code
 from ..schema.conformance import Violation, check_key, check_reported, checked_key, redact_attributes
 from ..schema.description import Description
+from ..schema.queries import AssignedResource
 from ..schema.secret_tracking import register_secrets
 from ..schema.values import format_value
 
@@ -63,9 +64,18 @@ class Inventory:
         newer = {name: value for name, value in (stored or {}).items() if name not in hidden or value != hidden[name]}
         values = {name: value for name, value in defaults.items() if name not in valid_key} | known | newer
         attributes = attributes_for_code(cls, _persistent_values(cls, values))
-        poll = cls.poll_every if self._poll is None else self._poll
         register_secrets(cls.attributes, attributes, "controller")
-        return Resource(cls.name, attributes_for_code(cls, valid_key), resource_key[1], attributes, poll)
+        return Resource(cls.name, attributes_for_code(cls, valid_key), resource_key[1], attributes, self._poll_of(cls))
+
+    def as_declared(self, cls: ClassDescription, item: AssignedResource) -> Resource:
+        """Return a resource whose attributes are only its declared values. Raises BadAttribute for an invalid key."""
+        valid_key = checked_key(cls, item.key)
+        identity = resource_id(self._node(), valid_key)
+        attributes = attributes_for_code(cls, item.values)
+        return Resource(cls.name, attributes_for_code(cls, valid_key), identity, attributes, self._poll_of(cls))
+
+    def _poll_of(self, cls: ClassDescription) -> float:
+        return cls.poll_every if self._poll is None else self._poll
 
     def has_found(self, cls: ClassDescription, key: dict[str, Any]) -> bool:
         """Return whether a resource with this key was discovered, reported or defined, and is not gone."""

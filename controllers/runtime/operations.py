@@ -156,12 +156,15 @@ class Operations:
         Raises Retry if the resource is still held or the controller is about to stop, Cancelled, or as `Executor.call`.
         """
         operation = await self._acquire(name, run, resource)
-        relay = asyncio.ensure_future(self._relay_progress(operation))
+        relay = None
+        if run:  # Nobody follows the progress of an operation that has no id.
+            relay = asyncio.ensure_future(self._relay_progress(operation))
         try:
             result = await executor.call(operation.wrap(method), resource, *arguments, deadline=deadline)
         finally:
             operation.abandon()
-            relay.cancel()
+            if relay is not None:
+                relay.cancel()
             self._forget_finished()
             await self._send_reports(operation)
         if operation.control.noticed:

@@ -276,7 +276,7 @@ class ControllerService:
     async def validate(self, request: Request, *, cls: str, items: list[AssignedResource]) -> list[str]:
         """Return why the controller would reject each of these declared resources, or an empty string."""
         description = self._find_class(cls)
-        resources = [self._as_declared(description, item) for item in items]
+        resources = [self._inventory.as_declared(description, item) for item in items]
         with self._logging_errors():
             return await self._lifecycle.validate(resources, _limit_timeout(VALIDATION_SECONDS, request))
 
@@ -378,7 +378,7 @@ class ControllerService:
         ends_at = clock() + _limit_timeout(CALL_TIMEOUT_SECONDS, request)
         proposal = Proposal(
             is_removal=is_removal,
-            declared=[self._as_declared(description, item) for item in declared],
+            declared=[self._inventory.as_declared(description, item) for item in declared],
             wants_attributes=wants_attributes,
             wants_diffs=wants_diffs,
         )
@@ -499,11 +499,6 @@ class ControllerService:
             raise Unsupported(f"the controller {self.name} does not implement covey.Restorable")
         return controller
 
-    def _as_declared(self, description: ClassDescription, item: AssignedResource) -> Resource:
-        """Return a resource whose attributes are only its declared values."""
-        resource = self._inventory.resource(description, item.key)
-        return replace(resource, attributes=attributes_for_code(description, item.values))
-
     async def _preview(
         self, description: ClassDescription, item: AssignedResource, proposal: Proposal, deadline: float
     ) -> ReportedPreview:
@@ -512,7 +507,7 @@ class ControllerService:
         if not isinstance(controller, Previewable):
             raise Unsupported(f"the controller {self.name} does not implement covey.Previewable")
         await self._lifecycle.set_up(deadline)
-        resource = self._as_declared(description, item)
+        resource = self._inventory.as_declared(description, item)
         try:
             preview = await executor.call(controller.preview, resource, proposal, deadline=deadline)
         except Retry as error:

@@ -38,6 +38,8 @@ NUMERIC: tuple[TypeName, ...] = ("int32", "uint32", "int64", "uint64", "float32"
 
 Kind = Literal["persistent", "dynamic"]
 
+_CANONICAL_ENCODER = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False)
+
 
 class Field(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An action argument, a result field or a part of a structured value. `many` makes it a list.
@@ -82,7 +84,11 @@ class Field(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def has_secrets(self) -> bool:
         """Whether the value, or any part of it, is sensitive."""
-        return self.sensitive or any(part.has_secrets for part in self.parts)
+        if self.sensitive:
+            return True
+        if self.values is not None:
+            return self.values.has_secrets
+        return bool(self.fields) and any(field.has_secrets for field in self.fields)
 
     def field(self, name: str) -> Field | None:
         """Return the type of a record's field or a map's entry."""
@@ -144,11 +150,17 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """Whether the controller can preview a change. Its code decides this, and older nodes drop it."""
 
     def attribute(self, name: str) -> Attribute | None:
-        return next((attribute for attribute in self.attributes if attribute.name == name), None)
+        for attribute in self.attributes:
+            if attribute.name == name:
+                return attribute
+        return None
 
     def current_name(self, name: str) -> str:
         """Return the name of the attribute that was renamed from `name`, or else `name`."""
-        return next((attribute.name for attribute in self.attributes if name in attribute.renamed_from), name)
+        for attribute in self.attributes:
+            if name in attribute.renamed_from:
+                return attribute.name
+        return name
 
     def action(self, name: str) -> Action | None:
         return next((action for action in self.actions if action.name == name), None)
@@ -279,4 +291,4 @@ def _constraints(field: Field) -> list[Any]:
 
 
 def _canonical_json(value: Any) -> bytes:
-    return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
+    return _CANONICAL_ENCODER.encode(value).encode()
