@@ -39,8 +39,8 @@ class DeclaredClass:
         """Whether the contents of the due changes are being transferred to this node."""
         self.node_name = node_name
         self.backoff = backoff
+        self.units: Units = {}
         self._node = node
-        self._units: Units = {}
 
     # --- declarations ---
 
@@ -59,11 +59,11 @@ class DeclaredClass:
     def describe(self, description: ClassDescription | None, units: Units | None = None) -> None:
         """Interpret the declarations for this version of the class, and for the recorded `units` if they are given."""
         if units is None:
-            units = self._units
-        if description is self.description and units == self._units:
+            units = self.units
+        if description is self.description and units == self.units:
             return
         self.description = description
-        self._units = units
+        self.units = units
         for entry in self.entries.values():
             entry.target = None
         self._index()
@@ -99,7 +99,7 @@ class DeclaredClass:
     def declared_values(self, entry: Entry) -> dict[str, Any]:
         """Return a declaration's values, with the unit of each number that the class would take for another."""
         assert self.description is not None
-        return with_units(self.description, entry.declaration.values, self._units)
+        return with_units(self.description, entry.declaration.values, self.units)
 
     @property
     def is_restorable(self) -> bool:

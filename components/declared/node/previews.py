@@ -92,6 +92,7 @@ class NodePreview:
         """Return a class that knows what the running one has achieved. Its records are shared, and only read."""
         declared = self._new_class()
         if running := self._workload.classes.get(cls):
+            declared.describe(running.description, running.units)  # Unchanged entries then keep their targets.
             declared.entries = {name: copy.copy(entry) for name, entry in running.entries.items()}
             declared.records = running.records
         return declared
