@@ -108,7 +108,10 @@ class ControllerOwner(SectionOwner):
                 await require_feature(self._bus, "failover.3", "`check_level`")
             if any(change.name == "postgresql" and change.action != "delete" for change in changes):
                 await require_feature(self._bus, "failover.3", "the controller postgresql")
-            if any(map(_has_exec_format_4, changes)):
+            exec_format = max(map(_exec_format, changes), default=0)
+            if exec_format >= 5:
+                await require_feature(self._bus, "descriptions.5", "an `exec` class with keys of format 5")
+            if exec_format >= 4:
                 await require_feature(self._bus, "rollouts", "an `exec` class with keys of format 4, such as `set`,")
         except Refused as error:
             return [Problem((SECTION,), "cluster.refused", error.message, error.hint, at_key=True)]
@@ -212,14 +215,14 @@ def _sets_check_level(change: Change) -> bool:
     return any("check_level" in agent for agent in agents.values())
 
 
-def _has_exec_format_4(change: Change) -> bool:
-    """An older node would refuse the options, and lose all of its `exec` classes."""
+def _exec_format(change: Change) -> int:
+    """A node that does not know this format would refuse the options, and lose all of its `exec` classes."""
     if change.name != "exec":
-        return False
+        return 0
     from ...controllers.builtin.exec.description import inline_format
 
     options = (change.after or {}).get("options") or {}
-    return inline_format(options.get("classes")) >= 4
+    return inline_format(options.get("classes"))
 
 
 def _report_problems(controller: str, trials: Mapping[str, NodeTrial], warnings: list[str]) -> list[Problem]:

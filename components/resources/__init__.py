@@ -14,5 +14,14 @@ def covey_component() -> Component:
         main="covey.components.daemon.wiring.resources:main",
         offers={"resources": ("dcm.local", "registry.reads", "registry.writes", "groups")},
         data=("dcm", "registry"),
-        features=("resources", "webhooks", "responses.2", "silences", "rollouts", "rollouts.2", "rollouts.3"),
+        features=(
+            "resources",
+            "webhooks",
+            "responses.2",
+            "silences",
+            "rollouts",
+            "rollouts.2",
+            "rollouts.3",
+            "descriptions.5",
+        ),
     )

@@ -66,6 +66,7 @@ FINDINGS: dict[str, str] = {
     "With it, the controller's code receives `datetime`, `timedelta` and `bytes` values.",
     "description.needs_format_3": "`counter` and a class's `format` need `covey: 3`, which is otherwise like format 2.",
     "description.needs_format_4": "This key or type needs `covey: 4`, which is otherwise like format 3.",
+    "description.needs_format_5": "This key needs `covey: 5`, which is otherwise like format 4.",
     "description.bad_constraint": "`enum`, `min`, `max`, `counter`, `fields` or `values` does not fit the type.",
     "description.bad_rename": "An earlier name in `renamed_from` is still declared, or belongs to two attributes.",
     "description.bad_depends": "A class cannot depend on itself.",

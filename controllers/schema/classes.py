@@ -106,6 +106,8 @@ class Attribute(Field, frozen=True, kw_only=True, omit_defaults=True):
     renamed_from: tuple[str, ...] = ()
     replaced_by: tuple[str, ...] = ()
     """It affects nothing but a warning, so older nodes may drop it."""
+    create_only: bool = False
+    """Whether `define` accepts the attribute although it can never be set."""
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -148,6 +150,10 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """Whether the controller can save and restore the resources. Its code decides this, and older nodes drop it."""
     is_previewable: bool = False
     """Whether the controller can preview a change. Its code decides this, and older nodes drop it."""
+    cluster_scoped: bool = False
+    """Whether the resources belong to the whole cluster (`scope: cluster`), and not each to one node."""
+    settle: float | None = None
+    """How many seconds a change may take to appear in a discovery, or None if it appears at once."""
 
     def attribute(self, name: str) -> Attribute | None:
         for attribute in self.attributes:
@@ -190,6 +196,12 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
             shape["replication"] = self.replication
         if roles := {action.name: action.role for action in self.actions if action.role != "operator"}:
             shape["roles"] = roles
+        if self.cluster_scoped:
+            shape["scope"] = "cluster"
+        if self.settle:
+            shape["settle"] = self.settle
+        if create_only := sorted(attribute.name for attribute in self.attributes if attribute.create_only):
+            shape["create_only"] = create_only
         return hashlib.sha256(_canonical_json(shape)).hexdigest()[:16]
 
 

@@ -27,6 +27,8 @@ from .field_reader import LATEST_FORMAT, FieldReader, KeyPath, as_list, as_mappi
 MAX_GENERATED_BYTES = 2 * 1024 * 1024
 """Maximum size of the classes that one `describe()` returns, as JSON."""
 
+_FORMAT_BY_CLASS_KEY = {"change_deadline": 4, "change_role": 4, "replication": 4, "scope": 5, "settle": 5}
+
 
 @dataclass(frozen=True)
 class Description:
@@ -95,14 +97,15 @@ def json_schema() -> dict[str, Any]:
 def check_description(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
     """Run the cross-field checks on data of any shape."""
     declared = as_mapping(data).get("covey")
-    file_format = declared if declared in (1, 2, 3) else LATEST_FORMAT
+    file_format = declared if declared in (1, 2, 3, 4) else LATEST_FORMAT
     for name, section in iter_sections(as_mapping(data).get("classes")):
         path: KeyPath = ("classes", name)
         class_format = 1 if section.get("format") == 1 else file_format
         reader = FieldReader(class_format, file_format)
-        for key in ("change_deadline", "change_role", "replication"):
+        for key, needed in _FORMAT_BY_CLASS_KEY.items():
             if key in section:
-                reader.require_format(4, (*path, key))
+                reader.require_format(needed, (*path, key))
+        yield from _check_scope(path, section)
         if "format" in section and file_format < 3:
             yield Problem((*path, "format"), "needs_format_3", "'format' needs format 3", "write covey: 3", at_key=True)
         attributes = dict(iter_sections(section.get("attributes")))
@@ -110,6 +113,7 @@ def check_description(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
         yield from _check_renames(path, attributes)
         for attribute, body in attributes.items():
             reader.read((*path, "attributes", attribute), attribute, body)
+            yield from _check_create_only((*path, "attributes", attribute), attribute, body)
             replacement = as_mapping(body.get("deprecated")).get("use")
             yield from _check_names((*path, "attributes", attribute, "deprecated"), {"use": replacement}, attributes)
         for action, body in iter_sections(section.get("actions")):
@@ -128,6 +132,23 @@ def check_description(data: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
                 text, repair = f"{quoted(name)} depends on itself", Repair(how="drop", sure=True)
                 yield Problem(item_path, "bad_depends", text, "remove it", repair=repair)
         yield from reader.problems
+
+
+def _check_scope(path: KeyPath, section: Mapping[str, Any]) -> Iterator[Problem]:
+    if section.get("scope") == "cluster" and section.get("replication"):
+        text = "a class with scope: cluster cannot have 'replication', because failover does not run its resources"
+        yield Problem((*path, "replication"), "bad_constraint", text, "remove it", at_key=True, repair=DROP)
+
+
+def _check_create_only(path: KeyPath, name: str, body: Mapping[str, Any]) -> Iterator[Problem]:
+    if body.get("create_only") is not True:
+        return
+    if body.get("writable") is True:
+        text = f"{quoted(name)} cannot be both writable and create_only"
+        yield Problem((*path, "writable"), "bad_constraint", text, "remove one of them", at_key=True, repair=DROP)
+    if body.get("kind") == "dynamic":
+        text = f"{quoted(name)} is create_only and cannot be dynamic"
+        yield Problem((*path, "kind"), "bad_constraint", text, "write persistent", repair=Repair("persistent"))
 
 
 def _check_key(
@@ -151,7 +172,7 @@ def _check_key(
             text = f"{quoted(name)} is part of the key and cannot be dynamic"
             repair = Repair("persistent")
             yield Problem((*attribute_path, "kind"), "bad_key_attribute", text, "write persistent", repair=repair)
-        for flag in ("writable", "sensitive", "optional", "counter"):
+        for flag in ("writable", "sensitive", "optional", "counter", "create_only"):
             if body.get(flag) is True:
                 text = f"{quoted(name)} is part of the key and cannot be {flag}"
                 hint, repair = "write false, or remove it", Repair("false")
@@ -242,6 +263,8 @@ def _build_class(name: str, section: ClassSection, controller: str, file_format:
         change_deadline=section.change_deadline,
         change_role=section.change_role,
         replication=section.replication or "",
+        cluster_scoped=section.scope == "cluster",
+        settle=section.settle or None,
     )
 
 
@@ -255,6 +278,7 @@ def _build_attribute(name: str, body: AttributeSection, file_format: int) -> cla
         deprecated_use=body.deprecated.use if body.deprecated else "",
         renamed_from=_earlier_names(body.renamed_from),
         replaced_by=tuple(body.replaced_by),
+        create_only=body.create_only,
     )
 
 

@@ -189,6 +189,7 @@ class AttributeSection(FieldSection):
     replaced_by: list[Name] = Setting(
         default=[], description="Format 4. Declaring one of these attributes without this one ends its effect."
     )
+    create_only: bool = Setting(default=False, description="Format 5. May be given to `define`, and never set.")
 
 
 class ActionSection(Section):
@@ -235,12 +236,20 @@ class ClassSection(Section):
     replication: Literal["synchronous", "asynchronous"] | None = Setting(
         default=None, description="Format 4. synchronous or asynchronous. The controller must be `covey.Replicable`."
     )
+    scope: Literal["node", "cluster"] = Setting(
+        default="node",
+        description="Format 5. node (the default): each node has its own resources. cluster: all nodes share them, "
+        "and one acts on them.",
+    )
+    settle: Annotated[Duration, between("0s", "1h")] = Setting(
+        default=0.0, description="Format 5. How long a change may take to appear in a discovery, up to 1h. Default 0s."
+    )
 
 
 class DescriptionFile(Section):
     """A resource description file."""
 
-    covey: Literal[1, 2, 3, 4] = Setting(description="Version of this format, 1 to 4.", examples=["1"])
+    covey: Literal[1, 2, 3, 4, 5] = Setting(description="Version of this format, 1 to 5.", examples=["1"])
     controller: str = Setting(
         pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$",
         description="Controller name. Must match its entry point.",

@@ -17,7 +17,7 @@ from .values import from_text, is_ascending, normalize
 
 KeyPath = tuple[str | int, ...]
 
-LATEST_FORMAT = 4
+LATEST_FORMAT = 5
 
 MAX_DEPTH = 5
 """Maximum nesting of maps and records."""
@@ -97,7 +97,7 @@ class FieldReader:
         self._report(path, f"needs_format_{needed}", text, hint, at_key=not subject)
 
     def _check_keys(self, path: KeyPath, type_name: str, body: Mapping[str, Any]) -> None:
-        for key, needed in (("counter", 3), ("unordered", 4), ("replaced_by", 4)):
+        for key, needed in (("counter", 3), ("unordered", 4), ("replaced_by", 4), ("create_only", 5)):
             if key in body:
                 self.require_format(needed, (*path, key))
         if type_name in FORMAT_4_TYPES:

@@ -142,9 +142,14 @@ def read_inline_classes(classes: Mapping[str, Any], directory: Path) -> tuple[Lo
 
 
 def inline_format(classes: Any) -> int:
-    """Return the description format of the option `classes`: 3, which older releases read, unless it needs 4."""
+    """Return the description format of the option `classes`: the oldest from 3 on that has all of its keys."""
     results = _check_classes({"covey": 3, "classes": classes})
-    return 4 if any(isinstance(result, Problem) and result.code == "needs_format_4" for result in results) else 3
+    codes = {result.code for result in results if isinstance(result, Problem)}
+    if "needs_format_5" in codes:
+        return 5
+    if "needs_format_4" in codes:
+        return 4
+    return 3
 
 
 def check_inline_classes(options: Mapping[str, Any]) -> Iterator[Problem | Part | VerbatimAt | Expected]:
