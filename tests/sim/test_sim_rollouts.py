@@ -213,6 +213,26 @@ def test_a_renamed_declaration_stays_enforced_and_a_removed_one_does_not() -> No
     assert (world.values("c"), world.values("b"), world.values("gone")) == ([2, 1, 1], [None] * 3, [None] * 3)
 
 
+def test_a_retry_begins_on_the_stuck_node_if_at_once_limits_the_turns() -> None:
+    """That node keeps applying the proved change, so a turn of another would exceed the limit."""
+    world = World()
+    world.apply(a=note(1, ONE_BY_ONE))
+    world.report("n1")
+    world.report("n2", failed="a")
+    world.advance(STUCK_AFTER_SECONDS)
+    assert world.state == "stuck"
+    world.retry()
+    assert (world.active(), world.values("a")) == (["n2"], [1, 1, None])
+
+
+def test_a_further_apply_begins_on_the_node_that_is_applying_if_at_once_limits_the_turns() -> None:
+    world = World()
+    world.apply(a=note(1, ONE_BY_ONE))
+    world.report("n1")
+    world.apply(a=note(1, ONE_BY_ONE), b=note(1))
+    assert world.active() == ["n2"]
+
+
 def test_a_node_that_fails_at_a_proved_change_does_not_hold_the_next_apply_up() -> None:
     world = World(a=note(1))
     world.set_online("n1", False)

@@ -167,11 +167,22 @@ class _Succession:
         failed_on = {failure.node for name, failure in self._present.parked.items() if name not in self._parked}
         ranks = {}
         for node in self.nodes:
-            if node.id in failed_on:
+            if node.id in failed_on or self._goes_on_applying(node):
                 ranks[node.id] = -1
             elif rank := _rank(self._present, node):
                 ranks[node.id] = rank
         return ranks
+
+    def _goes_on_applying(self, node: Node) -> bool:
+        """Return whether the successor interrupts a node's turn for a change whose `at_once` is a number.
+
+        The node keeps a proved change and goes on applying it, so it must get one of the limited turns.
+        """
+        if self._present.turn_state(node) not in ACTIVE:
+            return False
+        names = (self._present.pending(node) & self._wanted.keys()) - self._parked.keys()
+        policies = [self._wanted[name].rollout for name in names]
+        return any(isinstance(policy.at_once, int) for policy in policies if policy)
 
     def _versions(self, name: str) -> Change:
         """Return a change that has only the versions of the nodes, and how far each got with the wanted one."""
@@ -235,7 +246,7 @@ def _add_received(received: list[Received], version: Declaration | None, node: N
 def _failed_changes(rollout: Rollout, nodes: Sequence[Node]) -> dict[str, Failure]:
     """Return the parked changes, and those of the turns that keep the rollout from going on.
 
-    Any removal may belong to a change of such a turn, so all of them count as failed with it.
+    A removal counts as failed with its companions. If it has no recorded ones, any change of the turn may be one.
     """
     failures = dict(rollout.parked)
     nodes_by_id = {node.id: node for node in nodes}
@@ -247,9 +258,17 @@ def _failed_changes(rollout: Rollout, nodes: Sequence[Node]) -> dict[str, Failur
         in_turn = rollout.turn_names(nodes_by_id[node_id]) if node_id in nodes_by_id else rollout.changes
         failure = Failure(node_id, record.declaration, record.message)
         for name in rollout.changes:
-            if name in in_turn or rollout.is_removal(name):
+            if name in in_turn or _may_be_replaced_by(rollout, name, in_turn):
                 failures.setdefault(name, failure)
     return failures
+
+
+def _may_be_replaced_by(rollout: Rollout, name: str, others: Collection[str]) -> bool:
+    """Return whether a change is a removal, and one of the `others` may take the place of its resource."""
+    if not rollout.is_removal(name):
+        return False
+    companions = rollout.changes[name].companions
+    return not companions or any(companion in others for companion in companions)
 
 
 def _park(present: Rollout, nodes: Sequence[Node], retried: Collection[str]) -> dict[str, Failure]:
