@@ -106,6 +106,32 @@ def test_a_rollback_gives_back_the_attributes_that_it_drops_and_an_edit_does_not
     assert site.state("found") == ("theirs", 0o640)
 
 
+def test_a_declaration_that_cancels_the_removal_of_a_rollback_gives_back_what_it_omits(site, monkeypatch):
+    version = site.apply(site.file("other"))["current_version"]
+    site.apply(site.file("other") | site.file("found", Mode="0600", Content="ours"))
+    with monkeypatch.context() as patch:
+        patch.setattr("covey.components.declared.node.planner._Planner._schedule", lambda *_: None)
+        site.undefine("cluster_rollback", version=version)
+        assert site.state("found") == ("ours", 0o600)
+        site.apply(site.file("found", Content="newer"), wait="1s")
+    site.run("cluster_apply", text=yaml.safe_dump({"covey": 1, "resources": site.file("found", Content="newest")}))
+    assert (site.state("found"), site.rollout["state"]) == (("newest", 0o644), "complete")
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({"Type": "absent"}, {"Content": "text"}),
+        ({"Type": "absent"}, {"Mode": "0600"}),
+        ({"Type": "link", "Target": "found"}, {"Content": "text"}),
+    ],
+)
+def test_a_type_that_does_not_stay_gives_no_warning(site, before, after):
+    site.apply(site.file("new", **before))
+    assert not site.apply(site.file("new", **after))["warnings"]
+    assert stat.S_ISREG((site.root / "new").lstat().st_mode)
+
+
 def test_a_change_whose_check_no_node_has_run_is_unchecked_until_one_does(site, monkeypatch):
     checked = site.file("new", {"rollout": {"check": ["true"]}}, Content="text")
     with monkeypatch.context() as patch:

@@ -89,6 +89,7 @@ def test_an_episode_breaks_without_each_rule(rule, monkeypatch):
         (1, [("rename", 4, 4), ("retry", 3, 2), ("rename", 2, 0)]),
         (2, [("rotate", 2, 2), ("adopt", 8, 8), ("roll_back", 0, 8)]),
         (3, [("rename", 0, 0), ("rotate", 6, 8), ("page", 10, 8), ("other_team", 0, 4)]),
+        (2, [("page", 10, 20), ("roll_back", 11, 2), ("page", 8, 2)]),
     ],
 )
 def test_an_episode_that_once_broke_a_promise(variant, episode):

@@ -26,6 +26,7 @@ from ...sections.service import read_stored
 from ..model.compatibility import is_restorable
 from ..model.declaration import FEATURE, FILE_CLASS, RESTORE_FEATURE, Declaration, declared_key
 from ..model.units import UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
+from ..store.removals import read_removals
 from .parsing import Entries, problem_at
 
 if TYPE_CHECKING:
@@ -97,30 +98,62 @@ class Review:
 
     async def _mark_given_back(self, bus: Client, revised: dict[str, Any], stored: Entries) -> None:
         """Add `gives_back` to the changed entries, unless some node would drop it."""
-        changed = [name for name in revised.keys() & stored.keys() if revised[name] is not stored[name]]
-        given_back = {name: self._list_given_back(stored[name], revised[name]) for name in changed}
-        if any(given_back.values()) and await has_feature(bus, RESTORE_FEATURE):
-            for name in filter(given_back.get, changed):
-                revised[name] = revised[name] | {"gives_back": given_back[name]}
+        changed = [name for name, entry in revised.items() if entry is not stored.get(name)]
+        restorable = [name for name in changed if self._is_restorable(revised[name]["class"])]
+        if not restorable:
+            return
+        removals, _ = await read_removals(bus)
+        being_restored = {item.resource for item in removals.items if item.restores}
+        given_back = {}
+        for name in restorable:
+            attributes = self._list_left_by_removal(revised[name], being_restored)
+            if name in stored:
+                attributes |= self._list_given_back(stored[name], revised[name])
+            if attributes:
+                given_back[name] = sorted(attributes)
+        if given_back and await has_feature(bus, RESTORE_FEATURE):
+            for name, names in given_back.items():
+                revised[name] = revised[name] | {"gives_back": names}
 
-    def _list_given_back(self, before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
-        """Return the attributes that a rollback drops from an entry of a restorable class, on any node.
+    def _is_restorable(self, cls: str) -> bool:
+        return bool(self.classes[cls]) and is_restorable(self.classes[cls][0])
+
+    def _list_left_by_removal(self, entry: Mapping[str, Any], being_restored: Collection[tuple[str, str]]) -> set[str]:
+        """Return the undeclared attributes of an entry that cancels the pending removal of a rollback.
+
+        Some nodes may have restored the whole resource already, so the others must give these back too.
+        """
+        if not being_restored:
+            return set()
+        description = self.classes[entry["class"]][0]
+        writable = dict.fromkeys(each.name for each in description.attributes if each.writable)
+        declaration = msgspec.convert(entry, Declaration)
+        names: set[str] = set()
+        for node in ("", *declaration.per_node):
+            values = declaration.for_node(node).values
+            key = declared_key(description, values)
+            if key and (declaration.cls, key_text(key)) in being_restored:
+                names |= _dropped_attributes(description, writable, values)
+        return names
+
+    def _list_given_back(self, before: Mapping[str, Any], after: Mapping[str, Any]) -> set[str]:
+        """Return the attributes that a rollback drops from an entry, on any node.
 
         Those of an earlier rollback are kept while they are undeclared, since an offline node may not have seen it.
         """
-        descriptions = self.classes[after["class"]]
-        if before["class"] != after["class"] or not descriptions or not is_restorable(descriptions[0]):
-            return []
+        if before["class"] != after["class"]:
+            return set()
         if not self._file.is_rollback and "gives_back" not in before:
-            return []
+            return set()
+        description = self.classes[after["class"]][0]
         old, new = msgspec.convert([before, after], list[Declaration])
         names: set[str] = set()
         for node in ("", *old.per_node, *new.per_node):
             earlier = dict.fromkeys(old.gives_back)
             if self._file.is_rollback:
                 earlier |= old.for_node(node).values
-            names |= _dropped_attributes(descriptions[0], earlier, new.for_node(node).values)
-        return sorted(names - set(descriptions[0].key))
+            names |= _dropped_attributes(description, earlier, new.for_node(node).values)
+        return names - set(description.key)
 
     def complete(self, plan: Plan, nodes: Collection[str]) -> None:
         """Add the role, the units to record and the warnings to the section's plan, and hide the approvals."""
@@ -217,9 +250,10 @@ class Review:
                 continue
             earlier = old.for_node(node).values
             later = new.for_node(node).values
-            is_removed = old.cls == FILE_CLASS and later.get("Type") == "absent"
+            if _is_absence(description, earlier):
+                continue  # The path does not stay absent, and has had no other value.
             gone = _dropped_attributes(description, earlier, later) - set(new.gives_back)
-            if is_removed or not gone:
+            if not gone:
                 continue
             key = declared_key(description, later)
             if key and key == declared_key(description, earlier):  # With another key, it is another resource.
@@ -244,9 +278,16 @@ def _dropped_attributes(
     description: ClassDescription, earlier: Mapping[str, Any], later: Mapping[str, Any]
 ) -> set[str]:
     """Return the attributes that only the `earlier` values have, unless a `later` one takes their place."""
+    if _is_absence(description, later):
+        return set()
     declared = set(map(description.current_name, later))
     replaced = {each.name for each in description.attributes if declared.intersection(each.replaced_by)}
     return set(map(description.current_name, earlier)) - declared - replaced
+
+
+def _is_absence(description: ClassDescription, values: Mapping[str, Any]) -> bool:
+    """Return whether some values declare that a path does not exist."""
+    return description.name == FILE_CLASS and values.get("Type") == "absent"
 
 
 def _has_plain_default(field: Field) -> bool:

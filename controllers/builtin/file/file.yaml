@@ -9,7 +9,7 @@ classes:
     change_deadline: 10m
     attributes:
       Path:      {type: string, kind: persistent, summary: Absolute path.}
-      Type:      {type: string, kind: persistent, writable: true, optional: true, enum: [file, directory, link, absent], summary: 'A new one is a link if it has a Target, and otherwise a file.'}
+      Type:      {type: string, kind: persistent, writable: true, optional: true, enum: [file, directory, link, absent], replaced_by: [Content, Template, Target], summary: 'A new one is a link if it has a Target, and otherwise a file.'}
       Content:   {type: content, kind: persistent, writable: true, optional: true, replaced_by: [Template, Target], summary: The content of a file.}
       Template:  {type: content, kind: persistent, writable: true, optional: true, replaced_by: [Content, Target], summary: A Jinja2 template for the content.}
       Variables: {type: map, values: any, kind: persistent, writable: true, optional: true, replaced_by: [Content, Template, Target], summary: 'Values for the template; {file: PATH} is a secret on the node.'}

@@ -163,6 +163,10 @@ class World:
     def apply(self, declarations, listed, is_rollback=False):
         """What the file no longer declares is removed, as with `--undefine`."""
         self.serial += 1
+        if "index" in declarations and any(item.name == "index" for item in self.removals.items):
+            # As `Review` does for a declaration that cancels the removal of a rollback.
+            undeclared = {"Content", "Mode"} - declarations["index"].values.keys()
+            declarations = declarations | {"index": replace(declarations["index"], gives_back=tuple(undeclared))}
         kept = self.removals.without(lambda item, _: item.name in declarations).items
         for name in self.declarations.keys() - declarations.keys() - {"note"}:
             each = self.declarations[name]
