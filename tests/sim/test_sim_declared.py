@@ -6,12 +6,13 @@
 import os
 
 import pytest
+from covey.components.declared.model.declaration import Declaration
 from covey.components.declared.node import comparison, planner, undo, waits
 from covey.components.declared.node.changes import PlannedChange
 from covey.components.declared.node.declared_class import DeclaredClass
 from covey.components.declared.node.transitions import UndoEnded
 from covey.components.declared.rollouts import succession, turns
-from support.declared.world import generate, play, shrink
+from support.declared.world import PACKAGED, SETTLE_SECONDS, World, generate, play, shrink
 
 EPISODES = int(os.environ.get("COVEY_EPISODES", "60"))
 BLOCKS = 2 + EPISODES // 500
@@ -94,3 +95,30 @@ def test_an_episode_breaks_without_each_rule(rule, monkeypatch):
 )
 def test_an_episode_that_once_broke_a_promise(variant, episode):
     assert play(variant, episode) is None
+
+
+def page(text):
+    return {"index": Declaration(cls="Page", values={"Path": "index", "Content": text})}
+
+
+def pages_after(*steps):
+    """Apply or roll back to each set of further declarations, with a restart of every node, and return their pages."""
+    world = World(1)
+    base = world.declarations
+    for declarations, is_rollback in steps:
+        world.apply(base | declarations, None, is_rollback)
+        world.run(SETTLE_SECONDS)
+        for number in range(3):
+            world.crash(number)
+        world.run(SETTLE_SECONDS)
+    return [host.resources["Page"].get("index") for host in world.hosts]
+
+
+@pytest.mark.parametrize("text", ["good 1", PACKAGED])
+def test_an_original_outlasts_a_removal_that_is_rolled_back(text):
+    removed_and_back = [({}, False), (page(text), True)]
+    assert pages_after((page(text), False), *removed_and_back * 2, ({}, True)) == [PACKAGED] * 3
+
+
+def test_a_new_resource_in_place_of_a_removed_one_has_no_original():
+    assert pages_after((page("good 1"), False), ({}, False), (page("good 2"), False), ({}, True)) == [None] * 3

@@ -59,7 +59,8 @@ class PlannedChange:
         if not self._declared.is_restorable or self.assessment.is_resend:
             return points
         # A resource that covey has created before its class became restorable has no original.
-        if not record.is_original_saved and not record.is_created:
+        needs_original = not record.is_original_saved and not record.is_created
+        if needs_original and not self._takes_removal_back:
             points.append("original")
         if self._removes_something and self._declared.is_guarded(self.entry) and not isinstance(record.undo, Restore):
             points.append("removal")
@@ -68,8 +69,16 @@ class PlannedChange:
     def note_saved(self, point: SavePoint) -> None:
         """Note that the controller has made a copy."""
         if point == "original":
-            self._declared.keep_record(self.entry).is_original_saved = True
+            record = self._declared.keep_record(self.entry)
+            record.is_original_saved = True
+            record.removed_digest = ""
             self._has_saved_original = True
+
+    @property
+    def _takes_removal_back(self) -> bool:
+        """Whether this defines an adopted resource again, with the values that it had before covey removed it."""
+        removed_digest = self._declared.record_of(self.entry).removed_digest
+        return self.assessment.action == "define" and removed_digest == self.entry.declaration.digest
 
     @property
     def _restores_original(self) -> bool:
@@ -95,6 +104,8 @@ class PlannedChange:
         record.handle(now, ChangeBegun(attributes, undo, is_new))
         if self.assessment.action == "undefine":
             record.note = ""
+        elif self._takes_removal_back:
+            record.take_removal_back()
         elif self.assessment.action == "set" and self._declared.is_restorable:
             self._keep_earlier_values(record, observation)
 
@@ -203,8 +214,11 @@ class PlannedChange:
         action = self.assessment.action
         if error is None:
             record.removed = self.entry.version if action == "undefine" else ""
-            if action == "define" and not self.entry.was_seen:
+            has_existed = self.entry.was_seen or bool(record.adopted_digest)
+            if action == "define" and not has_existed:
                 record.is_created = True
+            if action == "undefine" and (self._restores_original or record.note):
+                record.adopted_digest = ""  # The host has its own resource, so no removal is left to take back.
         elif action == "define" and self._has_saved_original:
             record.is_original_saved = False  # Somebody else may create the resource before the next attempt.
         if isinstance(record.state, Failed):

@@ -71,6 +71,7 @@ class _Planner:
                 record.handle(self._now, ResourceChanged())
             if not entry.declaration.tombstone:
                 self._note_attributes(entry, record)
+                self._note_adoption(entry)
                 self._note_secrets(entry)
         return standing, reason
 
@@ -84,6 +85,15 @@ class _Planner:
             record.managed = (*record.managed, *unnoted)
         if entry.declaration.gives_back and isinstance(record.state, Settled):
             self._declared.keep_record(entry).forget_attributes_except(entry.target.values)
+
+    def _note_adoption(self, entry: Entry) -> None:
+        """Note the values with which a resource matches that covey has not created."""
+        if not self._declared.is_restorable:
+            return
+        record = self._declared.keep_record(entry)
+        record.removed_digest = ""
+        if not record.is_created and not record.is_new:
+            record.adopted_digest = entry.declaration.digest
 
     def _note_secrets(self, entry: Entry) -> None:
         """Note the secret files with which a resource matches. A controller may be slow to notice other contents."""

@@ -60,6 +60,13 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """Whether covey has created the resource, as opposed to having found it."""
     is_original_saved: bool = False
     """Whether the controller has saved the resource as it was before covey's first change."""
+    adopted_digest: str = ""
+    """The digest of the declared values that a restorable resource has last had, unless covey has created it."""
+    removed_digest: str = ""
+    """The `adopted_digest` of a resource that covey has removed, and whose original the controller still has.
+
+    Defining it with the same values again, as a rollback does, takes the removal back and keeps that original.
+    """
     managed: tuple[str, ...] = ()
     """The attributes that have had their declared values. Only a restorable class has this and the next two."""
     earlier: SetBack = SetBack()
@@ -110,10 +117,18 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
                 self._forget_origin()
 
     def _forget_origin(self) -> None:
-        """Note that the resource is no longer covey's, so that the next change finds a new original."""
+        """Note that the resource is no longer covey's. The next change finds a new original, or takes this back."""
+        self.removed_digest = self.adopted_digest if self.is_original_saved else ""
+        self.adopted_digest = ""
         self.is_created = False
         self.is_original_saved = False
         self.forget_attributes_except(())
+
+    def take_removal_back(self) -> None:
+        """Note that a removed resource is about to return, so that its saved original counts again."""
+        self.is_original_saved = True
+        self.adopted_digest = self.removed_digest
+        self.removed_digest = ""
 
     def forget_attributes_except(self, declared: Collection[str]) -> None:
         """Forget the attributes that are no longer declared. If one is declared again, it has a new earlier value."""

@@ -29,14 +29,21 @@ from .transitions import (
 
 REPLACED = "the declaration was replaced before the change had succeeded"
 
+MAX_KEPT_ORIGINALS = 500
+"""The removed resources of a class whose records stay, so that a rollback can still lead back to their originals."""
+
 
 def review_records(now: float, declared: DeclaredClass, observation: Observation, work: Work) -> None:
     """Take each record through the states that need no call to the controller, and add the due undos to `work`."""
     if declared.description is None:
         return
+    kept_originals = 0
     for resource_id, record in reversed(list(declared.records.items())):  # The last change is undone first.
         if isinstance(record.state, Settled):
-            _forget_if_undeclared(declared, resource_id)
+            if record.removed_digest and kept_originals < MAX_KEPT_ORIGINALS:
+                kept_originals += 1
+            else:
+                _forget_if_undeclared(declared, resource_id)
         elif not (record.has_failed and observation.expects_controller):
             _convert_units(now, declared.description, record)
             _Review(now, declared, resource_id, observation, work).run()
