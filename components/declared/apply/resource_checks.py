@@ -9,7 +9,7 @@ from ....config.suggestions import closest_match
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....errors import BadAttribute
 from ...sections.section import unverified
-from ..model.declaration import FILE_CLASS, SECTION, Declaration, has_reference, interpret, split_by_node
+from ..model.declaration import FILE_CLASS, SECTION, Declaration, interpret, split_by_node
 from .parsing import problem_at, warning_at
 from .validation import find_mistakes
 
@@ -52,8 +52,6 @@ def find_problems(
         else:
             yield problem_at(mistake.path, mistake.message, mistake.hint)
 
-    yield from _warn_of_unguarded_secrets(declarations, set(changed))
-
     # The unchanged declarations go first, so that a duplicate is reported at the changed one.
     owners: _Owners = {}
     changed_names = set(changed)
@@ -66,21 +64,6 @@ def find_problems(
         yield from _check_class(name, declaration.cls, versions, known_classes)
         yield from _check_nodes(name, declaration, nodes)
         yield from _check_resources(name, declaration, versions, nodes, owners)
-
-
-def _warn_of_unguarded_secrets(declarations: Mapping[str, Declaration], changed: set[str]) -> Iterator[Problem]:
-    """Report a secret that changes without a turn although a declaration with `rollout:` builds on it."""
-    for name, declaration in declarations.items():
-        for index, earlier_name in enumerate(declaration.after if declaration.rollout else ()):
-            earlier = declarations.get(earlier_name)
-            if earlier is None or earlier.rollout or changed.isdisjoint((name, earlier_name)):
-                continue
-            if has_reference([earlier.values, *earlier.per_node.values()]):
-                message = (
-                    f"a changed secret of {earlier_name} reaches all nodes at once, and stays if the turn of {name} "
-                    f"fails; give {earlier_name} `rollout:` too"
-                )
-                yield warning_at((name, "after", index), message)
 
 
 def _check_class(

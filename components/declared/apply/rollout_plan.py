@@ -17,6 +17,7 @@ from ...registry.client import read_prefix
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan, Stored
 from ..model.declaration import FEATURE, SECTION, Declaration, interpret, source_name
+from ..model.linked_secrets import with_shared_rollouts
 from ..rollouts.driver import next_rollout, read_cluster
 from ..rollouts.state import Node, Rollout
 from ..rollouts.status import describe_rollout
@@ -58,9 +59,9 @@ async def plan_rollout(
         plan.warnings.append(f"all nodes apply these declarations at once: {obstacle}")
         return
     changes = decode_changes(stored.values.get(CHANGES_KEY))
-    present = Rollout(before | removals.before.tombstones(), changes, progress)
+    present = Rollout(with_shared_rollouts(before) | removals.before.tombstones(), changes, progress)
     cluster = read_cluster(entries, variants.table, present)
-    wanted = after | removals.after.tombstones()
+    wanted = with_shared_rollouts(after) | removals.after.tombstones()
     listed = _listed_names(file, plan, after, changed)
     rollout = await asyncio.to_thread(next_rollout, present, wanted, cluster, identify, listed)
     nodes = [member.node for member in cluster.members]

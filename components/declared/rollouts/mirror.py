@@ -18,6 +18,7 @@ from ...resources.messages import APPLIED_PREFIX
 from ...resources.rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
 from ..model.assignment import Assignment, Outcome, Turn
 from ..model.declaration import GUARD_KEY, PREFIX, Declaration
+from ..model.linked_secrets import with_shared_rollouts
 from ..model.removals import Removals
 from .state import Node, Progress, Report, Rollout
 from .stored import CHANGES_KEY, PROGRESS_KEY, Applied, decode_changes, decode_progress
@@ -167,4 +168,4 @@ class DeclarationMirror:
         own_id = self._definition_id
         self.tombstones = {name: each.for_node(own_id) for name, each in tombstones.items() if own_id in each.nodes}
         changes = decode_changes(self._changes.values.get(""))
-        self.rollout = Rollout(self.declarations | tombstones, changes, progress)
+        self.rollout = Rollout(with_shared_rollouts(self.declarations) | tombstones, changes, progress)
