@@ -49,7 +49,9 @@ def render_node_changes(data: Applied | Resumed) -> Iterator[Block]:
 
 def _note(row: NodeChange) -> str:
     if row.action == "undefine" and row.is_adopted:
-        return "covey is not known to have created it" + ("; its original is saved" if row.cls == "File" else "")
+        return "covey is not known to have created it" + (
+            "; the node saves what it has found" if row.cls == "File" else ""
+        )
     return "it is no longer declared, and stays as it is" if row.action == "release" else row.note
 
 
