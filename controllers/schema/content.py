@@ -18,6 +18,12 @@ FOUND_PREFIX = "found:"
 OUTDATED_PREFIX = FOUND_PREFIX + "outdated:"
 """Begins such a name if the controller itself made the content, from inputs that have changed since."""
 
+EXPOSED_PREFIX = FOUND_PREFIX + "exposed:"
+"""Begins such a name if the controller itself made the content, and others can read its secrets.
+
+Setting that name protects the content, and leaves it as it is.
+"""
+
 REFERENCE_PATTERN = re.compile(REFERENCE_PREFIX + "[0-9a-f]{64}")
 
 _CONTROL_CHARACTER_PATTERN = re.compile(r"[\x00-\x08\x0b\x0e-\x1f\x7f]")

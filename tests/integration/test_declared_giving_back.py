@@ -172,3 +172,59 @@ def test_a_changed_secret_takes_turns_and_a_failure_stops_the_others(cluster, tm
     assert change("bad-secret", "halted") == (["second-secret"] * 2, ["n1"] * 4)
     site.node.clock.advance("20s")
     assert (site.rollout["state"], site.state("n2")[0]) == ("halted", "second-secret")
+
+
+class Renewal:
+    """Two nodes with their own copies of some secret files, and a check that rejects the text `bad`."""
+
+    def __init__(self, cluster, root):
+        self.nodes = cluster(2, controllers={"file": {}})
+        self.site = Site(self.nodes, root)
+        script = f"cd {root}; echo $COVEY_NODE_NAME >> checks; ! grep -q bad *.$COVEY_NODE_NAME"
+        self.rollout = {"at_once": 1, "check": ["sh", "-c", script]}
+
+    def file(self, name, keys, **values):
+        secret = self.site.root / f"{name}.secret"
+        secret.touch(0o600)
+        secret.write_text("first-secret")
+        per_node = {node: {"Path": str(self.site.root / f"{name}.{node}")} for node in ("n1", "n2")}
+        variables = {"text": {"file": str(secret)}}
+        return self.site.file(name, keys | {"per_node": per_node}, Template="{{ text }}", Variables=variables, **values)
+
+    def until(self, is_reached, description):
+        def step():
+            self.site.node.clock.advance("0.2s")
+            return is_reached()
+
+        block_until(step, description)
+
+    def fail(self, *names):
+        for name in names:
+            (self.site.root / f"{name}.secret").write_text("bad-secret")
+        self.until(lambda: self.site.rollout["state"] == "halted", "the halt")
+        self.site.node.clock.advance("5s")
+
+
+@pytest.mark.parametrize("guarded", ["key", "certificate"])
+def test_a_failed_renewal_takes_both_secrets_back_if_only_one_has_a_rollout(cluster, tmp_path, guarded):
+    renewal = Renewal(cluster, tmp_path)
+    keys = {"key": {}, "certificate": {"after": ["key"]}}
+    keys[guarded]["rollout"] = renewal.rollout
+    renewal.site.apply(renewal.file("key", keys["key"]) | renewal.file("certificate", keys["certificate"]), wait="12s")
+    renewal.fail("key", "certificate")
+    assert {path.read_text() for path in tmp_path.glob("*.n?")} == {"first-secret"}
+
+
+@pytest.mark.parametrize("values", [{}, {"Mode": "0600"}])
+def test_a_mode_is_repaired_without_the_secret_that_has_halted_the_rollout(cluster, tmp_path, values):
+    renewal = Renewal(cluster, tmp_path)
+    renewal.site.apply(renewal.file("conf", {"rollout": renewal.rollout}, **values), wait="12s")
+    renewal.fail("conf")
+    (tmp_path / "checks").write_text("")
+    for number in (1, 2):
+        (tmp_path / f"conf.n{number}").chmod(0o644)
+        renewal.nodes[number].call("resources", "declared", fresh=True)
+    renewal.until(lambda: len((tmp_path / "checks").read_text().split()) >= 4, "the checks of the repairs")
+    renewal.site.node.clock.advance("20s")
+    assert [renewal.site.state(name) for name in ("conf.n1", "conf.n2")] == [("first-secret", 0o600)] * 2
+    assert sorted((tmp_path / "checks").read_text().split()) == ["n1", "n1", "n2", "n2"]

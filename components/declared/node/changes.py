@@ -52,6 +52,11 @@ class PlannedChange:
         change = self._declared.record_of(self.entry).change
         return change is not None and (change.undo is not None or bool(change.on_change))
 
+    @property
+    def _uses_present_secrets(self) -> bool:
+        """Whether the resource has the present secrets afterwards. A repair may leave them waiting for a turn."""
+        return self.assessment.kept_contents is None
+
     def save_points(self) -> list[SavePoint]:
         """Return the copies that the controller must make first. One that an interrupted try has made must stay."""
         record = self._declared.record_of(self.entry)
@@ -153,6 +158,7 @@ class PlannedChange:
         if self.assessment.action == "define":
             return ChangeRequest("define", cls, "", values)
         values |= self._declared.values_to_give_back(self.entry)
+        values |= self.assessment.kept_contents or {}
         return ChangeRequest("set", cls, self.entry.id, {name: values[name] for name in self.assessment.attributes})
 
     def _removal_request(self) -> ChangeRequest | None:
@@ -204,8 +210,8 @@ class PlannedChange:
         if error is None:
             entry.applied = True
             entry.changed_at = now
-            entry.sent_secrets = {path: observation.secrets.get(path, "") for path in entry.secret_files}
-            entry.used_secrets = entry.read_secrets(observation)
+            if self._uses_present_secrets:
+                entry.note_secrets_used(observation)
         if record := self._declared.records.get(entry.id):
             self._finish_record(now, record, observation, error)
 
@@ -226,7 +232,8 @@ class PlannedChange:
         elif isinstance(record.state, Changing) and error is not None:
             self._declared.note_error(now, record, f"{action} failed: {error.message}")
         elif isinstance(record.state, Changing):
-            record.secrets = self.entry.stamp(observation)
+            if self._uses_present_secrets:
+                record.note_secrets_sent(self.entry.stamp(observation))
             record.given_back = self.entry.version if self.entry.declaration.gives_back else ""
             record.handle(now, ResourceChanged())
 

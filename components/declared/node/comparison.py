@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from ....config.known_secrets import scrub
 from ....config.secret_text import hide_private_keys
 from ....config.text_diff import differing_excerpts
 from ....controllers.schema.classes import ClassDescription
-from ....controllers.schema.content import FOUND_PREFIX, OUTDATED_PREFIX, is_content_reference
+from ....controllers.schema.content import EXPOSED_PREFIX, FOUND_PREFIX, OUTDATED_PREFIX, is_content_reference
 from ....controllers.schema.key_notation import names_resource
 from ....controllers.schema.values import format_value
 from ...resources.rpc.failover_rules import ManagedResource, is_unit_class, unit_conflict
@@ -73,10 +74,29 @@ def _assess_values(
     is_resend = is_first_sending and declared.record_of(entry).secrets == entry.stamp(observation)
     is_refresh = all(str(actual.get(name)).startswith(OUTDATED_PREFIX) for name in differences)
     obstacle = _find_obstacle(declared, entry, observation, is_refresh)
-    has_only_new_inputs = all(str(actual.get(name)).startswith(OUTDATED_PREFIX) for name in visible)
-    if not obstacle and has_only_new_inputs and _must_wait_with_secrets(declared, entry, observation):
-        obstacle = AWAITS_TURN
-    return Assessment("different", message, writable, "" if obstacle else "set", obstacle, is_resend, is_refresh)
+    assessment = Assessment("different", message, writable, "" if obstacle else "set", obstacle, is_resend, is_refresh)
+    if obstacle or not _must_wait_with_secrets(declared, entry, observation):
+        return assessment
+    repairable = {name: visible[name] for name in writable if name in visible}
+    return _hold_secrets_back(assessment, entry.target, repairable, actual)
+
+
+def _hold_secrets_back(
+    assessment: Assessment, target: Target, visible: Mapping[str, str], actual: Mapping[str, Any]
+) -> Assessment:
+    """Reduce a change to the repair of drift, because its secrets wait for a turn. `visible` describes the differences.
+
+    An edited content or sensitive value can only be repaired with the new secrets, so that change stays whole.
+    """
+    drift = {name: text for name, text in visible.items() if not str(actual.get(name)).startswith(OUTDATED_PREFIX)}
+    if not drift:
+        return replace(assessment, action="", obstacle=AWAITS_TURN)
+    exposed = {name: actual[name] for name in drift if str(actual.get(name)).startswith(EXPOSED_PREFIX)}
+    for name in drift.keys() - exposed.keys():
+        if name in target.files or is_content_reference(target.values.get(name)):
+            return assessment
+    message = "differs: " + "; ".join(drift.values())
+    return Assessment("different", message, tuple(drift), "set", kept_contents=exposed)
 
 
 def _find_differences(declared: DeclaredClass, entry: Entry, actual: Mapping[str, Any]) -> dict[str, str]:
@@ -172,6 +192,8 @@ def _describe_difference(name: str, actual: Any, wanted: Any) -> str:
     """Say how an attribute differs, without quoting a structure, a content or a private key."""
     if str(actual).startswith(OUTDATED_PREFIX):
         return f"{name} now gives another result"
+    if str(actual).startswith(EXPOSED_PREFIX):
+        return f"{name} has a secret that all users can read"
     if isinstance(wanted, list | dict) or is_content_reference(wanted) or str(actual).startswith(FOUND_PREFIX):
         return f"{name} is not as declared"
     actual = hide_private_keys(actual)

@@ -106,6 +106,11 @@ class DeclaredClass:
         """Whether the controller can save and restore the resources."""
         return self.description is not None and self.description.is_restorable
 
+    @property
+    def is_in_use(self) -> bool:
+        """Whether there is a declaration, or a record that does more than remember a removed resource."""
+        return bool(self.entries) or not all(record.only_keeps_original for record in self.records.values())
+
     def is_writable(self, name: str) -> bool:
         """Return whether the class can set an attribute of an existing resource."""
         attribute = self.description.attribute(name) if self.description else None

@@ -94,6 +94,8 @@ class Assessment:
     """Whether only secrets are sent, which have not changed since an earlier run sent them."""
     is_refresh: bool = False
     """Whether only contents differ that the controller derives from inputs that have changed. That is not drift."""
+    kept_contents: Mapping[str, str] | None = None
+    """Set if drift is repaired while changed secrets wait for a turn. It has the contents to set as they were found."""
 
     @property
     def differs(self) -> bool:
@@ -193,6 +195,11 @@ class Entry:
     def read_secrets(self, observation: Observation) -> Secrets:
         """Return the present contents of the watched files."""
         return {path: observation.secrets.get(path, "") for path in self.watched_files}
+
+    def note_secrets_used(self, observation: Observation) -> None:
+        """Note that a change has given the resource the present secrets."""
+        self.sent_secrets = {path: observation.secrets.get(path, "") for path in self.secret_files}
+        self.used_secrets = self.read_secrets(observation)
 
     def start_over(self, now: float) -> None:
         """Require a new discovery, and end the back-off."""

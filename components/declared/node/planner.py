@@ -108,6 +108,7 @@ class _Planner:
         """Return the standing of a declaration whose resource has a failed change. A retry will start afresh."""
         entry.applied = False
         entry.awaits_turn = False
+        entry.used_secrets = None  # The record says which secrets the undo has left.
         entry.error = None
         entry.retry_at = -math.inf
         if self._declared.is_outdated(entry.id):

@@ -75,6 +75,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """The version of the declaration for which that has been done."""
     secrets: str = ""
     """Identifies the secret files that were last sent, by their modification times."""
+    replaced_secrets: str = ""
+    """What `secrets` was before the present change sent other ones."""
     normal: dict[str, tuple[Any, Any]] = {}
     """The declared value and the controller's normal form of it, for each attribute where they differ."""
     normal_at: str = ""
@@ -96,6 +98,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         self.state = transitions.transition(self.state, event)
         if isinstance(event, ChangeBegun | Closed):
             self.unfinished_jobs = {}
+        if isinstance(event, Closed | Released):
+            self.replaced_secrets = ""
         match event:
             case Opened() | ResourceChanged() | ChangeAbandoned():
                 self.attempts = Attempts(now)
@@ -111,6 +115,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
                 self.attempts = Attempts(now)
                 if isinstance(self.undo, Undefine):
                     self._forget_origin()
+                elif self.replaced_secrets and not self.unknown_attributes:
+                    self.secrets = self.replaced_secrets
             case Released():
                 self.removed = ""
             case Closed() if self.removed:
@@ -123,6 +129,12 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         self.is_created = False
         self.is_original_saved = False
         self.forget_attributes_except(())
+
+    def note_secrets_sent(self, stamp: str) -> None:
+        """Note the secret files that a change has used, and remember those to which its undo would return."""
+        if stamp != self.secrets and not self.replaced_secrets:
+            self.replaced_secrets = self.secrets
+        self.secrets = stamp
 
     def take_removal_back(self) -> None:
         """Note that a removed resource is about to return, so that its saved original counts again."""
@@ -186,6 +198,11 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     def error(self) -> str:
         """Why the last try of the present step has failed, or ""."""
         return transitions.error_of(self.state)
+
+    @property
+    def only_keeps_original(self) -> bool:
+        """Whether the resource is removed for good, and the record stays for the sake of its original."""
+        return isinstance(self.state, Settled) and bool(self.removed_digest)
 
     @property
     def is_blank(self) -> bool:

@@ -39,11 +39,10 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
         return
     kept_originals = 0
     for resource_id, record in reversed(list(declared.records.items())):  # The last change is undone first.
-        if isinstance(record.state, Settled):
-            if record.removed_digest and kept_originals < MAX_KEPT_ORIGINALS:
-                kept_originals += 1
-            else:
-                _forget_if_undeclared(declared, resource_id)
+        if record.only_keeps_original and kept_originals < MAX_KEPT_ORIGINALS:
+            kept_originals += 1
+        elif isinstance(record.state, Settled):
+            _forget_if_undeclared(declared, resource_id)
         elif not (record.has_failed and observation.expects_controller):
             _convert_units(now, declared.description, record)
             _Review(now, declared, resource_id, observation, work).run()

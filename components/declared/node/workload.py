@@ -106,8 +106,8 @@ class Workload:
         return names
 
     def classes_in_use(self) -> list[str]:
-        """Return the classes that have declarations or records."""
-        return [cls for cls, declared in self.classes.items() if declared.entries or declared.records]
+        """Return the classes that have declarations, or records of more than a finished removal."""
+        return [cls for cls, declared in self.classes.items() if declared.is_in_use]
 
     def class_of(self, name: str) -> DeclaredClass:
         """Return the class of a declaration."""
@@ -136,7 +136,9 @@ class Workload:
     def proves_nothing(self, name: str) -> bool:
         """Return whether this node cannot show that a declaration works, because its actions or check do not run."""
         entry = self.entries.get(name)
-        if entry is None or entry.standing in ("absent", "skipped"):
+        if entry is None or entry.standing == "absent":
+            return True
+        if entry.standing == "skipped" and not entry.awaits_turn:  # Drift is still repaired while a secret waits.
             return True
         declaration = entry.declaration
         if any(self.is_stopped(trigger.cls, trigger.key) for trigger in declaration.on_change):

@@ -28,6 +28,7 @@ from ...api.progress import cancelled
 from ...api.reporter import Reporter
 from ...runtime.lifecycle import discovery_deadline, setup, task, validator
 from ...schema.content import (
+    EXPOSED_PREFIX,
     FOUND_PREFIX,
     OUTDATED_PREFIX,
     content_reference,
@@ -257,7 +258,8 @@ class File(Controller, Restorable, Previewable):
                     self._changer.remove(path)
             elif found_id or (not bodies and self._brings_back(path, values, was_absent)):
                 permissions = {name: values[name] for name in _PERMISSIONS if values.get(name) is not None}
-                self._changer.restore(path, found_id, parse_spec(path, permissions).values)
+                is_exposed = str(values.get("Template")).startswith(EXPOSED_PREFIX)
+                self._changer.restore(path, found_id, parse_spec(path, permissions).values, is_exposed)
             else:
                 replaced = dict.fromkeys(BODY_ATTRIBUTES) if bodies else {}
                 spec = parse_spec(path, {**entry.declared, **replaced, **values})
@@ -475,8 +477,10 @@ class File(Controller, Restorable, Previewable):
             return body | {spec.body: declared}
         found_id = self._store.identify(spec.path, found.kind, found.data)
         wanted_id = self._store.identify(spec.path, "wanted", wanted)[:8]
-        is_outdated = spec.body == "Template" and not is_exposed and self._store.was_written(spec.path, found_id)
-        return body | {spec.body: f"{OUTDATED_PREFIX if is_outdated else FOUND_PREFIX}{found_id}-{wanted_id}"}
+        prefix = FOUND_PREFIX
+        if spec.body == "Template" and self._store.was_written(spec.path, found_id):
+            prefix = EXPOSED_PREFIX if is_exposed else OUTDATED_PREFIX
+        return body | {spec.body: f"{prefix}{found_id}-{wanted_id}"}
 
 
 def _found(path: str, attributes: Mapping[str, Any]) -> Found:

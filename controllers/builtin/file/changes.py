@@ -18,7 +18,7 @@ import msgspec
 from ....errors import CoveyError, ResourceStays
 from ...api.base import Failed, Node
 from .location import Location, Snapshot, locate
-from .spec import PATH_PLACEHOLDER, Command, Spec
+from .spec import PATH_PLACEHOLDER, Command, Spec, private_mode
 from .store import Store
 
 if TYPE_CHECKING:
@@ -103,11 +103,16 @@ class Changer:
         except Failed:
             return False
 
-    def restore(self, path: str, content_id: str, permissions: Mapping[str, Any]) -> None:
-        """Return to a content that was found earlier, or without an id to the last one. It is not validated again."""
+    def restore(self, path: str, content_id: str, permissions: Mapping[str, Any], is_exposed: bool) -> None:
+        """Return to a content that was found earlier, or without an id to the last one. It is not validated again.
+
+        A content that `is_exposed` and is still in place becomes private.
+        """
         with self._changing(path) as location:
             old = location.read()
             if old is not None and self._identify(path, old) == content_id:
+                if is_exposed:
+                    permissions = {"Mode": private_mode(old.mode), **permissions}
                 _change_permissions(path, location, old, permissions)
                 return
             saved = self._store.find_copy(path, content_id)

@@ -66,13 +66,18 @@ class Spec:
     def permissions(self, mode: int) -> Mapping[str, Any]:
         """Return the values, with a private `Mode` if there is none and `mode` would give all users a secret."""
         is_exposed = mode & stat.S_IRWXO and self.secret_files()
-        return {"Mode": f"{mode & stat.S_IRWXU:04o}", **self.values} if is_exposed else self.values
+        return {"Mode": private_mode(mode), **self.values} if is_exposed else self.values
 
     def secret_files(self) -> list[str]:
         """Return the paths of the secrets among the variables."""
         paths: list[str] = []
         self.variables(paths.append)
         return paths
+
+
+def private_mode(mode: int) -> str:
+    """Return the `Mode` that keeps only the owner's rights."""
+    return f"{mode & stat.S_IRWXU:04o}"
 
 
 def parse_spec(path: str, attributes: Mapping[str, Any]) -> Spec:

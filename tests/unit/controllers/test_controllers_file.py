@@ -426,6 +426,24 @@ def test_a_secret_is_private_and_appears_in_no_diff(host: Host) -> None:
     assert host.controller.diff(host.resource)["Diff"].endswith(" user app\n-<redacted>\n")
 
 
+def test_an_exposed_secret_is_protected_without_a_new_rendering(host: Host) -> None:
+    host.apply(Template="{{ password }}", Variables={"password": host.secret("first-secret")})
+    host.secret("second-secret")
+    host.path.chmod(0o644)
+    host.restart()
+    found = (host.reported() or {})["Template"]
+    assert found.startswith("found:exposed:")
+    host.set({"Template": found})
+    assert (host.path.read_text(), mode_of(host.path)) == ("first-secret", 0o600)
+
+
+def test_an_undo_gives_a_public_rendering_its_mode_back(host: Host) -> None:
+    host.apply(Template="public")
+    found = host.apply(Template="{{ password }}", Variables={"password": host.secret("first-secret")})
+    host.set({"Template": found["Template"]})
+    assert (host.path.read_text(), mode_of(host.path)) == ("public", 0o644)
+
+
 @pytest.mark.parametrize(
     "values",
     [
