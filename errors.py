@@ -649,7 +649,8 @@ class PluginError(CoveyError):
 
 
 class Retry(CoveyError):
-    """The controller reported a temporary failure. Retry later."""
+    """The controller reported a temporary failure. Retry later. The detail `after` gives the seconds to wait, during
+    which covey pauses its own calls to that class."""
 
     code = "resource.retry"
 
@@ -711,6 +712,13 @@ class ResourceStays(Failed):
     covey has not put there, or because its saved copy is gone. Remove it by hand if it is no longer needed."""
 
     code = "resource.stays"
+
+
+class OtherKey(Failed):
+    """The controller has created the resource under another key than the one that was given, for example in lower case.
+    That resource exists now. Use or declare the key that the message names."""
+
+    code = "resource.other_key"
 
 
 class ResourceManaged(Refused):

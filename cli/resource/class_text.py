@@ -11,6 +11,8 @@ from ..core.output import Block, Fields, Table, format_cell
 Entry = dict[str, Any]
 """An attribute, a field or an action as the resource manager describes it."""
 
+_DURATION_SUFFIXES = ("_every", "_deadline", "settle")
+
 _MERGED_KEYS = ("many", "has_default", "enum", "min", "max", "fields", "values")
 """Keys that have no column of their own."""
 
@@ -20,7 +22,7 @@ def class_text(data: dict[str, Any]) -> list[Block]:
     data = data | {"nodes": data["node_names"]} if "node_names" in data else data
     scalars = [(name, value) for name, value in data.items() if name not in ("attributes", "actions", "node_names")]
     head = [
-        (n.replace("_", " "), (format_duration(v) if v else None) if n.endswith(("_every", "_deadline")) else v)
+        (n.replace("_", " "), (format_duration(v) if v else None) if n.endswith(_DURATION_SUFFIXES) else v)
         for n, v in scalars
     ]
     attributes = [row for entry in data.get("attributes", ()) for row in _attribute_rows(entry["name"], entry)]

@@ -11,6 +11,7 @@ from ...bus.machine import Address, Effect, Message, Notify, Received, Send
 from ...bus.rpc.client import Client
 from ...bus.rpc.driver import Background, Driver, Steppable, perform_common
 from ...bus.wall_clock import current_timestamp
+from ...controllers.api.base import requested_pause
 from ...controllers.runtime.interface import ReportedAttributes, call_controller
 from ...errors import CoveyError, Malformed, NoService
 from ..interfaces.registry import Comparison, Operation, call_registry
@@ -193,4 +194,6 @@ def _to_call_failure(id: str, to: Address, error: CoveyError) -> CallFailed:
         reason = f"the controller {name} is not running; see `covey plugin why {name}`"
         return CallFailed(id, error.code, reason, is_unavailable=True)
     is_stopping = error.details.get("stopping") == name
-    return CallFailed(id, error.code, error.message, error.hint, is_unavailable=is_stopping)
+    return CallFailed(
+        id, error.code, error.message, error.hint, is_unavailable=is_stopping, retry_after=requested_pause(error)
+    )

@@ -143,6 +143,8 @@ class CallFailed(Message, frozen=True):
     hint: str = ""
     is_unavailable: bool = False
     """Whether the controller has not begun the call, because it is stopping or not running."""
+    retry_after: float = 0.0
+    """The seconds for which the controller has asked not to be called."""
 
 
 # --- to and from the registry -----------------------------------------------------------------------------------

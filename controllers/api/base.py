@@ -29,6 +29,9 @@ MAX_RESOURCE_BYTES = 1000 * 1024
 MAX_DEADLINE_SECONDS = 86_400.0
 """Maximum timeout in seconds that a controller can ask for."""
 
+MAX_PAUSE_SECONDS = 3600.0
+"""The longest pause that a controller can ask for with `Retry(after=)`."""
+
 Seconds = float | timedelta
 
 _ACTIONS_ATTRIBUTE = "__covey_actions__"
@@ -45,6 +48,18 @@ def validate_deadline(value: object, operation: str) -> float:
             f"the deadline for {operation} must be above 0 and at most {MAX_DEADLINE_SECONDS:g} s, not {value!r}"
         )
     return seconds
+
+
+def pause_seconds(after: object) -> float:
+    """Return the pause for the `after` of a `Retry`. Anything but a positive number asks for none."""
+    if isinstance(after, bool) or not isinstance(after, int | float):
+        return 0.0
+    return float(min(after, MAX_PAUSE_SECONDS)) if after > 0 else 0.0
+
+
+def requested_pause(error: BaseException) -> float:
+    """Return the seconds for which an error asks covey not to call, or 0."""
+    return pause_seconds(error.details.get("after")) if isinstance(error, Retry) else 0.0
 
 
 class Found:

@@ -18,11 +18,13 @@ class Undiscovered:
 
     It stands for the resources of the class that have these key values, or for all of them without `key`. None of them
     is marked as gone. The rest of the discovery is applied, but the controller counts as failed and is retried.
+    `after` pauses the calls to the class, as that of `Retry` does.
     """
 
     class_name: str
     reason: str
     key: Mapping[str, Any] = field(default_factory=dict)
+    after: float = 0.0
 
 
 def has_key_values(key: Mapping[str, Any], part: Mapping[str, Any]) -> bool:

@@ -70,7 +70,7 @@ def _render_lines(cls: ClassDescription) -> Iterator[str]:
 
 def _attribute_rows(cls: ClassDescription, attribute: Attribute) -> Iterator[tuple[str, ...]]:
     flags = ["key"] if attribute.name in cls.key else [attribute.kind]
-    flags += [flag for flag in ("required", "writable") if getattr(attribute, flag)] + _flags(attribute)
+    flags += [flag for flag in ("required", "writable", "create_only") if getattr(attribute, flag)] + _flags(attribute)
     if attribute.renamed_from:
         flags.append(f"renamed from {_format_names(attribute.renamed_from)}")
     if attribute.deprecated_since:

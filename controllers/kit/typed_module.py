@@ -110,7 +110,7 @@ class _Writer:
         stored = [(attribute, _always_known(attribute)) for attribute in non_key if attribute.kind == "persistent"]
         discovered = [(attribute, attribute.kind == "persistent" and must_report(attribute)) for attribute in non_key]
         read = [(attribute, must_report(attribute)) for attribute in non_key if attribute.kind == "dynamic"]
-        settable = [(attribute, False) for attribute in non_key if attribute.writable or attribute.required]
+        settable = [(attribute, False) for attribute in non_key if attribute.is_definable]
         text = _RESOURCE_TEMPLATE.format(
             name=name,
             resource=f"{name}{RESOURCE_SUFFIX}",
@@ -191,7 +191,7 @@ class _Writer:
 
 
 def _always_known(attribute: Attribute) -> bool:
-    return _may_be_omitted(attribute) or not attribute.writable or attribute.required
+    return _may_be_omitted(attribute) or not attribute.is_definable or attribute.required
 
 
 def _may_be_omitted(field: Field) -> bool:

@@ -12,7 +12,7 @@ from typing import Any
 
 from ...errors import PluginError
 from ..api import partial_discovery
-from ..api.base import Found, Resource
+from ..api.base import Found, Resource, pause_seconds
 from ..api.reporter import Report, TaskRun
 from ..schema.classes import ClassDescription, resource_id
 from ..schema.code_values import attributes_for_code
@@ -133,6 +133,8 @@ class Inventory:
         finding: dict[str, Any] = Violation(partial_discovery.CODE, str(item.reason), "", item.class_name).as_dict()
         if cls is None and (item.class_name or item.key):
             raise PluginError(f"discover: Undiscovered names the undeclared class {format_value(item.class_name)}")
+        if pause := pause_seconds(item.after):
+            finding["after"] = pause
         if cls is None or not item.key:
             return finding
         key, violations = check_reported(cls, item.key)
@@ -228,6 +230,8 @@ class Inventory:
             "key": key,
             "attributes": redact_attributes(cls, valid),
         }
+        if discarded := {each.attribute: each.as_dict()["message"] for each in new_violations}:
+            entry["discarded"] = discarded
         if item.deadlines:
             entry["deadlines"] = item.deadlines
         for name in item.deadlines.get("actions", ()):

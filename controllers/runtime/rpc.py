@@ -21,7 +21,7 @@ from msgspec import UNSET
 from ...bus.messages import Role
 from ...bus.rpc.service import Request, Seconds, verb
 from ...config.known_secrets import scrub
-from ...errors import CoveyError, Failed, PluginError, ResourceNotFound, Retry, Timeout, Unsupported
+from ...errors import CoveyError, Failed, OtherKey, PluginError, ResourceNotFound, Retry, Timeout, Unsupported
 from ...plugins import log_handlers
 from ...plugins.tracebacks import PluginRoot, format_traceback_tail
 from ..api.abilities import Preview, Previewable, Proposal, Restorable, SavePoint
@@ -37,9 +37,11 @@ from ..schema.conformance import (
     checked_arguments,
     checked_changes,
     checked_definition,
+    checked_key,
     redact_attributes,
     unknown_action_error,
 )
+from ..schema.key_notation import key_text
 from ..schema.queries import AssignedResource
 from ..schema.secret_tracking import fields_showing_secrets, register_secrets
 from ..schema.values import format_value
@@ -539,6 +541,8 @@ class ControllerService:
         result = await self._operate(name, getattr(self._controller, name), resource, converted, deadline=deadline)
         register_secrets(description.attributes, result, "controller")
         valid, violations = check_reported(description, {} if result is None else result)
+        if name == "define":
+            _require_same_key(description, checked_key(description, dict(resource.key)), valid)
         self._inventory.record_change(description, resource, values | valid)
         return ReportedAttributes(redact_attributes(description, valid), _as_findings(violations))
 
@@ -606,6 +610,15 @@ class ControllerService:
 
     def _format_traceback(self, error: CoveyError) -> str:
         return format_traceback_tail(error.__cause__ or error, self._root)
+
+
+def _require_same_key(description: ClassDescription, given: dict[str, Any], returned: dict[str, Any]) -> None:
+    """Raise OtherKey if `define` has returned another key, since no discovery will find the given one."""
+    actual = {name: returned.get(name, given[name]) for name in description.key}
+    if actual != given:
+        message = f"{description.name} '{key_text(given)}' was created as '{key_text(actual)}'"
+        spelled_out = ", ".join(f"{name}: {value}" for name, value in actual.items())
+        raise OtherKey(f"{message}; declare it with {spelled_out}", key=actual)
 
 
 def _as_findings(violations: list[Violation]) -> list[dict[str, str]]:

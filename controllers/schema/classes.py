@@ -109,6 +109,11 @@ class Attribute(Field, frozen=True, kw_only=True, omit_defaults=True):
     create_only: bool = False
     """Whether `define` accepts the attribute although it can never be set."""
 
+    @property
+    def is_definable(self) -> bool:
+        """Whether `define` accepts the attribute. It also accepts those of the key."""
+        return self.required or self.writable or self.create_only
+
 
 class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An operation on a resource. `deadline` is in seconds, and `effects` lists the attributes it may change."""

@@ -75,8 +75,8 @@ def check_key(description: ClassDescription, key: Any) -> tuple[dict[str, Any] |
 
 
 def must_report(attribute: Attribute) -> bool:
-    """Whether the controller must report an attribute because it has no default and is not writable or optional."""
-    return not (attribute.has_default or attribute.writable or attribute.optional)
+    """Whether the controller must report an attribute because covey has no other source of its value."""
+    return not (attribute.has_default or attribute.writable or attribute.create_only or attribute.optional)
 
 
 def redact_attributes(description: ClassDescription, values: Mapping[str, Any]) -> dict[str, Any]:
@@ -118,6 +118,8 @@ def checked_changes(description: ClassDescription, values: Mapping[str, Any], as
         declared = description.attribute(name)
         if declared is None:
             problems.append(f"there is no attribute {name!r}: {_format_choices(name, choices, 'writable')}")
+        elif declared.create_only:
+            problems.append(f"{name} cannot be set, because it can be given only when the resource is defined")
         elif not declared.writable:
             problems.append(f"{name} cannot be set: {_format_choices('', choices, 'writable')}")
         else:
@@ -134,15 +136,13 @@ def checked_definition(
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the normalized key and attributes of a new resource, with defaults applied.
 
-    Only key, required and writable attributes are accepted. Raises BadAttribute, whose detail `rejected` lists the
+    Only key and definable attributes are accepted. Raises BadAttribute, whose detail `rejected` lists the
     given attributes that are wrong.
     """
     problems: list[str] = []
     valid: dict[str, Any] = {}
     definable = {attribute.name: attribute for attribute in description.attributes if attribute.name in description.key}
-    definable |= {
-        attribute.name: attribute for attribute in description.attributes if attribute.required or attribute.writable
-    }
+    definable |= {attribute.name: attribute for attribute in description.attributes if attribute.is_definable}
     allowed = _format_choices("", definable, "allowed")
     misspelled: set[str | None] = set()
     rejected = []

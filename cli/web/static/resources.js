@@ -121,7 +121,7 @@ function details(found, description) {
     panel("Attributes", table([
       ["Name", (field) => field.name, "strong"],
       ["Value", (field) => [value(row, field), lastKnown(field)], "wrap"],
-      ["Kind", (field) => muted(field.kind, field.writable && ", writable"), "wide-only"],
+      ["Kind", (field) => muted(field.kind, field.writable && ", writable", field.create_only && ", create only"), "wide-only"],
       ["Description", (field) => muted(field.summary), "wrap wide-only"],
     ], description.attributes)),
     panel("Commands", commands(row, description), muted("the console changes nothing")));

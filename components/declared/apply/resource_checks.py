@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from ....config.suggestions import closest_match
+from ....config.suggestions import closest_match, format_some
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....errors import BadAttribute
 from ...sections.section import unverified
@@ -62,8 +62,17 @@ def find_problems(
         declaration = declarations[name]
         versions = classes.get(declaration.cls, [])
         yield from _check_class(name, declaration.cls, versions, known_classes)
+        yield from _warn_of_short_timeout(name, declaration, versions)
         yield from _check_nodes(name, declaration, nodes)
         yield from _check_resources(name, declaration, versions, nodes, owners)
+
+
+def _warn_of_short_timeout(name: str, declaration: Declaration, versions: Sequence[ClassVersion]) -> Iterator[Problem]:
+    """Report a `settle` for which the rollout may not wait. A node stops its own clock, but the rollout does not."""
+    settle = max((each.description.settle or 0 for each in versions), default=0)
+    if declaration.rollout and settle > declaration.rollout.timeout_seconds:
+        message = f"a change of {declaration.cls} may take {settle:g} s to appear; give `timeout` at least that"
+        yield warning_at((name, "rollout"), message)
 
 
 def _check_class(
@@ -112,7 +121,14 @@ def _check_values(declaration: Declaration, versions: Sequence[ClassVersion]) ->
     Return what identifies the resource, or None if the class is not known. Raises BadAttribute.
     """
     in_use = [each for each in versions if any(map(declaration.concerns, each.nodes))]
-    targets = [interpret(each.description, declaration.values) for each in in_use or versions]
+    targets = []
+    for description, nodes in in_use or versions:
+        try:
+            targets.append(interpret(description, declaration.values))
+        except BadAttribute as error:
+            if nodes and (len(versions) > 1 or description.version > 1):
+                error.message += f" (in version {description.version} of the class, on {format_some(sorted(nodes))})"
+            raise
     return resource_id(0, targets[0].key) if targets else None
 
 

@@ -9,7 +9,7 @@ from ....controllers.api.abilities import SavePoint
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.conformance import checked_changes
 from ....controllers.schema.content import is_content_reference
-from ....errors import BadAttribute, CoveyError
+from ....errors import BadAttribute, CoveyError, OtherKey
 from ...resources.messages import ChangeRequest
 from ..model.declaration import Secrets, resolve
 from ..model.units import units_in_use
@@ -227,6 +227,8 @@ class PlannedChange:
                 record.adopted_digest = ""  # The host has its own resource, so no removal is left to take back.
         elif action == "define" and self._has_saved_original:
             record.is_original_saved = False  # Somebody else may create the resource before the next attempt.
+        if isinstance(error, OtherKey):
+            record.key_change = error.message
         if isinstance(record.state, Failed):
             record.attempts.since = now  # The turn has failed meanwhile, and the undo needs a discovery after this.
         elif isinstance(record.state, Changing) and error is not None:

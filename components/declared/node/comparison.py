@@ -23,6 +23,10 @@ MAX_WHOLE_TEXT_CHARACTERS = 75
 """Of a longer text, a message quotes only the part that differs."""
 
 NOT_WRITABLE = "only a new resource can get that value"
+KEY_CHANGES = "defining it again would create another copy"
+FAILING_OBSTACLES = (NOT_WRITABLE, KEY_CHANGES)
+"""The obstacles that only another declaration can remove."""
+
 DRIFT_IS_REPORTED = "its declaration has `drift: report`"
 AWAITS_TURN = "a secret file has changed, so it waits for its turn in a rollout"
 
@@ -40,6 +44,8 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
         return _assess_removal(declared, entry, exists=actual is not None)
     if actual is not None:
         return _assess_values(declared, entry, actual, observation)
+    if key_change := declared.record_of(entry).key_change:
+        return Assessment("missing", f"does not exist ({key_change})", obstacle=KEY_CHANGES)
     if obstacle := _find_obstacle(declared, entry, observation):
         return Assessment("missing", "does not exist", obstacle=obstacle)
     return Assessment("missing", "does not exist", action="define")
@@ -58,6 +64,9 @@ def _assess_values(
     """Assess a resource that exists and has the attributes `actual`."""
     assert entry.target is not None
     visible = _find_differences(declared, entry, actual)
+    for name, reason in observation.discarded(entry.id).items():
+        if name in entry.target.values:
+            visible[name] = f"{name} is unknown ({reason})"
     differences = dict(visible)
     for name in unsent_secrets(declared, entry, observation.secrets):
         differences.setdefault(name, f"{name} has not been set from its file")

@@ -75,6 +75,12 @@ class Observation:
     """Whether this node does not have the class, as opposed to its controller having failed."""
     expects_controller: bool = False
     """Whether the controller is starting or restarting within its deadlines, so that `problem` is no failure yet."""
+    discarded: Callable[[str], Mapping[str, str]] = lambda _: {}
+    """Returns, by a resource's id, the attributes whose values do not match the class, each with the reason."""
+    is_settling: Callable[[str], bool] = lambda _: False
+    """Returns whether no discovery has shown the last change of a resource yet, within its class's `settle`."""
+    is_paused: bool = False
+    """Whether the controller has asked for a pause with `Retry(after=)`. The `problem` then says so."""
 
     def is_gone(self, resource_id: str) -> bool:
         """Return whether a resource is known not to exist."""

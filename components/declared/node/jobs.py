@@ -129,6 +129,8 @@ class JobScheduler:
         # In a turn, an action fails while its service is paused, so that the rollout does not hang.
         if not is_in_turn and self._acts_on_paused_service(record):
             return math.inf
+        if record.actions and self._workload.observe(record.actions[0].cls).is_paused:
+            return math.inf
         if any(_is_related(record, is_in_turn, step) for step in unfinished):
             return math.inf
         if unfinished and not record.has_failed:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from ....errors import Failed
-from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, MATCHES, NOT_WRITABLE, assess, unsent_secrets
+from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, FAILING_OBSTACLES, MATCHES, assess, unsent_secrets
 from .declared_class import DeclaredClass
 from .entries import PATIENT_ATTEMPTS, Assessment, Entry, Observation, Standing, Work
 from .record import Record
@@ -55,6 +55,8 @@ class _Planner:
         if record.has_failed:
             return self._leave_failed(entry, record)
         assessment = assess(self._declared, entry, self._observation)
+        if self._is_settling(entry):
+            return ("failed", record.error) if record.error else ("busy", "")
         if isinstance(record.state, Applying) and not isinstance(record.state, Changing):
             assessment = self._verify(entry, record, assessment)
             if record.has_failed:
@@ -74,6 +76,10 @@ class _Planner:
                 self._note_adoption(entry)
                 self._note_secrets(entry)
         return standing, reason
+
+    def _is_settling(self, entry: Entry) -> bool:
+        """Return whether it is too early to judge or to repeat a change. The Resource Manager keeps discovering."""
+        return not self._observation.problem and self._observation.is_settling(entry.id)
 
     def _note_attributes(self, entry: Entry, record: Record) -> None:
         """Note which attributes of a matching resource are covey's, and forget those that have been given back."""
@@ -211,7 +217,7 @@ class _Planner:
         if assessment.action or observation.listed_at < entry.declared_at:
             return "busy", ""
         if assessment.obstacle:
-            standing: Standing = "failed" if assessment.obstacle == NOT_WRITABLE else "skipped"
+            standing: Standing = "failed" if assessment.obstacle in FAILING_OBSTACLES else "skipped"
             return standing, f"it {assessment.message}, but {assessment.obstacle}"
         if assessment.state == "unknown":
             return "unknown", f"it {assessment.message}"

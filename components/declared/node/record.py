@@ -85,6 +85,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """The version of the tombstone that has been carried out."""
     note: str = ""
     """Why that tombstone has left the resource in place."""
+    key_change: str = ""
+    """The error with which `define` has reported another key. A further `define` would only create another copy."""
     unfinished_jobs: dict[str, int] = {}
     """How often in a row each action or check of the present change was started without a result, by its text."""
 

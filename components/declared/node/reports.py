@@ -26,7 +26,7 @@ from ...interfaces.resources import (
 from ...resources.messages import ChangeRequest
 from ..model.declaration import Declaration, Target, source_name
 from .changes import secret_problem
-from .comparison import AWAITS_TURN, NOT_WRITABLE, assess
+from .comparison import AWAITS_TURN, FAILING_OBSTACLES, KEY_CHANGES, assess
 from .declared_class import DeclaredClass, dropped_attributes
 from .entries import Assessment, Entry, Observation
 from .record import Record
@@ -69,7 +69,7 @@ def differences(now: float, declared: DeclaredClass, observation: Observation) -
             continue
         state, message, hint = explanation or _explain_difference(now, entry, record, found)
         item = status_item(name, entry, state, message, hint, found.attributes)
-        is_meant_to_differ = state != "failed" and found.obstacle not in ("", NOT_WRITABLE, AWAITS_TURN)
+        is_meant_to_differ = state != "failed" and found.obstacle not in ("", *FAILING_OBSTACLES, AWAITS_TURN)
         yield replace(item, is_left=True) if is_meant_to_differ else item
 
 
@@ -96,7 +96,8 @@ def _explain_difference(now: float, entry: Entry, record: Record, found: Assessm
     if found.action and entry.wait:
         return found.state, found.message, f"it {entry.wait}"
     if found.obstacle:
-        return found.state, found.message, f"it is not corrected, because {found.obstacle}"
+        state = "failed" if found.obstacle == KEY_CHANGES else found.state
+        return state, found.message, f"it is not corrected, because {found.obstacle}"
     if found.action and entry.error is not None:
         hints = filter(None, [entry.error.hint, f"attempt {entry.attempts + 1} will follow"])
         return "failed", f"{found.message}; {found.action} failed: {entry.error.message}", "; ".join(hints)

@@ -10,6 +10,7 @@ from typing import get_args
 
 from ....bus.wall_clock import current_timestamp
 from ....controllers.api.abilities import SavePoint
+from ....controllers.api.base import requested_pause
 from ....controllers.runtime.interface import call_controller
 from ....controllers.runtime.rpc import CALL_TIMEOUT_SECONDS
 from ....controllers.schema.key_notation import names_resource
@@ -37,7 +38,7 @@ SAVE_BATCH_SIZE = 100
 """The resources that one request asks the controller to save."""
 
 _POSTPONED = "postponed"
-"""The outcome of a change that must be planned again, because its controller has stopped or is about to."""
+"""The outcome of a change that must be planned again, because its controller is stopping or asks for a pause."""
 
 
 class ChangeSender:
@@ -96,7 +97,7 @@ class ChangeSender:
         for (action, outcome), names in names_by_result.items():
             await self._audit(f"declared_{action}", outcome, names)
         if _POSTPONED in outcomes:
-            raise Busy("their controller is stopping")
+            raise Busy("their controller is stopping, or has asked for a pause")
 
     async def _send(self, change: PlannedChange, observation: Observation, journal_problem: str) -> str:
         """Make one change if it is still needed and allowed. Return its outcome, or "" if there is nothing to audit."""
@@ -113,6 +114,9 @@ class ChangeSender:
             self._surroundings.progressed.set()
             if was_unavailable(error):
                 change.withdraw(now())
+                return _POSTPONED
+            # A guarded change would be undone for a failure, so it waits out the pause within its turn's timeout.
+            if requested_pause(error) and self._declared.is_guarded(entry):
                 return _POSTPONED
             # The record stays in step 1, as after a crash of the node. A second exit is the change's fault.
             if isinstance(error, ServiceDied) and not entry.was_interrupted:

@@ -76,6 +76,9 @@ class Surroundings:
             managed=managed,
             find=resources.find,
             expects_controller=is_expected,
+            discarded=resources.discarded,
+            is_settling=lambda resource_id: supervisor.recent_changes.is_settling(resource_path(cls, resource_id)),
+            is_paused=cls in supervisor.poller.pauses,
         )
 
     def observe_for(self, cls: str, declared: DeclaredClass) -> Observation:
@@ -104,11 +107,19 @@ class _LocalResources:
         self._nulls = {field.name: None for field in description.attributes if field.kind == "persistent"}
 
     def attributes(self, resource_id: str) -> Mapping[str, Any] | None:
-        """Return a resource's attributes, or None if it does not exist. Unreadable dynamic ones are left out."""
+        """Return a resource's attributes, or None if it does not exist. Unknown ones are left out."""
         polled = self._poller.resources.get(resource_path(self._cls, resource_id))
         if polled is None:
             return None
-        return self._nulls | (polled.resource.attributes if polled.unreadable else polled.attributes)
+        attributes = self._nulls | (polled.resource.attributes if polled.unreadable else polled.attributes)
+        for name in polled.resource.discarded:
+            attributes.pop(name, None)
+        return attributes
+
+    def discarded(self, resource_id: str) -> Mapping[str, str]:
+        """Return why the values of some attributes of a resource were discarded."""
+        polled = self._poller.resources.get(resource_path(self._cls, resource_id))
+        return polled.resource.discarded if polled else {}
 
     def find(self, text: str) -> tuple[str, Mapping[str, Any]] | None:
         """Return the id and the key of the resource that a text names."""

@@ -94,10 +94,23 @@ class LocalTurn:
             self._undo_changes(now, self.failure)
 
     def _count_waiting(self, now: float) -> None:
-        """Stop the turn's clock while it waits for a controller to start or for contents. Those have own deadlines."""
+        """Stop the turn's clock while it waits for a controller, contents or `settle`. Those have own limits."""
         if self._waiting_since is not None:
             self._waited += now - self._waiting_since
-        self._waiting_since = now if any(map(self._is_unavailable, self._needed_classes())) else None
+        is_waiting = any(map(self._is_unavailable, self._needed_classes())) or self._has_settling_change()
+        self._waiting_since = now if is_waiting else None
+
+    def _has_settling_change(self) -> bool:
+        """Return whether a change of the turn has succeeded, and a discovery has yet to show it."""
+        for declared, resource_id, record in self._workload.active():
+            description = declared.description
+            if description is None or not description.settle:
+                continue
+            if record.name not in self.names or record.error:
+                continue
+            if self._workload.observe(description.name).is_settling(resource_id):
+                return True
+        return False
 
     def _needed_classes(self) -> set[str]:
         """Return the classes of the turn's declarations, of their actions, and of what they wait for."""

@@ -171,7 +171,7 @@ class _Review:
             record.handle(self._now, UndoEnded(has_changed=False))
         elif record.attempts.retry_at > self._now:
             self._work.plan_at(record.attempts.retry_at)
-        else:
+        elif not self._observation.is_paused:
             self._work.undos.append(self._id)
 
     def _may_try_again(self, state: GivenUp) -> bool:

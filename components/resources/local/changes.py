@@ -29,6 +29,7 @@ from ....errors import (
     Cancelled,
     CoveyError,
     NoService,
+    OtherKey,
     PluginError,
     ResourceExists,
     ResourceNotFound,
@@ -155,6 +156,13 @@ class ChangeQueue:
             details["controller"] = supervisor.name
         if message.is_unavailable:
             details["unavailable"] = True
+        if message.retry_after:
+            details["after"] = message.retry_after
+            supervisor.pause(now, [change.query.cls], message.retry_after, message.reason)
+        elif message.code == OtherKey.code:
+            supervisor.discover_since(now, now)
+        elif not message.is_unavailable:
+            _expect_if_defined(now, change, supervisor)
         is_missing = message.is_unavailable and message.code == NoService.code
         if is_missing or message.code == ServiceDied.code:
             supervisor.handle_gone(now, message.reason)
@@ -175,6 +183,8 @@ class ChangeQueue:
                 change.apply_event("written")
                 effects += self._finish(change, self._build_row(now, change, supervisor))
             elif change.state in ("calling", "writing") and change.expires_at <= now:
+                if change.state == "calling" and supervisor is not None:
+                    _expect_if_defined(now, change, supervisor)
                 effects += self._time_out(change)
             if change.state != "over":
                 busy.add(change.path)
@@ -271,6 +281,7 @@ class ChangeQueue:
         is_restore = change.query.what == "restore"
         if change.query.what == "undefine" or (is_restore and message.attributes is None):
             supervisor.handle_undefined(now, change.path, message.at)
+            supervisor.expect(now, change.query.cls, change.path, None)
             return
         persistent, dynamic, warnings = validate_change_result(
             description, message.attributes, message.findings, change.values
@@ -282,6 +293,9 @@ class ChangeQueue:
         resource = Resource(change.query.cls, change.resource_id, change.key, attributes, description.version)
         names = _writable_among(description, persistent) if is_restore else change.query.values
         change.warnings += (*warnings, *supervisor.apply_change(now, resource, dynamic, names))
+        changed = map(description.current_name, names)
+        expected = {name: change.returned[name] for name in changed if name in change.returned}
+        supervisor.expect(now, change.query.cls, change.path, expected)
 
     def _finish_action(
         self, now: float, change: PendingChange, supervisor: ControllerSupervisor, message: Changed
@@ -346,6 +360,12 @@ class ChangeQueue:
 def was_unavailable(error: CoveyError) -> bool:
     """Return whether a change has not begun, because its controller was stopping or not running."""
     return "unavailable" in error.details
+
+
+def _expect_if_defined(now: float, change: PendingChange, supervisor: ControllerSupervisor) -> None:
+    """A `define` that has failed may have reached the backend, where a repetition could create a second copy."""
+    if change.query.what == "define":
+        supervisor.expect(now, change.query.cls, change.path, {})
 
 
 def _writable_among(description: ClassDescription, values: Mapping[str, Any]) -> list[str]:

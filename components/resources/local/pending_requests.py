@@ -104,7 +104,9 @@ class PendingRequests:
         """Start the requested reads and wait for them."""
         owner = self.owner(query.cls)
         paths_to_read = [
-            path for path in _requested_paths(owner, query) if owner is not None and owner.poller.request_read(path)
+            path
+            for path in _requested_paths(owner, query)
+            if owner is not None and owner.poller.request_fresh_read(path)
         ]
         self.read_waiters.append(
             ReadWaiter(request, now + query.wait, cause, query, paths_to_read, tuple(paths_to_read))

@@ -5,13 +5,16 @@ read in flight and backs off separately. Concurrent reads are limited, but a slo
 not delay the others. On-demand reads take priority.
 
 A value that could not be read is None. Its last value is kept apart, with the time at which it was read.
+
+While a class is *paused*, only the reads that a caller has asked for are made. The others wait for the end of the
+pause, and their values are unknown meanwhile.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 import msgspec
 
@@ -25,6 +28,13 @@ from .validation import LocalClass, ValidatedRead
 
 IMMEDIATELY = float("-inf")
 """The due time of an on-demand read."""
+
+
+class Pause(NamedTuple):
+    """The time for which a controller has asked not to be called about a class."""
+
+    until: float
+    reason: str
 
 
 class UnknownFields(TypedDict, total=False):
@@ -53,11 +63,15 @@ class PolledResource(msgspec.Struct):
     unreadable_since: str | None = None
     last_known: Mapping[str, tuple[Any, float]] = {}
     """The last value and its time, for each attribute that is unknown now."""
+    last_valid: Mapping[str, tuple[Any, float]] = {}
+    """Likewise, for each persistent attribute whose discovered value was discarded."""
     pushed: Mapping[str, Any] = {}
     """Pushed values. They hold until a read that began later reports the attribute."""
     pushed_at: Mapping[str, float] = {}
     """When each value in `pushed` arrived."""
     was_slow: bool = False
+    is_requested: bool = False
+    """Whether a caller has asked for the next read, which no pause then holds back."""
 
     @property
     def attributes(self) -> dict[str, Any]:
@@ -66,7 +80,7 @@ class PolledResource(msgspec.Struct):
 
     @property
     def unreadable(self) -> bool:
-        """Whether the last read failed or had a value discarded, or the controller is down."""
+        """Whether the last read failed, a value was discarded, or the controller is down."""
         return self.unreadable_since is not None
 
     def age(self, now: float) -> float:
@@ -79,10 +93,16 @@ class PolledResource(msgspec.Struct):
         fields: UnknownFields = {}
         if self.unreadable_since is not None:
             fields = {"unreadable": True, "unreadable_since": self.unreadable_since, "reason": self.reason}
-        if self.last_known:
-            last = self.last_known.items()
+        if last := {**self.last_valid, **self.last_known}.items():
             fields["last_known"] = {name: LastKnown(value, round(now - at, 3)) for name, (value, at) in last}
         return fields
+
+    def replace_resource(self, resource: Resource) -> None:
+        """Make `resource` current, and remember the last valid value of each attribute that it has discarded."""
+        earlier = self.resource.attributes
+        last = {name: (earlier[name], self.seen_at) for name in resource.discarded if earlier.get(name) is not None}
+        self.last_valid = {name: entry for name, entry in self.last_valid.items() if name in resource.discarded} | last
+        self.resource = resource
 
     def replace_values(self, values: dict[str, Any]) -> None:
         """Make `values` current, and remember the last value of each one that is None."""
@@ -124,6 +144,7 @@ class Poller:
     ) -> None:
         self.resources: dict[str, PolledResource] = {}
         self.classes: Mapping[str, LocalClass] = {}
+        self.pauses: dict[str, Pause] = {}
         self.single_threaded = False
         self.format_time = format_time
         self._address = Address(f"controller.{name}")
@@ -142,6 +163,7 @@ class Poller:
     def deadline(self) -> float | None:
         """When `tick` must run next."""
         times = [in_flight.started_at + in_flight.timeout for in_flight in self._reads_by_id.values()]
+        times += [pause.until for pause in self.pauses.values()]
         self._drop_stale_queue_entries()
         if self._queue and self._can_start_read():
             times.append(self._queue[0][0])
@@ -230,6 +252,7 @@ class Poller:
         """Discard the planned reads and those in flight, because the controller exited or restarted."""
         for table in (self._reads_by_id, self._reads_by_path, self._slot_expiries, self._failing_paths, self._queue):
             table.clear()
+        self.pauses.clear()
         for polled in self.resources.values():
             polled.next_read_at, polled.failures, polled.pushed = None, 0, {}
 
@@ -266,6 +289,23 @@ class Poller:
             self._schedule_read(path, IMMEDIATELY)
         return True
 
+    def request_fresh_read(self, path: str) -> bool:
+        """Like `request_read`, on behalf of an operator or of failover."""
+        is_readable = self.request_read(path)
+        if is_readable and path not in self._reads_by_path:
+            self.resources[path].is_requested = True
+        return is_readable
+
+    def pause(self, cls: str, until: float, reason: str) -> None:
+        """Pause a class. A pause is never shortened."""
+        if cls not in self.pauses or self.pauses[cls].until < until:
+            self.pauses[cls] = Pause(until, f"paused until {self.format_time(until)}: {reason}")
+
+    def end_expired_pauses(self, now: float) -> None:
+        """Resume the classes whose pauses are over."""
+        if self.pauses:
+            self.pauses = {cls: pause for cls, pause in self.pauses.items() if pause.until > now}
+
     def read_all(self, now: float) -> None:
         """Make every resource due, without taking priority over on-demand reads."""
         for path, polled in self.resources.items():
@@ -301,7 +341,14 @@ class Poller:
             self._drop_stale_queue_entries()
             if not self._queue or self._queue[0][0] > now:
                 break
-            effects.append(self._start_read(now, heapq.heappop(self._queue)[1]))
+            path = heapq.heappop(self._queue)[1]
+            polled = self.resources[path]
+            pause = self.pauses.get(polled.resource.cls)
+            if pause is None or polled.is_requested:
+                effects.append(self._start_read(now, path))
+            else:
+                self.mark_one_unreadable(now, polled, pause.reason)
+                self._schedule_read(path, pause.until)
         return effects
 
     def resource_of_read(self, read_id: str) -> PolledResource | None:
@@ -319,12 +366,14 @@ class Poller:
         if polled is None:
             return
         before = polled.attributes, polled.unreadable
+        unreadable_since = polled.unreadable_since
         superseded = reading.reported - in_flight.pushed_since
         still_pushed = {name: value for name, value in polled.pushed.items() if name not in superseded}
         polled.replace_values({**reading.values, **still_pushed})
         polled.pushed = still_pushed
         polled.read_at, polled.failures, polled.reason, polled.was_slow = now, 0, reading.warning, False
         polled.unreadable_since = (polled.unreadable_since or self.format_time(now)) if reading.discarded else None
+        self._mark_discarded(now, polled, unreadable_since)
         self._failing_paths.discard(in_flight.path)
         self._notify_listener(now, before, polled, was_read=True)
         if in_flight.must_repeat:
@@ -354,6 +403,10 @@ class Poller:
         if read_id in self._reads_by_id:
             self.request_read(self._end_read(read_id).path)
 
+    def postpone_read(self, read_id: str, due: float) -> None:
+        """End a read of an existing resource without a result, and repeat it later."""
+        self._schedule_read(self._end_read(read_id).path, due)
+
     def _upsert(self, now: float, path: str, resource: Resource, values: Mapping[str, Any]) -> PolledResource:
         local_class = self.classes[resource.cls]
         polled = self.resources.get(path)
@@ -365,14 +418,26 @@ class Poller:
         self._readable_count += (local_class.poll_every is not None) - (polled.poll_interval is not None)
         if values:
             polled.replace_values({**polled.values, **values})
-        polled.resource, polled.poll_interval = resource, local_class.poll_every
+        has_recovered = bool(polled.resource.discarded) and not resource.discarded
+        unreadable_since = polled.unreadable_since
+        polled.replace_resource(resource)
+        polled.poll_interval = local_class.poll_every
         if polled.poll_interval is None:
             polled.unreadable_since, polled.reason, polled.next_read_at = None, "", None
             self._failing_paths.discard(path)
         if polled.poll_interval is None or not polled.unreadable:
             polled.seen_at = now
+        self._mark_discarded(now, polled, unreadable_since)
+        if has_recovered:  # Only a read can tell whether the dynamic attributes are known too.
+            self.request_read(path, force_new=True)
         self._notify_listener(now, before, polled)
         return polled
+
+    def _mark_discarded(self, now: float, polled: PolledResource, since: str | None) -> None:
+        """Mark a resource as unreadable while the value of a persistent attribute does not match its class."""
+        if polled.resource.discarded:
+            polled.unreadable_since = since or self.format_time(now)
+            polled.reason = polled.reason or "; ".join(polled.resource.discarded.values())
 
     def _notify_listener(
         self, now: float, before: tuple[dict[str, Any], bool] | None, polled: PolledResource, was_read: bool = False
@@ -397,6 +462,7 @@ class Poller:
     def _start_read(self, now: float, path: str) -> Effect:
         polled = self.resources[path]
         polled.next_read_at = None
+        polled.is_requested = False
         read_id, resource = self._next_id(), polled.resource
         in_flight = self._reads_by_id[read_id] = self._reads_by_path[path] = _InFlightRead(
             path, now, self.read_deadline(polled)

@@ -26,7 +26,8 @@ class Resource(msgspec.Struct, frozen=True):
     """A validated resource. `attributes` holds its persistent attributes, excluding the key.
 
     `set_values` is None if the class has nothing to set; it and `unapplied` are explained in `set_values.py`.
-    `units` lets a listing show the values while no node has the class. `deadlines` is not stored.
+    `units` lets a listing show the values while no node has the class. `discarded` says why each persistent attribute
+    is None whose reported value did not match the class. It and `deadlines` are not stored.
     """
 
     cls: str
@@ -39,6 +40,7 @@ class Resource(msgspec.Struct, frozen=True):
     unapplied: Mapping[str, Any] = {}
     deadlines: Mapping[str, float] = {}
     units: Mapping[str, str] = {}
+    discarded: Mapping[str, str] = {}
 
     @property
     def path(self) -> str:

@@ -7,6 +7,7 @@ older.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -15,6 +16,7 @@ from ..messages import Reported
 from ..model.set_values import update_set_values
 from .polling import Poller
 from .registry_cache import Backlog, Resource
+from .settling import RecentChanges, Values
 from .validation import FailedPart, ValidatedDiscovery, validate_change_result, validate_discovery, validate_read
 
 StoredValue = Callable[[str], Mapping[str, Any]]
@@ -26,6 +28,7 @@ class ResourceTable:
 
     def __init__(self, node: int, max_resources: int, poller: Poller, stored: StoredValue) -> None:
         self.backlog = Backlog(node)
+        self.recent_changes = RecentChanges()
         self.undiscovered: Mapping[str, str] = {}
         """The error of each class that the last discovery failed for, wholly or in part."""
         self.incomplete_classes: set[str] = set()
@@ -54,7 +57,7 @@ class ResourceTable:
         """Validate a page of the current discovery."""
         self._pages.append(self._validate(items, findings))
 
-    def end_discovery(self, now: float, at: str) -> str:
+    def end_discovery(self, now: float, at: str, began_at: float) -> str:
         """Make the discovery the current state, and return its first warning, or ""."""
         pages, updated, classes = self._pages, self._updated_during_discovery or set(), self._poller.classes
         self._pages, self._updated_during_discovery = [], None
@@ -63,6 +66,7 @@ class ResourceTable:
             cls: "; ".join(dict.fromkeys(part.reason for part in self._failed_parts if part.cls == cls))
             for cls in dict.fromkeys(part.cls for part in self._failed_parts)
         }
+        updated |= self.recent_changes.compare(began_at, partial(self._find_values, pages))
         resources = {path: value for page in pages for path, value in page.resources.items() if path not in updated}
         values = {path: value for page in pages for path, value in page.values.items() if path not in updated}
         self.incomplete_classes = {cls for page in pages for cls in page.incomplete_classes}
@@ -74,6 +78,9 @@ class ResourceTable:
                 resources[path] = polled.resource
             else:
                 self.backlog.put(polled.resource, at)
+        for part in self._failed_parts:
+            if part.retry_after and part.cls in classes:
+                self._poller.pause(part.cls, now + part.retry_after, part.reason)
         self._poller.apply_discovery(now, resources, values, self.failure_of)
         for path in sorted(resources):
             self.backlog.put(resources[path])
@@ -90,6 +97,7 @@ class ResourceTable:
         before = polled.resource if polled is not None else resource
         new_values = {name: resource.attributes[name] for name in names if name in resource.attributes}
         entries, warnings = update_set_values(local_class.description, before.set_values, new_values)
+        unknown = {name for name, value in resource.attributes.items() if value is None}.difference(names)
         untouched = (entries or {}).keys() - new_values
         resource = msgspec.structs.replace(
             resource,
@@ -98,6 +106,7 @@ class ResourceTable:
             set_values=entries,
             unapplied={name: value for name, value in before.unapplied.items() if name in untouched},
             deadlines=before.deadlines,
+            discarded={name: why for name, why in before.discarded.items() if name in unknown},
         )
         self._poller.apply_change(now, resource, values)
         self.backlog.put(resource, first=True)
@@ -125,7 +134,7 @@ class ResourceTable:
                 if report.get("what") == "gone":
                     self.remove(now, path, message.at)
                 elif report.get("what") == "changed":
-                    self._apply_pushed_attributes(now, path, report.get("attributes"))
+                    self._apply_pushed_attributes(now, path, report.get("attributes"), resource.discarded)
                 elif path in self._poller.resources or len(self._poller.resources) < self._max_resources:
                     self._apply_pushed_resource(now, resource, validated.values[path])
                     self._poller.request_read(path, force_new=True)
@@ -134,6 +143,14 @@ class ResourceTable:
         if message.reread:
             self._poller.reread_pushed()
         return next(iter(warnings), "")
+
+    def _find_values(self, pages: list[ValidatedDiscovery], path: str) -> Values:
+        """Return the attributes that a discovery has for a resource, with the dynamic ones as they were last read."""
+        for page in pages:
+            if path in page.resources:
+                polled = self._poller.resources.get(path)
+                return (polled.values if polled else {}) | page.resources[path].attributes
+        return None
 
     def _validate(self, items: Collection[Any], findings: Collection[Any]) -> ValidatedDiscovery:
         return validate_discovery(self._node, self._poller.classes, items, findings, self._latest_value)
@@ -146,19 +163,26 @@ class ResourceTable:
         self.backlog.put(resource)
         self._mark_updated(resource.path)
 
-    def _apply_pushed_attributes(self, now: float, path: str, attributes: Any) -> None:
+    def _apply_pushed_attributes(self, now: float, path: str, attributes: Any, discarded: Mapping[str, str]) -> None:
         polled = self._poller.resources.get(path)
         if polled is None:
             return
-        if not attributes:
+        if not attributes and not discarded:
             self._poller.request_read(path, force_new=True)
             return
         local_class = self._poller.classes[polled.resource.cls]
         reading = validate_read(local_class, attributes)
         values = {name: value for name, value in reading.values.items() if name in reading.reported}
-        if persistent := validate_change_result(local_class.description, attributes, (), {})[0]:
-            changed = {**polled.resource.attributes, **persistent}
-            self._apply_pushed_resource(now, msgspec.structs.replace(polled.resource, attributes=changed), values)
+        if persistent := validate_change_result(local_class.description, attributes, (), {})[0] | dict.fromkeys(
+            discarded
+        ):
+            still_discarded = {name: why for name, why in polled.resource.discarded.items() if name not in persistent}
+            resource = msgspec.structs.replace(
+                polled.resource,
+                attributes=polled.resource.attributes | persistent,
+                discarded={**still_discarded, **discarded},
+            )
+            self._apply_pushed_resource(now, resource, values)
         else:
             self._poller.apply_report(now, polled.resource, values)
         if polled.unreadable:

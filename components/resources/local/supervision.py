@@ -3,6 +3,7 @@
 At most one describe or discover call is in flight. A call that times out counts as failed, but its late response is
 accepted, and the next call waits up to twice the timeout for it. Read errors fail the controller only if every resource
 fails. A discovery that fails for some classes is applied to the others, and retried like one that failed.
+A discovery calls the backend about every class, so it waits while any class is paused, unless an operator asks for it.
 
 A controller is *expected* from its start, or from an exit after it has worked, until its first discovery ends. It must
 appear within `appear_deadline`, and its calls have their own deadlines. Further exits do not extend that time.
@@ -22,6 +23,7 @@ from ..settings import Settings
 from .polling import Poller
 from .registry_cache import Resource
 from .resource_table import ResourceTable, StoredValue
+from .settling import Values
 from .validation import MAX_FAILURE_LENGTH, LocalClass, decode_classes, validate_read
 
 State = Literal["starting", "discovering", "running", "failed"]
@@ -83,6 +85,7 @@ class ControllerSupervisor:
         self.poller = poller
         self._table = ResourceTable(node, settings.max_resources, poller, stored)
         self.backlog = self._table.backlog
+        self.recent_changes = self._table.recent_changes
         self.discover_deadline = settings.discover_deadline
         self.progress_at = float("-inf")
         self.listed_at = float("-inf")  # When the last discovery that was applied began.
@@ -104,6 +107,7 @@ class ControllerSupervisor:
         self._expected_by: float | None = None  # When an expected controller must have appeared.
         self._effects: list[Effect] = []
         self._must_rediscover = False  # Another discovery must follow the one in flight.
+        self._is_refresh_due = False  # An operator has asked for the next discovery.
         self._unwritten_attempt = 0  # The attempt whose discovery is in the backlog, or 0.
         self._discovered = False  # A discovery was applied since the controller appeared.
         self._listing_failure = NOT_DISCOVERED  # Why the last discovery is not current, or "".
@@ -118,7 +122,7 @@ class ControllerSupervisor:
     @property
     def deadline(self) -> float | None:
         """When `tick` must run next."""
-        times = [self.next_call_at, self.call.expires_at if self.call else None, self._next_report_poll_at]
+        times = [self._next_allowed_call_at, self.call.expires_at if self.call else None, self._next_report_poll_at]
         if self._described:  # Requested reads wait until the controller is reachable.
             times.append(self.poller.deadline)
         return min((time for time in times if time is not None), default=None)
@@ -156,6 +160,8 @@ class ControllerSupervisor:
 
     def listing_problem(self, cls: str) -> str:
         """Return why the last discovery of a class failed or may lack a resource, or ""."""
+        if pause := self.poller.pauses.get(cls):
+            return f"controller {self.name}: {pause.reason}"
         if reason := self._listing_failure or self._table.undiscovered.get(cls):
             return f"controller {self.name}: {reason}"
         if cls in self._table.incomplete_classes:
@@ -221,7 +227,13 @@ class ControllerSupervisor:
             return self.attempt
         if not self.awaits_dependencies:
             self.next_call_at = now
+            self._is_refresh_due = True
         return self.attempt + 1
+
+    def pause(self, now: float, classes: Collection[str], seconds: float, reason: str) -> None:
+        """Make no call of covey's own about some classes for a while."""
+        for cls in classes:
+            self.poller.pause(cls, now + seconds, reason)
 
     def discover_since(self, now: float, since: float) -> None:
         """Make sure that a discovery begins at or after `since`."""
@@ -287,7 +299,7 @@ class ControllerSupervisor:
     def _finish_discovery(self, now: float, message: Discovered) -> None:
         """Apply a complete discovery, and schedule the next one."""
         self.call = self.overdue_call = None
-        self.reason = self._table.end_discovery(now, message.at)
+        self.reason = self._table.end_discovery(now, message.at, self._call_started_at)
         self._unwritten_attempt = self.attempt
         self._failed_by_reads = False
         intervals = [
@@ -305,6 +317,9 @@ class ControllerSupervisor:
         if self._must_rediscover or message.cached:
             intervals.append(0.0)
         self.next_call_at = now + min(intervals) if intervals else None
+        self._look_again(now)
+        for path in sorted(self.recent_changes.settling_paths()):  # A change of a dynamic attribute shows in a read.
+            self.poller.request_read(path)
         self._discovered |= not message.cached
         if not message.cached:
             self.listed_at, self._listing_failure = self._call_started_at, ""
@@ -321,6 +336,17 @@ class ControllerSupervisor:
         if self._discovering or (polled is not None and polled.resource.unapplied):
             self._rediscover(now)
         return self._table.apply_change(now, resource, values, names)
+
+    def expect(self, now: float, cls: str, path: str, values: Values) -> None:
+        """Give a change the `settle` time of its class to appear."""
+        if cls in self.classes and (settle := self.classes[cls].description.settle):
+            self.recent_changes.expect(now, path, values, settle)
+            self._look_again(now)
+
+    def _look_again(self, now: float) -> None:
+        """Schedule a discovery if a change has yet to appear."""
+        if (look_at := self.recent_changes.next_look_at(now)) is not None:
+            self._rediscover(now, max(look_at - now, 0.0))
 
     def handle_undefined(self, now: float, path: str, at: str) -> None:
         """Remove a resource together with the values that were set."""
@@ -372,6 +398,8 @@ class ControllerSupervisor:
     def handle_call_failure(self, now: float, message: CallFailed) -> None:
         process_down = message.code in PROCESS_DOWN_CODES
         call = self.call or self.overdue_call
+        if message.retry_after:
+            self.pause(now, self._classes_of_call(message.id), message.retry_after, message.reason)
         if call is not None and message.id == call.id and message.code == Timeout.code:
             self._hang_reason = _failure_reason(call, message.reason)
         if self.call is not None and message.id == self.call.id:
@@ -391,13 +419,28 @@ class ControllerSupervisor:
                 self._next_report_poll_at = now + self._settings.backoff_first
                 self._rediscover(now, self._settings.backoff_first)
         elif message.code == Gone.code and self._discovered and (polled := self.poller.resource_of_read(message.id)):
-            if not self.poller.is_read_outdated(message.id):
-                self._table.remove(now, polled.resource.path, self.poller.format_time(now))
-            self.poller.discard_read(message.id)
+            self._handle_gone_resource(now, polled.resource.path, message)
         else:
             self.poller.handle_read_failure(now, message.id, message.reason)
             if process_down:
                 self.handle_gone(now, message.reason)
+
+    def _classes_of_call(self, call_id: str) -> Collection[str]:
+        """Return the classes that a discovery or a read is about."""
+        call = self.call or self.overdue_call
+        if call is not None and call.id == call_id:
+            return self.classes.keys()
+        polled = self.poller.resource_of_read(call_id)
+        return [polled.resource.cls] if polled else []
+
+    def _handle_gone_resource(self, now: float, path: str, message: CallFailed) -> None:
+        """Remove a resource whose read has raised Gone, unless the backend may only be late."""
+        if self.recent_changes.is_recent(now, path):
+            self.poller.postpone_read(message.id, now + self._settings.backoff_first)
+            return
+        if not self.poller.is_read_outdated(message.id):
+            self._table.remove(now, path, self.poller.format_time(now))
+        self.poller.discard_read(message.id)
 
     def tick(self, now: float) -> list[Effect]:
         """Expire overdue calls, start those that are due, and return the effects."""
@@ -408,7 +451,9 @@ class ControllerSupervisor:
             self._fail(now, self._hang_reason if hung_before else reason)
             self.overdue_call = call
             self.next_call_at = now + 2 * call.timeout
-        if self.call is None and self.next_call_at is not None and self.next_call_at <= now:
+        self.poller.end_expired_pauses(now)
+        call_at = self._next_allowed_call_at
+        if self.call is None and call_at is not None and call_at <= now:
             if self._described:
                 self._apply_event("due")
             self._start_call(now, "discover" if self._described else "describe")
@@ -420,6 +465,13 @@ class ControllerSupervisor:
         effects = [*self._effects, *reads, *self._report_state()]
         self._effects.clear()
         return effects
+
+    @property
+    def _next_allowed_call_at(self) -> float | None:
+        """When the next describe or discover call is due, and no pause holds it back."""
+        if self.next_call_at is None or self._is_refresh_due:
+            return self.next_call_at
+        return max([self.next_call_at, *(pause.until for pause in self.poller.pauses.values())])
 
     @property
     def _discovering(self) -> bool:
@@ -454,6 +506,7 @@ class ControllerSupervisor:
         self.overdue_call = None
         self.next_call_at = None
         self._must_rediscover = False
+        self._is_refresh_due = False
         self._table.begin_discovery()
         message = Describe(self.call.id) if kind == "describe" else Discover(self.call.id, self.call.timeout)
         self._effects.append(Send(Address(f"controller.{self.name}"), message))

@@ -12,7 +12,7 @@ import msgspec
 
 from ....config.known_secrets import REDACTED
 from ....controllers.api import partial_discovery
-from ....controllers.api.base import MAX_DEADLINE_SECONDS, MAX_RESOURCE_BYTES
+from ....controllers.api.base import MAX_DEADLINE_SECONDS, MAX_RESOURCE_BYTES, pause_seconds
 from ....controllers.schema.classes import ClassDescription, from_wire, resource_id, resource_path
 from ....controllers.schema.conformance import Violation, check_key, check_reported, redact_attributes
 from ..model.set_values import carry_over, format_unapplied
@@ -55,6 +55,7 @@ class FailedPart(msgspec.Struct, frozen=True):
     cls: str
     key: Mapping[str, Any]
     reason: str
+    retry_after: float = 0.0
 
     def covers(self, resource: Resource) -> bool:
         """Whether a resource belongs to this part."""
@@ -137,8 +138,9 @@ def validate_discovery(
         valid, violations = check_reported(description, _without_sensitive(description, attributes))
         warnings += _violation_messages(violations)
         reported = attributes if isinstance(attributes, Mapping) else {}
-        carried = carry_over(description, reported, stored(path))
-        persistent, dynamic = _split_by_kind(description, carried.attributes | valid)
+        discarded = _discarded_attributes(description, item.get("discarded"), violations)
+        carried = carry_over(description, [*reported, *discarded], stored(path))
+        persistent, dynamic = _split_by_kind(description, carried.attributes | valid | dict.fromkeys(discarded))
         resource = Resource(
             description.name,
             identity,
@@ -150,6 +152,7 @@ def validate_discovery(
             carried.unapplied,
             _valid_deadlines(item.get("deadlines")),
             local_class.units,
+            discarded,
         )
         if len(msgspec.msgpack.encode(resource)) > MAX_RESOURCE_BYTES:
             incomplete_classes.add(description.name)
@@ -200,6 +203,18 @@ def validate_change_result(
     return persistent, dynamic, tuple(dict.fromkeys([*_finding_messages(findings), *_violation_messages(violations)]))
 
 
+def _discarded_attributes(description: ClassDescription, reported: Any, violations: list[Violation]) -> dict[str, str]:
+    """Return why values of persistent attributes were discarded, by the controller's process or by this one."""
+    reasons = {violation.attribute: violation.message for violation in violations}
+    if isinstance(reported, Mapping):
+        reasons |= reported
+    if not reasons:
+        return {}
+    stored = [each.name for each in description.attributes if each.kind == "persistent" and not each.sensitive]
+    names = [name for name in stored if name not in description.key]
+    return {name: str(reasons[name])[:MAX_WARNING_LENGTH] for name in names if name in reasons}
+
+
 def _failed_parts(findings: Iterable[Any]) -> tuple[FailedPart, ...]:
     """Return what the controller could not discover."""
     return tuple(
@@ -207,6 +222,7 @@ def _failed_parts(findings: Iterable[Any]) -> tuple[FailedPart, ...]:
             str(finding.get("class_name")),
             finding["key"] if isinstance(finding.get("key"), Mapping) else {},
             str(finding.get("message"))[:MAX_FAILURE_LENGTH],
+            pause_seconds(finding.get("after")),
         )
         for finding in findings
         if isinstance(finding, Mapping) and finding.get("code") == partial_discovery.CODE

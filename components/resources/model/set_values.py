@@ -26,6 +26,7 @@ def carry_over(description: ClassDescription, reported: Collection[str], record:
     """Return values for the attributes that the controller did not report, given the previous registry value."""
     declared = {attribute.name: attribute for attribute in description.attributes if _is_stored(attribute, description)}
     attributes = {name: attribute.default for name, attribute in declared.items() if attribute.has_default}
+    attributes |= _values_from_creation(description, record)
     settable = {name for name, attribute in declared.items() if attribute.writable}
     if not settable and not record.get("set"):
         return CarriedValues({name: attributes[name] for name in attributes if name not in reported}, None, {})
@@ -49,6 +50,15 @@ def carry_over(description: ClassDescription, reported: Collection[str], record:
         else:
             unapplied[name] = value
     return CarriedValues({name: attributes[name] for name in attributes if name not in reported}, entries, unapplied)
+
+
+def _values_from_creation(description: ClassDescription, record: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the stored values of the `create_only` attributes, which a backend may accept but never show."""
+    names = [each.name for each in description.attributes if each.create_only and _is_stored(each, description)]
+    if not names or record.get("gone"):
+        return {}
+    stored = apply_renames(description, _as_mapping(record.get("attributes")))
+    return check_reported(description, {name: stored[name] for name in names if name in stored})[0]
 
 
 def update_set_values(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import hashlib
 import json
 import threading
@@ -16,8 +17,9 @@ from pydantic import Field, PrivateAttr
 
 from ....config.fields.field_types import ExistingFile, is_file_reference, read_secret_file, resolve_path
 from ....errors import BadAttribute, PluginError, ResourceExists, Retry, Unsupported
-from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource
+from ...api.base import MAX_DEADLINE_SECONDS, Controller, Failed, Found, Resource, requested_pause
 from ...api.partial_discovery import Undiscovered
+from ...api.progress import cancelled
 from ...commands.command_options import CommandOptions
 from ...runtime.lifecycle import class_revision, discovery_deadline, removable, untrusted_arguments
 from ...schema.conformance import check_key, check_reported
@@ -38,6 +40,9 @@ UNRUNNABLE_EXIT_CODES = (126, 127)
 
 DEADLINE_MARGIN_SECONDS = 2.0
 """The time by which the deadline of a read or a discovery exceeds the timeout of its commands."""
+
+FIRST_SETTLE_PAUSE_SECONDS = 0.5
+"""The first pause between the looks for a change that has not appeared. Each further one is twice as long."""
 
 GET_SECONDS = 300.0
 """What a class with `get` adds to the deadline of a discovery, which runs that command for each resource."""
@@ -108,6 +113,8 @@ class Exec(Controller):
         self._listed: dict[str, ListedNames] = {}
         """The keys, as JSON, that `get` has found. They stay listed without a declaration, and can be undefined."""
         self._listed_lock = threading.Lock()
+        self._awaited: builtins.set[tuple[str, str]] = set()
+        """The classes and keys whose last change had not appeared by its deadline."""
 
     def describe(self) -> Any:
         """Return the classes of the valid files. Raises PluginError if there are only invalid ones."""
@@ -191,8 +198,8 @@ class Exec(Controller):
             section, keys = file.sections[name], self._classes[name].key
             try:
                 resources = self._get_resources(name) if section.get else self._list_resources(name)
-            except Failed as error:
-                yield Undiscovered(name, f"discover: {name}: {error.message}")
+            except (Failed, Retry) as error:
+                yield Undiscovered(name, f"discover: {name}: {error.message}", after=requested_pause(error))
                 continue
             for resource in resources:
                 key = {part: value for part, value in resource.items() if part in keys}
@@ -243,9 +250,9 @@ class Exec(Controller):
             raise Failed(f"{command[0]}: {result.reason}")
         return output.parse_result(declared, result, command[0])
 
-    def define(self, resource: Resource, values: dict[str, Any]) -> None:
-        """Run the class's `define` or else its `set`, and verify the result."""
-        self._change("define", resource, values)
+    def define(self, resource: Resource, values: dict[str, Any]) -> dict[str, Any] | None:
+        """Run the class's `define` or else its `set`, and verify the result. Return the key if it is another."""
+        return self._change("define", resource, values)
 
     def set(self, resource: Resource, values: dict[str, Any]) -> None:
         """Run the class's `set` with the new values and the unchanged ones, and verify the result."""
@@ -255,7 +262,8 @@ class Exec(Controller):
         """Run the class's `undefine`, and verify that the resource is gone."""
         self._change("undefine", resource, {})
 
-    def _change(self, method: str, resource: Resource, values: dict[str, Any]) -> None:
+    def _change(self, method: str, resource: Resource, values: dict[str, Any]) -> dict[str, Any] | None:
+        from .output import parse_other_key
         from .placeholders import format_argument, refuse_options
 
         name, started_at = resource.class_name, time.monotonic()
@@ -266,12 +274,15 @@ class Exec(Controller):
             raise Unsupported(f"the class {name} has no `{method}` command under `exec`", hint)
         resource = self._normalize_key(resource)
         before = self._find(resource)
-        if before is None and method == "undefine":
-            return
+        if before is None and method == "undefine" and not self._is_awaited(resource):
+            return None
         if before is not None and method == "define":
             raise ResourceExists(f"this {name} already exists on the host", "it is listed after the next discovery")
         values = _normalize_values(values, cls.attribute)
-        merged = _normalize_values(resource.attributes, cls.attribute) | (before or {}) | values
+        stored = _normalize_values(resource.attributes, cls.attribute)
+        merged = stored | (before or {}) | values
+        if self._is_awaited(resource):  # The host may still show the values from before the last change.
+            merged = (before or {}) | stored | values
         refuse_options(command, resource.key, merged)
         env = {f"COVEY_VALUE_{part}": format_argument(value) for part, value in merged.items() if value is not None}
         env["COVEY_CHANGED"] = " ".join(values)
@@ -280,7 +291,38 @@ class Exec(Controller):
         result = self._run_command(name, command, timeout, resource, merged, env)
         if result.code != 0:
             raise Failed(f"{command[0]}: {result.reason}")
-        self._verify(command[0], resource, None if method == "undefine" else values)
+        other_key = parse_other_key(cls, resource.key, result) if method == "define" else None
+        if other_key and self._find(resource) is None:
+            return other_key
+        ends_at = started_at + cls.change_deadline
+        self._verify_until_settled(command[0], resource, None if method == "undefine" else values, ends_at)
+        return None
+
+    def _verify_until_settled(
+        self, program: str, resource: Resource, wanted: Mapping[str, Any] | None, ends_at: float
+    ) -> None:
+        """Repeat `_verify` for the class's `settle`. If the change `ends_at` an earlier time, discoveries take over."""
+        name = resource.class_name
+        settled_at = time.monotonic() + (self._classes[name].settle or 0)
+        last_look_at = ends_at - self._files[name].sections[name].timeout - REPLY_MARGIN_SECONDS
+        pause = FIRST_SETTLE_PAUSE_SECONDS
+        self._awaited.discard(_identify(resource))
+        while (now := time.monotonic()) < settled_at:
+            try:
+                self._verify(program, resource, wanted)
+                return
+            except Failed:
+                pause = min(pause, settled_at - now)
+            except Retry as error:
+                pause = requested_pause(error)
+            if time.monotonic() + pause > last_look_at or cancelled(wait=pause):
+                self._awaited.add(_identify(resource))
+                return
+            pause *= 2
+        self._verify(program, resource, wanted)
+
+    def _is_awaited(self, resource: Resource) -> bool:
+        return _identify(resource) in self._awaited
 
     def _verify(self, program: str, resource: Resource, wanted: Mapping[str, Any] | None) -> None:
         """Raise Failed unless the host has these values or, for None, lacks the resource."""
@@ -318,6 +360,7 @@ class Exec(Controller):
         cls = self._classes[name]
         with self._listed_lock:
             candidates = [json.loads(key) for key in sorted(self._listed_keys(name).names)]
+        candidates += [json.loads(key) for class_name, key in self._awaited.copy() if class_name == name]
         with suppress(Retry):  # The known keys suffice for failover, and until the declarations arrive.
             candidates += [dict(resource.key) for resource in self.node.declared(name)]
         by_key = {}
@@ -380,14 +423,21 @@ class Exec(Controller):
         variables: Mapping[str, str] = {},
     ) -> CommandResult:
         from ...commands import subprocesses
+        from .output import raise_requested_pause
         from .placeholders import substitute
 
         words = [substitute(word, resource.key if resource is not None else {}, arguments) for word in command]
         env = {**subprocesses.environment(self.node, resource), **variables}
         directory = self._files[name].directory
-        return subprocesses.run_command(
+        result = subprocesses.run_command(
             words, env=env, timeout=timeout, directory=directory, max_output=self.options.max_output
         )
+        raise_requested_pause(result, command[0])
+        return result
+
+
+def _identify(resource: Resource) -> tuple[str, str]:
+    return resource.class_name, json.dumps(resource.key, sort_keys=True)
 
 
 def _format_findings(findings: list[Finding], severity: str) -> list[str]:

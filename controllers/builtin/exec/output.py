@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping
 from typing import Any
 
 from ....config.known_secrets import scrub
-from ...api.base import Failed
+from ...api.base import Failed, Retry
 from ...commands.subprocesses import CommandResult
 from ...schema.classes import Action, ClassDescription
-from ...schema.conformance import must_report
+from ...schema.conformance import check_key, must_report
 from . import formats, nagios
 from .conversion import convert_value
 from .description import ExecSection
 from .placeholders import substitute
 
 _PATH_SEPARATOR = re.compile(r"(?<!\{key)\.")
+_RETRY_AFTER = re.compile(r"^Retry-After: *([0-9]{1,9}(?:\.[0-9]+)?)\s*$", re.IGNORECASE | re.MULTILINE)
 
 
 def parse_attributes(
@@ -51,6 +53,24 @@ def _is_nagios_status(section: ExecSection, cls: ClassDescription, result: Comma
         return True
     has_values = "|" in result.output or cls.attribute("Output") is not None
     return has_values and nagios.STATUS_NAMES[result.code] != "UNKNOWN"
+
+
+def raise_requested_pause(result: CommandResult, program: str) -> None:
+    """Raise Retry if a command has exited with EX_TEMPFAIL and printed `Retry-After: SECONDS`."""
+    if result.code != os.EX_TEMPFAIL:
+        return
+    if match := _RETRY_AFTER.search(f"{result.errors}\n{result.output}"):
+        raise Retry(f"{program}: {result.reason}", after=float(match[1]))
+
+
+def parse_other_key(cls: ClassDescription, given: Mapping[str, Any], result: CommandResult) -> dict[str, Any] | None:
+    """Return the key that `define` has printed in the format of `get`, if that is not the given one."""
+    try:
+        printed = parse_persistent(cls, result, "") or {}
+    except Failed:  # The command may print anything else.
+        return None
+    key, _ = check_key(cls, {name: printed.get(name, given[name]) for name in cls.key})
+    return None if key == given else key
 
 
 def parse_discovery(cls: ClassDescription, section: ExecSection, result: CommandResult) -> list[dict[str, Any]]:

@@ -14,7 +14,7 @@ from covey.controllers.api.base import Failed, Resource
 from covey.controllers.builtin.exec import Exec
 from covey.controllers.builtin.exec.description import read_exec_file
 from covey.controllers.runtime.options import create_controller
-from covey.errors import BadAttribute, InvalidFile, ResourceExists, ResourceNotFound, Unsupported
+from covey.errors import BadAttribute, InvalidFile, ResourceExists, ResourceNotFound, Retry, Unsupported
 from covey.testing import FakeNode, clock, cluster
 from support.waiting import wait_until
 
@@ -87,6 +87,35 @@ def test_values_are_data_and_sensitive_ones_are_in_the_environment(tmp_path: Pat
 def test_a_change_fails_unless_the_host_shows_it(tmp_path: Path, command: list[str], message: str) -> None:
     with pytest.raises(Failed, match=message):
         start(tmp_path, COMMANDS | {"define": command}, change_deadline="500ms").define(NOTE, {"Text": "x"})
+
+
+LATE_GET = ["sh", "-c", "if [ -e seen ]; then echo Text=x; elif [ -e a ]; then touch seen; fi"]
+
+
+def test_a_change_may_appear_within_the_settle_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("covey.controllers.builtin.exec.FIRST_SETTLE_PAUSE_SECONDS", 0.001)
+    start(tmp_path, COMMANDS | {"get": LATE_GET}, settle="30s").define(NOTE, {"Text": "x"})
+    with pytest.raises(Failed, match="Text is 'x', not 'y'"):
+        start(tmp_path, COMMANDS | {"get": LATE_GET}, settle="20ms").set(NOTE, {"Text": "y"})
+
+
+def test_a_change_that_is_later_than_its_deadline_is_left_to_the_discoveries(tmp_path: Path) -> None:
+    controller = start(tmp_path, COMMANDS | {"get": LATE_GET}, settle="5m", change_deadline="4s")
+    controller.define(NOTE, {"Text": "x"})
+    assert discovered(controller) == {"a": "x"}
+
+
+def test_define_can_print_another_key(tmp_path: Path) -> None:
+    controller = start(tmp_path, COMMANDS | {"define": ["echo", "Name=b"]})
+    assert controller.define(NOTE, {"Text": "x"}) == {"Name": "b"}
+
+
+def test_a_command_can_ask_for_a_pause(tmp_path: Path) -> None:
+    limited = ["sh", "-c", "echo Retry-After: 30 >&2; exit 75"]
+    with pytest.raises(Retry) as raised:
+        start(tmp_path, COMMANDS | {"define": limited}).define(NOTE, {"Text": "x"})
+    [failure] = start(tmp_path, {"discover": limited}).discover()
+    assert raised.value.details["after"] == failure.after == 30
 
 
 def test_discover_can_replace_get(tmp_path: Path) -> None:

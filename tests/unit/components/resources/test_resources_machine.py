@@ -165,7 +165,7 @@ def test_of_the_discoveries_during_a_write_only_the_newest_is_stored(rig: Any) -
 
 def test_undeclared_and_invalid_attributes_are_dropped_with_a_reason(rig: Any) -> None:
     start(rig, rig.disk(0, Model="A", Colour="red"), rig.disk(1, Model=7))
-    assert rig.stored() == {0: {"Model": "A"}, 1: {}}
+    assert rig.stored() == {0: {"Model": "A"}, 1: {"Model": None}}
     state, reason = rig.states()["disks"]
     assert state == "running" and "'Colour'" in reason and "does not declare" in reason
     assert state_reports(rig)[-1] == ("disks", "running", reason)
