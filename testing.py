@@ -676,7 +676,8 @@ def contract(
     `options` are the controller's settings, with paths relative to `folder`. Operations with side effects run only if
     listed: `actions={"GpuDevice.Reset": {"Hard": True}}` runs on the first resource found, and `define={"Note":
     {"Name": "x", "Text": "y"}}` creates a resource and removes it again. `set={"Note": {"Text": "z"}}` changes that
-    resource, or else the first one found, twice. `node` supplies declarations and contents.
+    resource, or else the first one found, twice. The resources of the classes in `depends` are defined first.
+    `node` supplies declarations and contents.
     """
     import pytest
 

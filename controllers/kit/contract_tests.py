@@ -1,35 +1,48 @@
 """Contract tests generated from a description, for `contract(Gpu)` and `covey plugin test`.
 
 Each test uses a fresh controller instance. Actions and definitions have side effects, so they are skipped unless the
-author supplies their values. A resource that the author supplied is defined for each test that needs one.
+author supplies their values. A resource that the author supplied is defined for each test that needs one,
+after those of the classes that it depends on, and they are removed in the opposite order.
 """
 
 from __future__ import annotations
 
 import asyncio
+import operator
 import warnings
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from ...bus.virtual_clock import run_in_real_time
-from ...errors import CoveyError, PluginError, Timeout
+from ...errors import CoveyError, OtherKey, PluginError, Timeout
 from ..api.base import Controller, Node
 from ..runtime.binding import BoundController, bind
 from ..runtime.lifecycle import has_hooks
 from ..runtime.rpc import CALL_TIMEOUT_SECONDS
 from ..schema.classes import Action, Attribute, ClassDescription
 from ..schema.conformance import checked_changes, checked_definition, redact_attributes
-from .harness import Harness, assert_no_problems, format_covey_error, is_dynamic, never_reported, open_harness
+from .harness import (
+    MAX_PAUSED_SECONDS,
+    Harness,
+    assert_no_problems,
+    format_covey_error,
+    is_dynamic,
+    never_reported,
+    open_harness,
+)
 
 MAX_DISCOVERY_ATTEMPTS = 3
 """Attempts to get two identical discoveries, since the host may change in between."""
 
 MAX_RESOURCES_READ = 50
 """Maximum number of resources read per class."""
+
+LOOK_INTERVAL_SECONDS = 0.1
+"""The first pause between the discoveries that wait for a change. Each further one is half as long again."""
 
 ABSENT_KEY_VALUES = {"string": "no-such-resource", "binary": "AAAA", "timestamp": "1970-01-01T00:00:00Z", "bool": False}
 """Key values, by type, that are unlikely to match a resource."""
@@ -75,8 +88,9 @@ class Contract:
         yield ContractTest("discover-again", _check_discovery_is_stable)
         if has_hooks(self.controller):
             yield ContractTest("setup-teardown", _check_lifecycle)
-        for cls in self.bound.classes:
-            yield from _tests_for_class(cls, self.bound)
+        for cls in self.in_order(self.bound.classes):
+            is_definable = self.controller.define is not Controller.define or cls.name in self.define
+            yield from _tests_for_class(cls, is_definable)
             if cls.name in self.set:
                 yield ContractTest(f"{cls.name}-set", partial(_check_set, cls=cls))
 
@@ -87,10 +101,31 @@ class Contract:
         except CoveyError as error:
             raise AssertionError(format_covey_error(error)) from error
 
-    def open_harness(self) -> Any:
-        """Return a context manager for a fresh controller instance."""
+    def in_order(self, classes: Iterable[ClassDescription]) -> list[ClassDescription]:
+        """Return some classes and those of this controller that they depend on, each after its dependencies."""
+        ordered = []
+        visited = set()
+
+        def visit(name: str) -> None:
+            cls = self.bound.description.get(name) if self.bound else None
+            if cls is None or name in visited:
+                return
+            visited.add(name)
+            for dependency in cls.depends:
+                visit(dependency)
+            ordered.append(cls)
+
+        for each in classes:
+            visit(each.name)
+        return ordered
+
+    @asynccontextmanager
+    async def open_harness(self) -> AsyncIterator[Harness]:
+        """Create a fresh controller instance."""
         assert self.bound is not None
-        return open_harness(self.bound, self.options, self.folder, self.node)
+        async with open_harness(self.bound, self.options, self.folder, self.node) as harness:
+            harness.patience = MAX_PAUSED_SECONDS
+            yield harness
 
 
 def contract_of(
@@ -111,15 +146,13 @@ def contract_of(
     return Contract(controller, options or {}, folder, actions or {}, define or {}, bound, problem, node, set or {})
 
 
-def _tests_for_class(cls: ClassDescription, bound: BoundController) -> Iterator[ContractTest]:
+def _tests_for_class(cls: ClassDescription, is_definable: bool) -> Iterator[ContractTest]:
     name = cls.name
     if is_dynamic(cls):
         yield ContractTest(f"{name}-read", partial(_check_read, cls=cls))
         yield ContractTest(f"{name}-read-what-is-not-there", partial(_check_read_of_absent_resource, cls=cls))
         yield ContractTest(f"{name}-read-at-once", partial(_check_concurrent_reads, cls=cls))
-    if bound.controller.define is not Controller.define and any(
-        attribute.required or attribute.writable for attribute in cls.attributes
-    ):
+    if is_definable:
         yield ContractTest(f"{name}-define", partial(_check_define, cls=cls))
     if cls.is_restorable:
         yield ContractTest(f"{name}-save-restore", partial(_check_restore, cls=cls))
@@ -138,8 +171,10 @@ async def _check_description(contract: Contract) -> None:
         raise AssertionError(contract.problem)
     async with contract.open_harness() as harness:
         classes = harness.bound.classes
-    for name in sorted(contract.set.keys() - {cls.name for cls in contract.bound.classes}):
-        warnings.warn(f"set of {name} was requested but not run: no description file has that class", stacklevel=1)
+    for method, inputs in (("define", contract.define), ("set", contract.set)):
+        for name in sorted(inputs.keys() - {cls.name for cls in contract.bound.classes}):
+            message = f"{method} of {name} was requested but not run: no description file has that class"
+            warnings.warn(message, stacklevel=1)
     tested = {f"{cls.name}.{action.name}" for cls in contract.bound.classes for action in cls.actions}
     for name in sorted(contract.actions.keys() - tested):
         is_declared = any(name == f"{cls.name}.{action.name}" for cls in classes for action in cls.actions)
@@ -242,35 +277,21 @@ async def _check_action(contract: Contract, cls: ClassDescription, action: Actio
 
 async def _check_define(contract: Contract, cls: ClassDescription) -> None:
     """A defined resource is discovered, accepts its own values and is gone once undefined. Requests may repeat."""
-    if cls.name not in contract.define:
-        raise Skipped(f'creates a resource: give its key and attributes in define={{"{cls.name}": {{…}}}}')
-    key, values = checked_definition(cls, contract.define[cls.name])
+    key, values = _definition_or_skip(contract, cls)
     target = {"cls": cls.name, "key": key}
-    async with contract.open_harness() as harness:
-        await _require_absent(harness, cls, key)
-        returned = (await harness.call("define", **target, values=values))["attributes"]
-        try:
+    async with contract.open_harness() as harness, _dependencies(contract, harness, cls):
+        async with _defined(harness, cls, key, values) as returned:
             await _allow_refusal(harness.call("define", **target, values=values))
-            found = await _discover_by_key(harness, cls, key)
-            assert found, f"{cls.name} {key} was defined but discover does not find it"
-            reported = found[0]["attributes"]
-            expected = {name: returned.get(name, value) for name, value in redact_attributes(cls, values).items()}
-            mismatches = {
-                name: value for name, value in reported.items() if name in expected and value != expected[name]
-            }
+            expected = _expected_values(cls, values, returned)
+            found = await _discover_until(harness, cls, key, partial(_has_values, expected))
+            assert found, _not_found_message(cls, key)
+            mismatches = _mismatches(expected, found[0])
             assert not mismatches, f"{cls.name} {key} was defined with {expected} but discover reports {mismatches}"
             writable = {
-                attribute.name: values[attribute.name]
-                for attribute in cls.attributes
-                if attribute.writable and attribute.name in values
+                each.name: values[each.name] for each in cls.attributes if each.writable and each.name in values
             }
             if writable and contract.controller.set is not Controller.set:
                 await _set_twice(harness, cls, key, writable)
-        finally:
-            await harness.call("undefine", **target)
-        assert not await _discover_by_key(harness, cls, key), (
-            f"{cls.name} {key} was undefined but discover still finds it"
-        )
         await _allow_refusal(harness.call("undefine", **target))
         assert_no_problems(contract.controller, harness.problems)
 
@@ -285,33 +306,39 @@ async def _check_set(contract: Contract, cls: ClassDescription) -> None:
 
 async def _check_restore(contract: Contract, cls: ClassDescription) -> None:
     """A removal is undone, even after a restart, and restoring the original of a new resource removes it."""
-    if cls.name not in contract.define:
-        raise Skipped(f'creates a resource: give its key and attributes in define={{"{cls.name}": {{…}}}}')
-    key, values = checked_definition(cls, contract.define[cls.name])
+    key, values = _definition_or_skip(contract, cls)
+    async with AsyncExitStack() as stack:
+        if _definable_dependencies(contract, cls):  # They must outlast the restart, so they get their own instance.
+            keeper = await stack.enter_async_context(contract.open_harness())
+            await stack.enter_async_context(_dependencies(contract, keeper, cls))
+        async with contract.open_harness() as harness:
+            await _require_absent(harness, cls, key)
+            await harness.save(cls.name, key, "original")
+            async with _defined(harness, cls, key, values):
+                before = _persistent_attributes(harness, await _discover_by_key(harness, cls, key))
+                await harness.save(cls.name, key, "removal")
+        async with contract.open_harness() as harness:
+            await _restore_twice(harness, cls, key, before)
+            assert_no_problems(contract.controller, harness.problems)
+
+
+async def _restore_twice(
+    harness: Harness, cls: ClassDescription, key: Mapping[str, Any], saved: dict[str, Any]
+) -> None:
+    """Restore a removed resource, and then its original, which did not exist."""
     target = {"cls": cls.name, "key": key}
-    async with contract.open_harness() as harness:
-        await _require_absent(harness, cls, key)
-        await harness.save(cls.name, key, "original")
-        await harness.call("define", **target, values=values)
-        try:
-            before = _persistent_attributes(harness, await _discover_by_key(harness, cls, key))
-            await harness.save(cls.name, key, "removal")
-        finally:
-            await harness.call("undefine", **target)
-    async with contract.open_harness() as harness:
-        try:
-            for _ in range(2):
-                returned = (await harness.call("restore", **target, point="removal"))["attributes"]
-                after = _persistent_attributes(harness, await _discover_by_key(harness, cls, key))
-                assert after == before, f"restore did not undo the removal: {_describe_difference(before, after)}"
-                assert returned is not None, "restore must return the attributes of a resource that exists"
-            for _ in range(2):
-                returned = (await harness.call("restore", **target, point="original"))["attributes"]
-                is_gone = returned is None and not await _discover_by_key(harness, cls, key)
-                assert is_gone, f"{cls.name} {key} did not exist when it was saved, so restore must remove it"
-        finally:
-            await _allow_refusal(harness.call("undefine", **target))
-        assert_no_problems(contract.controller, harness.problems)
+    try:
+        for _ in range(2):
+            returned = (await harness.call("restore", **target, point="removal"))["attributes"]
+            after = _persistent_attributes(harness, await _discover_until(harness, cls, key, bool))
+            assert after == saved, f"restore did not undo the removal: {_describe_difference(saved, after)}"
+            assert returned is not None, "restore must return the attributes of a resource that exists"
+        for _ in range(2):
+            returned = (await harness.call("restore", **target, point="original"))["attributes"]
+            is_gone = returned is None and not await _discover_until(harness, cls, key, operator.not_)
+            assert is_gone, f"{cls.name} {key} did not exist when it was saved, so restore must remove it"
+    finally:
+        await _allow_refusal(harness.call("undefine", **target))
 
 
 async def _check_preview(contract: Contract, cls: ClassDescription) -> None:
@@ -332,12 +359,12 @@ async def _set_twice(harness: Harness, cls: ClassDescription, key: Mapping[str, 
     states = []
     for _ in range(2):
         returned = (await harness.call("set", cls=cls.name, key=key, values=values))["attributes"]
-        found = await _discover_by_key(harness, cls, key)
+        expected = _expected_values(cls, values, returned)
+        found = await _discover_until(harness, cls, key, partial(_has_values, expected))
         assert found, f"{cls.name} {key} was set but discover does not find it"
         states.append(_persistent_attributes(harness, found))
     assert states[0] == states[1], f"a second set changed the resource: {_describe_difference(*states)}"
-    expected = {name: returned.get(name, value) for name, value in redact_attributes(cls, values).items()}
-    mismatches = {name: value for name, value in found[0]["attributes"].items() if expected.get(name, value) != value}
+    mismatches = _mismatches(expected, found[0])
     assert not mismatches, f"{cls.name} {key} was set to {expected} but discover reports {mismatches}"
 
 
@@ -349,25 +376,101 @@ async def _resources_or_skip(
     contract: Contract, harness: Harness, cls: ClassDescription
 ) -> AsyncIterator[list[dict[str, Any]]]:
     """Yield resources to test. The one that the author supplied comes first, so actions spare the others."""
-
-    async def discover(first: Mapping[str, Any] | None) -> list[dict[str, Any]]:
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(_dependencies(contract, harness, cls))
+        key = None
+        if cls.name in contract.define:
+            key, values = _definition_or_skip(contract, cls)
+            await stack.enter_async_context(_defined(harness, cls, key, values))
         resources = [resource for resource in await harness.discover() if resource["class"] == cls.name]
-        return sorted(resources, key=lambda resource: resource["key"] != first)[:MAX_RESOURCES_READ]
-
-    key, values = checked_definition(cls, contract.define[cls.name]) if cls.name in contract.define else (None, {})
-    if key is None:
-        if not (resources := await discover(None)):
+        resources.sort(key=lambda resource: resource["key"] != key)
+        if key is not None:
+            assert resources and resources[0]["key"] == key, _not_found_message(cls, key)
+        if not resources:
             raise Skipped(f"there is no {cls.name} on this host")
-        yield resources
-        return
+        yield resources[:MAX_RESOURCES_READ]
+
+
+def _definition_or_skip(contract: Contract, cls: ClassDescription) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the key and the values of the resource that the author supplied, if the tests can remove it again."""
+    if cls.name not in contract.define:
+        raise Skipped(f'creates a resource: give its key and attributes in define={{"{cls.name}": {{…}}}}')
+    for method in ("define", "undefine"):
+        if getattr(contract.controller, method) is getattr(Controller, method):
+            reason = f"{contract.controller.__name__} does not implement {method}()"
+            warnings.warn(f"define of {cls.name} was requested but not run: {reason}", stacklevel=1)
+            raise Skipped(reason)
+    return checked_definition(cls, contract.define[cls.name])
+
+
+def _definable_dependencies(contract: Contract, cls: ClassDescription) -> list[ClassDescription]:
+    return [each for each in contract.in_order([cls]) if each.name != cls.name and each.name in contract.define]
+
+
+@asynccontextmanager
+async def _dependencies(contract: Contract, harness: Harness, cls: ClassDescription) -> AsyncIterator[None]:
+    """Define the resources that the author supplied for the classes that `cls` depends on."""
+    async with AsyncExitStack() as stack:
+        for dependency in _definable_dependencies(contract, cls):
+            key, values = _definition_or_skip(contract, dependency)
+            await stack.enter_async_context(_defined(harness, dependency, key, values))
+        yield
+
+
+@asynccontextmanager
+async def _defined(
+    harness: Harness, cls: ClassDescription, key: Mapping[str, Any], values: dict[str, Any]
+) -> AsyncIterator[dict[str, Any]]:
+    """Define a resource, yield what `define` has returned, and remove the resource whatever has failed."""
     await _require_absent(harness, cls, key)
-    await harness.call("define", cls=cls.name, key=key, values=values)
     try:
-        resources = await discover(key)
-        assert resources and resources[0]["key"] == key, f"{cls.name} {key} was defined but discover does not find it"
-        yield resources
+        returned = (await harness.call("define", cls=cls.name, key=key, values=values))["attributes"]
+    except CoveyError as error:  # It may have created the resource all the same.
+        created = error.details["key"] if isinstance(error, OtherKey) else key
+        with suppress(CoveyError):
+            await _discover_until(harness, cls, created, bool)
+            await harness.call("undefine", cls=cls.name, key=created)
+        raise
+    try:
+        assert await _discover_until(harness, cls, key, bool), _not_found_message(cls, key)
+        yield returned
     finally:
         await harness.call("undefine", cls=cls.name, key=key)
+        remaining = await _discover_until(harness, cls, key, operator.not_)
+    assert not remaining, f"{cls.name} {key} was undefined but discover still finds it"
+
+
+def _not_found_message(cls: ClassDescription, key: Mapping[str, Any]) -> str:
+    hint = "if the backend is late, give the class `settle`; if it changes the key, return that from define"
+    return f"{cls.name} {key} was defined but discover does not find it ({hint})"
+
+
+def _expected_values(cls: ClassDescription, values: Mapping[str, Any], returned: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: returned.get(name, value) for name, value in redact_attributes(cls, values).items()}
+
+
+def _mismatches(expected: Mapping[str, Any], resource: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in resource["attributes"].items() if expected.get(name, value) != value}
+
+
+def _has_values(expected: Mapping[str, Any], found: list[dict[str, Any]]) -> bool:
+    return bool(found) and not _mismatches(expected, found[0])
+
+
+async def _discover_until(
+    harness: Harness, cls: ClassDescription, key: Mapping[str, Any], is_expected: Callable[[list[dict[str, Any]]], bool]
+) -> list[dict[str, Any]]:
+    """Look for a resource until the result is the expected one or the class's `settle` is over, and return it."""
+    clock = asyncio.get_running_loop().time
+    settled_at = clock() + (cls.settle or 0)
+    pause = LOOK_INTERVAL_SECONDS
+    while True:
+        is_last_look = clock() >= settled_at
+        found = await _discover_by_key(harness, cls, key)
+        if is_last_look or is_expected(found):
+            return found
+        await asyncio.sleep(min(pause, settled_at - clock()))
+        pause *= 1.5
 
 
 async def _require_absent(harness: Harness, cls: ClassDescription, key: Mapping[str, Any]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -16,7 +17,7 @@ from ...errors import CoveyError, Unsupported
 from ...plugins.tracebacks import find_plugin_root
 from ..api import partial_discovery
 from ..api.abilities import SavePoint
-from ..api.base import MAX_RESOURCE_BYTES, MAX_RESOURCES, Controller, Node
+from ..api.base import MAX_RESOURCE_BYTES, MAX_RESOURCES, Controller, Node, requested_pause
 from ..runtime.binding import BoundController, add_described_classes, bind
 from ..runtime.executor import Executor
 from ..runtime.interface import ReportedPreview
@@ -31,6 +32,9 @@ from ..schema.queries import AssignedResource
 CREATE_TIMEOUT_SECONDS = 10.0
 """Timeout in seconds for creating a controller, as on a node."""
 
+MAX_PAUSED_SECONDS = 60.0
+"""How long a contract test waits in all for a controller that raises `Retry(after=)`."""
+
 _REQUEST = Request("test", 1, Role.COMPONENT)
 
 
@@ -41,13 +45,27 @@ class Harness:
         self.bound = bound
         self.executor = executor
         self.problems: list[str] = []
+        self.patience = 0.0
+        """The seconds that are left for waiting out pauses."""
         self._service = service
 
     async def call(self, method: str, **arguments: Any) -> dict[str, Any]:
         """Call one of the controller's RPC methods, and return the fields of its result."""
-        response = msgspec.structs.asdict(await getattr(self._service, method)(_REQUEST, **arguments))
+        response = msgspec.structs.asdict(await self._call_after_pauses(method, arguments))
         self._record_findings(response["findings"])
         return {name: value for name, value in response.items() if value is not msgspec.UNSET}
+
+    async def _call_after_pauses(self, method: str, arguments: dict[str, Any]) -> Any:
+        """Repeat a call after each pause that it asks for. Like a node, this never repeats an action."""
+        while True:
+            try:
+                return await getattr(self._service, method)(_REQUEST, **arguments)
+            except CoveyError as error:
+                pause = requested_pause(error)
+                if method == "action" or not 0 < pause <= self.patience:
+                    raise
+            self.patience -= max(pause, 1.0)
+            await asyncio.sleep(pause)
 
     async def save(self, cls: str, key: dict[str, Any], point: SavePoint) -> None:
         """Have a restorable controller save one resource."""
