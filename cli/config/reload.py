@@ -29,6 +29,7 @@ def command(plan: bool, force: bool) -> int:
     Changes to roles, plugin settings and the files they refer to take effect immediately. The affected plugins are
     restarted, and one that then fails produces a warning. Their running actions get 10 seconds to finish; --plan lists
     them. A failover service that runs here keeps its resources' settings until it is restarted, and is named.
+    So are the declarations and conditions that no longer fit a controller's classes.
 
     Nothing is applied if the file is invalid (exit code 10), or if an action is still running or a change needs a
     restart (exit code 5). All other settings need a restart.

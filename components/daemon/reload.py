@@ -264,7 +264,7 @@ class ReloadHandlers:
         reach_step("f5", self._local_node)
 
     async def controller_warnings(self, names: list[str]) -> list[str]:
-        """Wait for these controllers to start; return a warning for each that does not."""
+        """Wait for these controllers to start; return a warning for each that does not, and for what they break."""
         names = [name for name in names if name in self._plugins.controller_names()]
         # Do not wait for a controller that will not start: it has no work, or the node is offline.
         names = [name for name in names if self._plugins.has_work(name) and self._daemon.machine.running]
@@ -275,6 +275,8 @@ class ReloadHandlers:
                 warnings.append(f"controller {name} failed: {reason}")
             elif state != "running":
                 warnings.append(f"controller {name} has not started yet; see `covey plugin why {name}`")
+            else:
+                warnings += await self._controllers.misfit_warnings(name)
         return warnings
 
     async def _start_warnings(self, changes: _Changes) -> list[str]:

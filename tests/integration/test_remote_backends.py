@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
-from covey.errors import BadAttribute, Failed, OtherKey, Retry
+from covey.errors import BadAttribute, Failed, InvalidFile, OtherKey, Retry
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package
 
@@ -295,3 +295,37 @@ def test_a_create_only_value_that_the_backend_never_shows_is_kept(cloud: Any, no
     del cloud.visible()["logs"]["Region"]
     node.clock.advance("35s")
     assert drift(node) == []
+
+
+# --- a new version of the class ---
+
+CONDITION = "covey: 1\nconditions:\n  large: {class: Bucket, event: 'Size > 5'}\n"
+
+
+def restart_warnings(node: HostedNode) -> list[str]:
+    warnings = node.call("dcm", "plugin_restart", name="cloud", timeout=60)["warnings"]
+    return [warning for warning in warnings if warning.startswith("controller cloud")]
+
+
+def test_a_restart_names_what_a_new_type_breaks(cloud: Any, node: HostedNode) -> None:
+    apply(node, {"Size": 1})
+    node.call("resources", "condition_define", text=CONDITION)
+    assert restart_warnings(node) == []
+    cloud.size["type"] = "string"
+    cloud.extra["version"] = 2
+    declaration, condition = restart_warnings(node)
+    assert "resources/logs is not enforced" in declaration and "version 2" in declaration
+    assert "the condition large is not evaluable" in condition and "version 2" in condition
+
+
+def test_a_refusal_names_the_node_and_the_version(cloud: Any, cluster: Start) -> None:
+    nodes = cluster(2, controllers={"cloud": {}})
+    nodes[1].clock.advance("2s")
+    cloud.size["type"] = "bool"
+    cloud.extra["version"] = 2
+    nodes[2].call("dcm", "plugin_restart", name="cloud", timeout=60)
+    nodes[1].clock.advance("2s")
+    with pytest.raises(InvalidFile, match="in version 2 of the class, on n2"):
+        apply(nodes[1], {"Size": 7})
+    with pytest.raises(BadAttribute, match="in version 2 of the class, on n2"):
+        nodes[1].call("resources", "define", cls="Bucket", values={"Name": "a", "Size": 7}, of_node=2)

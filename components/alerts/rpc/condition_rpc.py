@@ -44,6 +44,7 @@ from ...interfaces.resources import Purged
 from ...registry.client import read_prefix
 from ...resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
 from ...resources.rpc.change_router import audit
+from ...resources.rpc.class_variants import Variant
 from ...resources.rpc.cluster_queries import ClusterQueries
 from ...resources.rpc.orphans import defined_nodes, delete_all
 from ...sections.plan import Stored
@@ -354,6 +355,20 @@ class ConditionHandlers(SilenceHandlers):
                 msgspec.convert(value, Condition), await self._cluster.variants.fetch_variants(value["class"])
             )
         ]
+
+    async def _find_misfit_conditions(self, classes: Mapping[str, ClassDescription | None]) -> list[str]:
+        """Return why this node cannot evaluate conditions with these versions of some classes, or without them."""
+        messages = []
+        for name, value in (await read_stored(self._bus, CONDITIONS_PREFIX)).values.items():
+            cls = value["class"]
+            if cls not in classes:
+                continue
+            reasons = [f"this node no longer has the class {cls}"]
+            if description := classes[cls]:
+                problems = find_incompatibilities(msgspec.convert(value, Condition), [Variant(description, [])])
+                reasons = [problem.reason for problem in problems]
+            messages += [f"the condition {name} is not evaluable: {reason}" for reason in reasons]
+        return messages
 
     async def _delete_records(self, name: str) -> None:
         """Delete the records of a removed condition, except those that their nodes delete after sending an end."""

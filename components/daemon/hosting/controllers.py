@@ -17,9 +17,13 @@ from ...dcm.node.state import LocalNode
 from ...dcm.plugins.status import BUILTIN_PROCESS, PluginList
 from ...dcm.settings import CONTROLLER_STATUS_TIMEOUT_SECONDS, DRAIN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS
 from ...interfaces.plugins import ControllerAction
+from ...interfaces.resources import call_resources
 
 CONTROLLER_TOPIC = "dcm.controller"
 """Event `{name, process, blocked, removed}`, published when a controller may start or must not run any more."""
+
+MAX_MISFIT_WARNINGS = 20
+"""The declarations and conditions that a reload or a restart names for one controller."""
 
 Operations = dict[str, list[RunningOperation]]
 """The running operations by controller."""
@@ -106,6 +110,18 @@ class ControllerProcesses:
         # The state machine does not know this process yet. It must start it, so that it also stops it later.
         elif machine.running and process in self._plugins.processes():
             self._daemon.feed(lifecycle_events.ControllersRequested((process,)))  # ignored until controllers may run
+
+    async def misfit_warnings(self, name: str) -> list[str]:
+        """Name the declarations and conditions that do not fit the classes with which a controller has started."""
+        try:
+            resources = call_resources(self._local_node.bus, timeout=CONTROLLER_STATUS_TIMEOUT_SECONDS)
+            misfits = await resources.misfits(controller=name)
+        except CoveyError as error:
+            misfits = [f"its declarations and conditions could not be checked: {error.message}"]
+        if len(misfits) > MAX_MISFIT_WARNINGS:
+            more = len(misfits) - MAX_MISFIT_WARNINGS
+            misfits[MAX_MISFIT_WARNINGS:] = [f"{more} more do not fit; see `covey cluster drift` and `covey doctor`"]
+        return [f"controller {name}: {misfit}" for misfit in misfits]
 
     async def wait_until_started(
         self, name: str, seconds: float = CONTROLLER_STATUS_TIMEOUT_SECONDS

@@ -112,7 +112,10 @@ class PluginHandlers:
                 if row.group != COMPONENTS or state == "failed":
                     row = replace(await self._wait_for_row(name, state), state=state, reason=reason)
             warnings = self._stale_code_warnings(name)
-            return RestartedPlugin(**asdict(row), new_code=not warnings, warnings=warnings)
+            has_new_code = not warnings
+            if controller and row.state == "running":
+                warnings += await self._controllers.misfit_warnings(name)
+            return RestartedPlugin(**asdict(row), new_code=has_new_code, warnings=warnings)
 
     @verb(Role.ADMIN)
     async def plugin_log_level(self, request: Request, *, name: str, level: Level | None = None) -> LogLevel:

@@ -10,6 +10,7 @@ from datetime import timedelta
 import msgspec
 
 from ....bus import wall_clock
+from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.driver import Background
@@ -18,6 +19,8 @@ from ....bus.rpc.retry_delay import jittered
 from ....bus.rpc.service import verb
 from ....config.timestamps import format_time
 from ....controllers.api.base import Node
+from ....controllers.runtime.interface import call_controller
+from ....controllers.schema.classes import ClassDescription, from_wire
 from ....plugins import debugger
 from ...alerts.conditions.responses import Responder, log_transition
 from ...alerts.conditions.transitions import AlertTracker, track_alerts
@@ -80,6 +83,16 @@ class ResourcesService(ResourceHandlers, ConditionHandlers, DeclaredHandlers):
     async def findings(self) -> list[Finding]:
         """Check conditions, responses, orphans, class versions and the rollout for `covey doctor`."""
         return [*await self._check_conditions_and_classes(), *await self.rollout_findings()]
+
+    @verb(Role.COMPONENT)
+    async def misfits(self, *, controller: str) -> list[str]:
+        """Return a message for each declaration and condition that does not fit a controller's present classes."""
+        classes: dict[str, ClassDescription | None] = dict.fromkeys(self._declared.stored_classes(controller))
+        # The controller itself is asked, because the Resource Manager may not have noticed its restart yet.
+        for wire in await call_controller(self._bus, service=f"controller.{controller}").classes():
+            classes[wire["name"]] = from_wire(wire)
+        messages = [message for cls in sorted(classes) for message in self._declared.find_misfits(cls, classes[cls])]
+        return messages + await self._find_misfit_conditions(classes)
 
 
 def _format_time(now: float) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 from ....controllers.schema.classes import ClassDescription, resource_id
@@ -78,7 +78,7 @@ class DeclaredClass:
             try:
                 self._interpret(entry, self.description)
             except BadAttribute as error:
-                entry.invalid = f"does not fit this node's class: {error.message}"
+                entry.invalid = _describe_misfit(self.description, error)
                 continue
             first = self.names_by_id.setdefault(entry.id, name)
             if first != name:
@@ -95,6 +95,16 @@ class DeclaredClass:
         else:
             entry.target = interpret(description, self.declared_values(entry))
         entry.id = resource_id(self._node, entry.target.key)
+
+    def find_misfits(self, description: ClassDescription) -> Iterator[str]:
+        """Yield a message for each declaration that is not valid for a version of the class."""
+        for name, entry in self.entries.items():
+            if entry.declaration.tombstone:
+                continue
+            try:
+                interpret(description, with_units(description, entry.declaration.values, self.units))
+            except BadAttribute as error:
+                yield f"resources/{name} is not enforced, because it {_describe_misfit(description, error)}"
 
     def declared_values(self, entry: Entry) -> dict[str, Any]:
         """Return a declaration's values, with the unit of each number that the class would take for another."""
@@ -258,6 +268,10 @@ class DeclaredClass:
     def forget_secrets(self, resource_id: str) -> None:
         """Note that somebody else may have replaced the sensitive values of a resource."""
         self.entries[self.names_by_id[resource_id]].sent_secrets = {}
+
+
+def _describe_misfit(description: ClassDescription, error: BadAttribute) -> str:
+    return f"does not fit this node's class, version {description.version}: {error.message}"
 
 
 def dropped_attributes(entry: Entry) -> list[str]:

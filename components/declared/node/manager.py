@@ -15,6 +15,7 @@ from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import wait_for_event
 from ....controllers.api.base import Node
+from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.queries import Row
 from ....errors import CoveyError, Timeout
 from ...interfaces.resources import (
@@ -132,6 +133,20 @@ class DeclaredResources:
         if self._mirror.held:
             items = reports.with_hold_hint(items)
         return DeclaredStatus(status.count, items, [*status.corrected, *self._corrected])
+
+    def find_misfits(self, cls: str, description: ClassDescription | None) -> list[str]:
+        """Return why this node cannot enforce declarations with this version of a class, or without the class."""
+        declared = self._workload.classes.get(cls)
+        if declared is None:
+            return []
+        if description is not None:
+            return list(declared.find_misfits(description))
+        names = [name for name, entry in declared.entries.items() if not entry.declaration.tombstone]
+        return [f"resources/{name} is not enforced, because this node no longer has the class {cls}" for name in names]
+
+    def stored_classes(self, controller: str) -> set[str]:
+        """Return the classes of which the registry has resources from a controller of this node."""
+        return {resource.cls for resource in self._surroundings.machine.writer.resources(controller)}
 
     async def describe(self, cls: str, resource_id: str) -> DeclaredValues | None:
         """Return the declaration that this node enforces for a resource, if there is one."""

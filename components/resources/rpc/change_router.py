@@ -26,12 +26,12 @@ from ....bus.rpc.interface import OneWay
 from ....bus.rpc.service import Request
 from ....controllers.runtime.interface import call_controller
 from ....controllers.schema.queries import Row
-from ....errors import CoveyError, Denied, NoVerb, Overloaded, ResourceManaged, Unsupported
+from ....errors import BadAttribute, CoveyError, Denied, NoVerb, Overloaded, ResourceManaged, Unsupported
 from ...interfaces.dcm import call_dcm
 from ...interfaces.resources import ActionOutcome, ActionRun
 from ..change_roles import needs_role_check, require_role
 from ..effects import EffectRunner
-from ..messages import ChangeRequest, ChangeState, Withdrawn
+from ..messages import ChangeRequest, ChangeState, DescribeClass, Withdrawn
 from ..peers import PeerMethods, call_peer
 from .action_history import ActionHistory, Run
 from .caller_watch import wait_for_disconnect
@@ -223,6 +223,8 @@ class ChangeRouter:
         try:
             outcome = await response
             outcome.warnings = [*(outcome.warnings or ()), *self.note_change(change, outcome)]
+        except BadAttribute as error:
+            outcome = await self._with_class_version(change.cls, error)
         except CoveyError as error:
             outcome = error
         finally:
@@ -235,6 +237,15 @@ class ChangeRouter:
         details = _audit_details(change, change.id or resource_id)
         await audit(self._bus, pending.caller, pending.uid, f"resource_{change.what}", code, details)
         return outcome
+
+    async def _with_class_version(self, cls: str, refusal: BadAttribute) -> BadAttribute:
+        """Say which node and which version of a class have refused a value, if others may accept it."""
+        with suppress(CoveyError):
+            description = await self._runner.request(DescribeClass(cls))
+            if description.version > 1 or self._cluster.variants.table.difference(cls):
+                name = self._cluster.names[self._node]
+                refusal.message += f" (in version {description.version} of the class, on {name})"
+        return refusal
 
 
 async def _unwrap(outcome: Awaitable[Outcome | CoveyError]) -> Outcome:
