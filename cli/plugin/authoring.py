@@ -7,7 +7,7 @@ import subprocess
 import sys
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import click
 
@@ -30,26 +30,36 @@ PYTEST_OUTCOMES = {0: ("passed", 0), 1: ("failed", 1), 2: ("failed", 1), 5: ("no
     examples=[
         "covey plugin new controller gpu --class GpuDevice",
         "cd covey-gpu && covey plugin new controller gpu --class GpuFan",
+        "covey plugin new controller dns --class DnsRecord --scope cluster",
         "covey plugin new component audit-log",
     ],
 )
 @click.argument("kind", type=click.Choice(["controller", "component"]))
 @click.argument("name")
 @click.option("--class", "cls", metavar="CLASS", help="Resource class name (default: NAME, capitalised).")
-def new(kind: str, name: str, cls: str | None) -> int:
+@click.option(
+    "--scope",
+    type=click.Choice(["node", "cluster"]),
+    help="Whether each node has its own resources (the default), or all share them, as in a database or a cloud API.",
+)
+def new(kind: str, name: str, cls: str | None, scope: Literal["node", "cluster"] | None) -> int:
     """Create a controller or component package, covey-NAME, with its source, tests and a README.
 
     The generated package passes `covey plugin test`. Inside an existing package, `new controller` adds a controller,
-    or adds a class if controller NAME exists. Existing content is never overwritten.
+    or adds a class if controller NAME exists. Existing content is never overwritten, except that --scope cluster
+    raises the description's format to 5.
     """
     from ...controllers.kit import component_scaffold, scaffold
 
     if kind == "component":
         if cls is not None:
             raise UsageError("--class applies only to controllers", "a component has no resource classes")
+        if scope is not None:
+            raise UsageError("--scope applies only to controllers", "a component has no resource classes")
         plan = component_scaffold.plan(Path(), name)
     else:
-        plan = scaffold.plan(Path(), name, cls or "".join(word[:1].upper() + word[1:] for word in name.split("-")))
+        cls = cls or "".join(word[:1].upper() + word[1:] for word in name.split("-"))
+        plan = scaffold.plan(Path(), name, cls, scope or "node")
     created = [str(path) for path in plan.files if not path.exists()]
     changed = [str(path) for path in plan.files if path.exists()]
     plan.write()

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from string import Template
+from typing import Literal
 
 from ...config.loading.findings import render_findings
 from ...config.loading.yaml_tree import Section
@@ -19,6 +20,14 @@ from . import templates
 from .drift import read_located_description
 from .package import PROJECT_FILE, Entry, Package, read_package
 from .source_analysis import Code, Function
+
+Scope = Literal["node", "cluster"]
+
+_TEMPLATES = {
+    "node": (templates.CONTROLLER, Template(templates.DESCRIPTION.template + templates.CLASS.template), templates.TEST),
+    "cluster": (templates.CLUSTER_CONTROLLER, templates.CLUSTER_DESCRIPTION, templates.CLUSTER_TEST),
+}
+"""The code, the description and the tests of a new controller."""
 
 
 @dataclass(frozen=True)
@@ -50,20 +59,22 @@ class Plan:
             raise
 
 
-def plan(directory: Path, name: str, cls: str) -> Plan:
+def plan(directory: Path, name: str, cls: str, scope: Scope = "node") -> Plan:
     """Plan a controller `name` with class `cls`, in the package at `directory` or in a new subdirectory.
 
     Raises UsageError for an invalid name, Refused if it exists, or InvalidFile if the package is invalid.
     """
     _check_names(name, cls)
     if not (directory / PROJECT_FILE).is_file():
-        return _plan_package(directory / f"covey-{name}", name, cls)
+        return _plan_package(directory / f"covey-{name}", name, cls, scope)
     package, findings = read_package(directory)
     errors = [finding for finding in findings if finding.severity == "error"]
     if package is None or errors:
         raise InvalidFile(f"the package has errors:\n{render_findings(errors)}", "nothing was written")
     entry = next((entry for entry in package.entries if entry.name == name), None)
-    return _plan_additional_class(package, entry, cls) if entry else _plan_additional_controller(package, name, cls)
+    if entry:
+        return _plan_additional_class(package, entry, cls, scope)
+    return _plan_additional_controller(package, name, cls, scope)
 
 
 def _check_names(name: str, cls: str) -> None:
@@ -98,7 +109,7 @@ def _template_values(name: str, cls: str, package: str = "") -> dict[str, str]:
     return {"name": name, "module": module, "title": title, "cls": cls, "package": package or f"covey_{module}"}
 
 
-def _plan_package(directory: Path, name: str, cls: str) -> Plan:
+def _plan_package(directory: Path, name: str, cls: str, scope: Scope) -> Plan:
     if directory.exists():
         hint = f"to add a class to that package, cd {directory} and repeat the command with a different --class"
         raise Refused(f"{directory} already exists; nothing was written", hint)
@@ -108,17 +119,14 @@ def _plan_package(directory: Path, name: str, cls: str) -> Plan:
         directory / PROJECT_FILE: templates.PROJECT,
         directory / "README.md": templates.README,
         source / "__init__.py": templates.PACKAGE,
-        **_controller_templates(source, directory, values["module"]),
+        **_controller_templates(source, directory, values["module"], scope),
     }
     return _fill_templates(directory, files, values)
 
 
-def _controller_templates(source: Path, directory: Path, module: str) -> dict[Path, Template]:
-    return {
-        source / f"{module}.py": templates.CONTROLLER,
-        source / f"{module}.yaml": Template(templates.DESCRIPTION.template + templates.CLASS.template),
-        directory / "tests" / f"test_{module}.py": templates.TEST,
-    }
+def _controller_templates(source: Path, directory: Path, module: str, scope: Scope) -> dict[Path, Template]:
+    paths = source / f"{module}.py", source / f"{module}.yaml", directory / "tests" / f"test_{module}.py"
+    return dict(zip(paths, _TEMPLATES[scope], strict=True))
 
 
 def _fill_templates(directory: Path, files: Mapping[Path, Template], values: Mapping[str, str]) -> Plan:
@@ -129,7 +137,7 @@ def _fill_templates(directory: Path, files: Mapping[Path, Template], values: Map
 # --- extending an existing package --------------------------------------------------------------------------
 
 
-def _plan_additional_controller(package: Package, name: str, cls: str) -> Plan:
+def _plan_additional_controller(package: Package, name: str, cls: str, scope: Scope) -> Plan:
     if not package.entries:
         raise Refused("this package has no controller; nothing was written", "run the command outside the package")
     last = package.entries[-1]
@@ -138,7 +146,7 @@ def _plan_additional_controller(package: Package, name: str, cls: str) -> Plan:
     if init is None or init.name != "__init__.py":
         raise Refused(f"{top} is a single module; a second controller requires a package", "convert it first")
     values = _template_values(name, cls, top)
-    files = _controller_templates(init.parent, package.directory, values["module"])
+    files = _controller_templates(init.parent, package.directory, values["module"], scope)
     existing = [str(path) for path in files if path.exists()]
     if existing:
         raise Refused(f"{', '.join(existing)} already exists; nothing was written", "choose another name")
@@ -148,7 +156,7 @@ def _plan_additional_controller(package: Package, name: str, cls: str) -> Plan:
     return replace(new_files, files={**new_files.files, package.directory / PROJECT_FILE: "\n".join(lines)})
 
 
-def _plan_additional_class(package: Package, entry: Entry, cls: str) -> Plan:
+def _plan_additional_class(package: Package, entry: Entry, cls: str, scope: Scope) -> Plan:
     """Add a class to the description, and make `discover` yield one resource of it."""
     code = Code(package)
     controller = code.controller(entry)
@@ -171,15 +179,27 @@ def _plan_additional_class(package: Package, entry: Entry, cls: str) -> Plan:
     if not method or not yields or first is None or first.line == section_position.line:
         text = f"cannot determine where to add {cls} in {path.name} and in discover; nothing was written"
         raise Refused(text, f"declare it in {path.name} and make discover report {line.removeprefix('yield ')}")
-    text = templates.ADDITIONAL_CLASS.substitute(values).replace("\n  ", "\n" + " " * (first.column - 1))
+    lines = described.source.lines
+    template = templates.ADDITIONAL_CLASS
+    if scope == "cluster":
+        lines = _with_format_5(lines, described.position("covey").line, path)
+        template = templates.ADDITIONAL_CLUSTER_CLASS
+    text = template.substitute(values).replace("\n  ", "\n" + " " * (first.column - 1))
     text = " " * (first.column - 1) + text.lstrip()
     files = {
-        path: _insert_after(
-            described.source.lines, _last_line_of_section(described.root, "classes", described.source.lines), text
-        ),
+        path: _insert_after(lines, _last_line_of_section(described.root, "classes", lines), text),
         method.module.path: _insert_after(method.module.source.lines, *_appended_statement(method.node, line)),
     }
     return Plan(package.directory, files, f'{entry.name} = "{entry.module}:{entry.attribute}"')
+
+
+def _with_format_5(lines: list[str], number: int, path: Path) -> list[str]:
+    """Raise the format in line `number`. That changes nothing for the present classes, unless they have format 1."""
+    line, count = re.subn(r"^(covey: *)[2-5]\b", r"\g<1>5", lines[number - 1])
+    if not count:
+        hint = "write covey: 5 there; a class of format 1 keeps its rules with format: 1"
+        raise Refused(f"scope: cluster needs format 5 in {path.name}; nothing was written", hint)
+    return [*lines[: number - 1], line, *lines[number:]]
 
 
 def _last_line_of_section(root: object, key: str, lines: list[str]) -> int:

@@ -149,6 +149,85 @@ def test_a_reset_is_counted(node: HostedNode) -> None:
     assert found["attributes"]["Resets"] == 1
 ''')
 
+CLUSTER_CONTROLLER = Template('''\
+"""$title: manages the $cls resources of a backend that all nodes share."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from covey import Controller, Found, Resource
+
+# This stands for the backend, but it is not shared between hosts. Replace it with a client of the real one.
+BACKEND: dict[str, dict[str, Any]] = {"first": {"Comment": ""}}
+
+
+class $title(Controller):
+    """Implements the classes in $module.yaml. Only one node at a time, the actor, runs these methods."""
+
+    description = "$module.yaml"
+
+    def discover(self) -> Iterator[Found]:
+        """Yield every existing resource. Raise covey.Retry(MESSAGE, after=SECONDS) if the backend limits calls."""
+        for name, values in list(BACKEND.items()):
+            yield Found("$cls", key={"Name": name}, **values)
+
+    def define(self, resource: Resource, values: dict[str, Any]) -> None:
+        """Create a resource. With several classes, `resource.class_name` says which one is meant."""
+        BACKEND[resource.key["Name"]] = dict(values)
+
+    def set(self, resource: Resource, values: dict[str, Any]) -> None:
+        """Change some attributes of a resource."""
+        BACKEND[resource.key["Name"]].update(values)
+
+    def undefine(self, resource: Resource) -> None:
+        """Remove a resource."""
+        BACKEND.pop(resource.key["Name"], None)
+''')
+
+CLUSTER_DESCRIPTION = Template("""\
+covey: 5
+controller: $name
+classes:
+  $cls:
+    version: 1
+    summary: One $cls that the whole cluster shares.
+    scope: cluster
+    # settle: 30s  # If the backend shows a change only after a while.
+    key: [Name]
+    attributes:
+      Name:    {type: string, kind: persistent, summary: Unique name.}
+      Comment: {type: string, kind: persistent, writable: true, default: "", summary: Free text.}
+    discover: {every: 1m}
+""")
+
+ADDITIONAL_CLUSTER_CLASS = Template("""\
+  $cls:
+    version: 1
+    summary: One $cls that the whole cluster shares.
+    scope: cluster
+    key: [Name]
+    attributes:
+      Name: {type: string, kind: persistent, summary: Unique name.}
+""")
+
+CLUSTER_TEST = Template('''\
+"""Tests for $title."""
+
+from covey.testing import HostedNode, contract
+from $package.$module import $title
+
+# Contract tests generated from $module.yaml. They create this resource in the real backend, and remove it again.
+test_contract = contract($title, define={"$cls": {"Name": "contract-test"}}, set={"$cls": {"Comment": "changed"}})
+
+
+def test_a_comment_is_set(node: HostedNode) -> None:
+    """Call the controller through a test node."""
+    node.clock.advance("5s")  # The node becomes the actor, and discovers the resources.
+    node.call("resources", "set", cls="$cls", key="first", values={"Comment": "hello"})
+    found = node.call("resources", "show", cls="$cls", key="first")
+    assert found["attributes"]["Comment"] == "hello"
+''')
+
 README = Template("""\
 # covey-$name
 

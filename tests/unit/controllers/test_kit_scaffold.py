@@ -31,6 +31,17 @@ def test_package_can_be_extended_by_a_class_and_a_controller(tmp_path: Path) -> 
         assert all(line in rest for line in text.splitlines()), name
 
 
+def test_a_package_a_controller_and_a_class_can_have_the_scope_cluster(tmp_path: Path) -> None:
+    scaffold = plan(tmp_path, "dns", "Record", "cluster")
+    scaffold.write()
+    plan(scaffold.directory, "fan", "Fan").write()
+    plan(scaffold.directory, "fan", "Pool", "cluster").write()
+    plan(scaffold.directory, "zone", "Zone", "cluster").write()
+    assert check_package(scaffold.directory) == []
+    shared = [cls.name for cls in load_package_classes(scaffold.directory) if cls.cluster_scoped]
+    assert shared == ["Record", "Pool", "Zone"]
+
+
 def test_existing_files_are_never_overwritten(tmp_path: Path) -> None:
     scaffold = plan(tmp_path, "gpu", "Gpu")
     scaffold.write()
