@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial, update_wrapper
 from typing import Any
@@ -60,6 +60,7 @@ from .interface import (
 from .inventory import Inventory, ResourceKey
 from .lifecycle import VALIDATION_SECONDS, Lifecycle
 from .operations import Operations
+from .previews import collect_previews
 from .tasks import TaskFailure
 
 log = logging.getLogger(__name__)
@@ -376,6 +377,9 @@ class ControllerService:
     ) -> list[ReportedPreview]:
         """Return what the controller expects of each of the `items`. The list ends early if the time runs out."""
         description = self._find_class(cls)
+        _, controller, executor = self._require_loaded()
+        if not isinstance(controller, Previewable):
+            raise Unsupported(f"the controller {self.name} does not implement covey.Previewable")
         clock = asyncio.get_running_loop().time
         ends_at = clock() + _limit_timeout(CALL_TIMEOUT_SECONDS, request)
         proposal = Proposal(
@@ -384,12 +388,13 @@ class ControllerService:
             wants_attributes=wants_attributes,
             wants_diffs=wants_diffs,
         )
-        previews = []
-        with suppress(Timeout):
-            for item in items:
-                if clock() < ends_at:
-                    previews.append(await self._preview(description, item, proposal, ends_at - clock()))
-        return previews
+        resources = [self._inventory.as_declared(description, item) for item in items]
+        try:
+            await self._lifecycle.set_up(ends_at - clock())
+        except Timeout:
+            return []
+        outcomes = await collect_previews(executor, controller.preview, resources, proposal, ends_at - clock())
+        return [self._report_preview(description, outcome) for outcome in outcomes]
 
     @verb(role=Role.COMPONENT)
     async def action(
@@ -501,21 +506,12 @@ class ControllerService:
             raise Unsupported(f"the controller {self.name} does not implement covey.Restorable")
         return controller
 
-    async def _preview(
-        self, description: ClassDescription, item: AssignedResource, proposal: Proposal, deadline: float
-    ) -> ReportedPreview:
-        """Call the controller's `preview` for one resource, and validate the result. Raises CoveyError."""
-        _, controller, executor = self._require_loaded()
-        if not isinstance(controller, Previewable):
-            raise Unsupported(f"the controller {self.name} does not implement covey.Previewable")
-        await self._lifecycle.set_up(deadline)
-        resource = self._inventory.as_declared(description, item)
-        try:
-            preview = await executor.call(controller.preview, resource, proposal, deadline=deadline)
-        except Retry as error:
-            return ReportedPreview(warnings=[f"it could not be checked: {scrub(error.message)}"])
-        except Failed as error:
-            return ReportedPreview(failure=scrub(error.message))
+    def _report_preview(self, description: ClassDescription, preview: object) -> ReportedPreview:
+        """Validate what the controller's `preview` has returned or raised for one resource. Raises PluginError."""
+        if isinstance(preview, Retry):
+            return ReportedPreview(warnings=[f"it could not be checked: {scrub(preview.message)}"])
+        if isinstance(preview, Failed):
+            return ReportedPreview(failure=scrub(preview.message))
         if not isinstance(preview, Preview):
             raise PluginError(f"preview: returned {format_value(preview)}, not a covey.Preview", _bug_hint(self.name))
         attributes = None
