@@ -101,11 +101,9 @@ class DeclaredHandlers:
     async def declared_diffs(self, *, after: dict[str, Declaration], contents: list[bytes]) -> list[DeclaredChange]:
         """Return the controllers' diffs for these declarations, or why they would fail. They may use `contents`."""
         self._contents.stage(contents)
-        rows = []
-        for name, declaration in after.items():
-            description = await self._runner.request(DescribeClass(declaration.cls))
-            rows.append(await preview_diffs(self._bus, description, name, declaration))
-        return rows
+        classes = sorted({declaration.cls for declaration in after.values()})
+        descriptions = {cls: await self._runner.request(DescribeClass(cls)) for cls in classes}
+        return [await preview_diffs(self._bus, descriptions[each.cls], name, each) for name, each in after.items()]
 
     @verb(Role.COMPONENT)
     async def declared_start_over(self) -> None:

@@ -81,7 +81,7 @@ def read_members(
         applied = msgspec.convert(stored_work.get(number, {}), Applied)
         node = node._replace(given_up=_still_given_up(applied, node, wanted))
         if node.is_online:
-            node = node._replace(awaiting=frozenset(applied.awaiting).intersection(wanted))
+            node = node._replace(awaiting=frozenset(name for name in applied.awaiting if name in wanted))
         members.append(Member(number, node, is_outdated, applied.failing))
     return sorted(members)
 
