@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from . import errors as errors
     from . import testing as testing
     from .bus.backoff import backoff as backoff
+    from .bus.lease_clock import lease_clock as lease_clock
     from .bus.messages import Role as Role
     from .bus.models import register_type as register_type
     from .bus.rpc.client import Client as Client
@@ -41,7 +42,6 @@ if TYPE_CHECKING:
     from .components.registry.api import TransactionResult as TransactionResult
     from .components.registry.locks.client import Lease as Lease
     from .components.registry.locks.client import Lock as Lock
-    from .components.registry.locks.clock import lease_clock as lease_clock
     from .components.registry.locks.queue import LockHolder as LockHolder
     from .components.registry.locks.queue import lock_prefix as lock_prefix
     from .components.registry.mirror import RegistryMirror as RegistryMirror
@@ -81,6 +81,7 @@ if TYPE_CHECKING:
     from .controllers.api.reporter import Reporter as Reporter
     from .controllers.commands.subprocesses import CommandResult as CommandResult
     from .controllers.commands.subprocesses import run_command as run_command
+    from .controllers.runtime.lifecycle import actor_task as actor_task
     from .controllers.runtime.lifecycle import discovery_deadline as discovery_deadline
     from .controllers.runtime.lifecycle import setup as setup
     from .controllers.runtime.lifecycle import single_threaded as single_threaded
@@ -114,7 +115,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("SyncConnection", "connect_sync"), "components.client.blocking"),
     **dict.fromkeys(("Group", "GroupEvent", "GroupProposal"), "components.groups.client"),
     **dict.fromkeys(("Lease", "Lock"), "components.registry.locks.client"),
-    "lease_clock": "components.registry.locks.clock",
+    "lease_clock": "bus.lease_clock",
     **dict.fromkeys(("LockHolder", "lock_prefix"), "components.registry.locks.queue"),
     "RegistryEntry": "components.interfaces.registry",
     **dict.fromkeys(("Registry", "RegistryListing", "TransactionResult"), "components.registry.api"),
@@ -136,7 +137,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("StandaloneResource", "StandaloneResources"), "controllers.runtime.standalone_resources"),
     **dict.fromkeys(("resource_source", "resource_test"), "controllers.runtime.standalone_resources"),
     "now": "bus.wall_clock",
-    **dict.fromkeys(("setup", "task", "teardown", "validator"), "controllers.runtime.lifecycle"),
+    **dict.fromkeys(("actor_task", "setup", "task", "teardown", "validator"), "controllers.runtime.lifecycle"),
     **dict.fromkeys(("discovery_deadline", "single_threaded"), "controllers.runtime.lifecycle"),
     "Undiscovered": "controllers.api.partial_discovery",
     **dict.fromkeys(("cancelled", "progress"), "controllers.api.progress"),

@@ -38,7 +38,9 @@ class NodeNames(dict[int, str]):
         return sorted(names)
 
     def format(self, nodes: Collection[int]) -> str:
-        """Format nodes as `node n1` or `nodes n1, n2`."""
+        """Format nodes as `node n1` or `nodes n1, n2`. The number 0 stands for the cluster as a whole."""
+        if list(nodes) == [0]:
+            return "the cluster"
         return f"node{'s' if len(nodes) > 1 else ''} {', '.join(self[node] for node in sorted(nodes))}"
 
 

@@ -19,6 +19,7 @@ from .rollout import run_with_rollout
 if TYPE_CHECKING:
     from ...components.interfaces.cluster_file import Applied, NodeChange
     from ...components.interfaces.hold import Resumed
+    from ...components.interfaces.resources import DeclaredStatus
 
 TIMEOUT_SECONDS = 600.0
 MAX_CONCURRENT_REMOVALS = 8
@@ -156,17 +157,22 @@ async def _wait_for_removals(session: Session, removals: set[Removal]) -> dict[R
     """Wait until the online nodes have tried each pending removal, and return the reason for each failure."""
     import asyncio
 
+    from ...components.declared.model.actors import controller_of
     from ...components.interfaces.resources import NOT_REMOVED, REMOVING
 
     nodes = await session.dcm().node_ls()
     failures: dict[Removal, str] = {}
 
+    async def fetch_status(node: str) -> DeclaredStatus:
+        if controller := controller_of(node):
+            return await session.resources(timeout=2 * STATUS_TIMEOUT_SECONDS).declared(actor=controller)
+        return await session.resources(node=number_by_name(nodes, node), timeout=STATUS_TIMEOUT_SECONDS).declared()
+
     async def wait(node: str) -> None:
-        resources = session.resources(node=number_by_name(nodes, node), timeout=STATUS_TIMEOUT_SECONDS)
         pending = {removal for removal in removals if removal[2] == node}
         try:
             while True:
-                items = [item for item in (await resources.declared()).items if (item.cls, item.key, node) in pending]
+                items = [item for item in (await fetch_status(node)).items if (item.cls, item.key, node) in pending]
                 if all(item.state != REMOVING for item in items):
                     break
                 await asyncio.sleep(POLL_SECONDS)
@@ -176,7 +182,8 @@ async def _wait_for_removals(session: Session, removals: set[Removal]) -> dict[R
             failures.update({(item.cls, item.key, node): item.message for item in items if item.state == NOT_REMOVED})
 
     online = {node.name for node in (await session.dcm().cluster_status()).nodes if node.state != "offline"}
-    await asyncio.gather(*map(wait, online.intersection(node for _, _, node in removals)))
+    places = {node for _, _, node in removals if node in online or controller_of(node)}
+    await asyncio.gather(*map(wait, places))
     return failures
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...errors import CoveyError
+from ...errors import CoveyError, NoService, NoVerb
 from ..core.command_types import CommandGroup
 from ..core.hazards import guarding, if_safe_option
 from ..core.log_lines import render_log
@@ -20,10 +20,14 @@ from .options import RESTART_TIMEOUT_SECONDS, force_argument, force_option
 from .purge import purge
 
 if TYPE_CHECKING:
+    from ...bus.rpc.results import Maybe
     from ...components.interfaces.plugins import ExplainedPlugin, PluginRow, RestartedPlugin
+    from ...components.interfaces.resources import ActorStatus
     from ...plugins.log_handlers import Level
 
 MAX_RECENT_ERRORS = 5
+
+ACTOR_TIMEOUT_SECONDS = 5.0
 
 command = CommandGroup(
     "plugin",
@@ -64,6 +68,7 @@ def why(name: str, node: str | None) -> int:
     """Explain a plugin's state: where it was found, any errors and how to fix them.
 
     For a controller, it also shows the latest warnings and errors in the log, which requires the operator role.
+    If it has classes with `scope: cluster`, it names the node that acts for them.
     """
 
     async def request(session: Session) -> ExplainedPlugin:
@@ -75,6 +80,7 @@ def why(name: str, node: str | None) -> int:
         plugin = await session.dcm(node=target).plugin_why(name=name)
         if plugin.group != "covey.controllers":
             return plugin
+        plugin = msgspec.structs.replace(plugin, actor=await _find_actor(session, name))
         select = f"component == {quote(f'controller:{name}')} || message =~ {quote(f'controller {name}: *')}"
         try:
             logged = await session.dcm(node=target).log_show(select=select, level="warning", last=MAX_RECENT_ERRORS)
@@ -172,10 +178,26 @@ def _guarding(session: Session, name: str, if_safe: bool) -> AbstractAsyncContex
     return guarding(session, if_safe, "services", [None]) if name == "failover" else nullcontext()
 
 
+async def _find_actor(session: Session, controller: str) -> Maybe[ActorStatus]:
+    """Return the actor of a controller, if that has cluster-scoped classes."""
+    from msgspec import UNSET
+
+    try:
+        actors = await session.resources(timeout=ACTOR_TIMEOUT_SECONDS).actors()
+    except (NoService, NoVerb):  # The node is in no cluster, or its release has no actors.
+        return UNSET
+    except CoveyError as error:
+        session.warnings.append(f"the actor is not shown: {error.message}")
+        return UNSET
+    return next((actor for actor in actors if actor.controller == controller), UNSET)
+
+
 def _render_explanation(plugin: ExplainedPlugin) -> list[Block]:
-    pairs = Fields(
-        [(name, value) for name, value in fields_of(plugin).items() if name not in ("story", "recent_errors")]
-    )
+    fields = {name: value for name, value in fields_of(plugin).items() if name not in ("story", "recent_errors")}
+    if actor := plugin.actor:
+        acting = f"{actor.node_name}, with the fencing token {actor.token}" if actor.node else f"none: {actor.reason}"
+        fields["actor"] = "; ".join([acting, *actor.warnings])
+    pairs = Fields(list(fields.items()))
     blocks: list[Block] = [pairs, "", *plugin.story] if plugin.story else [pairs]
     if plugin.recent_errors:
         blocks += ["", "recent errors, oldest first (`covey log show` has more, and their tracebacks):"]

@@ -60,13 +60,16 @@ def classes() -> int:
         return listing.items
 
     def render(data: list[ClassSummary]) -> list[Block]:
-        rows = [
-            (row.cls, row.version, row.controller, "cluster-wide" if row.scope == "cluster" else row.node_names)
-            for row in data
-        ]
+        rows = [(row.cls, row.version, row.controller, _format_places(row)) for row in data]
         return [Table(("class", "version", "controller", "nodes"), rows, "no classes yet")]
 
     return run_query(request, render)
+
+
+def _format_places(row: ClassSummary) -> object:
+    if row.cluster_scoped:
+        return f"cluster-wide, by one of {format_cell(row.node_names)}"
+    return "cluster-wide" if row.scope == "cluster" else row.node_names
 
 
 async def _read_timeout(session: Session, fresh: bool, cls: str, of_node: int | None, key: str = "") -> float:
@@ -346,7 +349,11 @@ def keep(name: str, key: str, node: str | None) -> int:
         await add_names(session, groups=[kept])
         return kept
 
-    return run_query(request, lambda data: [f"{name} {key} stays on {format_cell(data.node_names)}"])
+    def render(data: KeptResource) -> list[Block]:
+        place = "in the cluster" if data.nodes == [0] else f"on {format_cell(data.node_names)}"
+        return [f"{name} {key} stays {place}"]
+
+    return run_query(request, render)
 
 
 @command.subcommand(
@@ -453,7 +460,7 @@ def watch(name: str, select: str, node: str | None, count: int | None) -> int:
 
 @command.subcommand("refresh", examples=["covey resource refresh"])
 def refresh() -> int:
-    """Rediscover this node's resources and wait for the result.
+    """Rediscover this node's resources, and those with `scope: cluster`, and wait for the result.
 
     Discovery also runs at every join and at each class's declared interval. Exits with code 1 if a controller has
     failed, and otherwise with code 7 if one has not finished in time.

@@ -72,8 +72,13 @@ class Watch:
         resources = self.session.resources(timeout=LONG_POLL_SECONDS)
         try:
             if self.of_node is None:
-                return (await resources.class_(cls=self.cls)).nodes
-            details = await resources.class_(cls=self.cls, of_node=self.of_node)
+                details = await resources.class_(cls=self.cls)
+            else:
+                details = await resources.class_(cls=self.cls, of_node=self.of_node)
+            if details.cluster_scoped:  # The connected node relays the changes of whichever node acts.
+                return [self.session.bus.node.number]
+            if self.of_node is None:
+                return details.nodes
             return details.nodes if details.scope == "cluster" else [self.of_node]  # One node may report for all.
         except CoveyError:
             if not known:

@@ -116,6 +116,7 @@ class HoldHandlers:
         nodes, rows = self._rpc.local_node.nodes, []
         for item in removals.items:
             names = [nodes[number].name for number in item.nodes if number in nodes]
+            names += [removals.definitions[str(number)] for number in item.nodes if number < 0]  # These are actors.
             note = f"this destroys its data; `covey resource keep {item.cls} {item.key}` prevents that"
             rows.append(NodeChange("resources", item.name, names, item.cls, item.key, "undefine", note))
         return rows

@@ -21,6 +21,7 @@ from ..interfaces.resources import (
     DeclaredStatus,
     DeclaredValues,
     KeptResource,
+    call_resources,
 )
 from ..interfaces.rollouts import RolloutStatus
 from ..resources.change_roles import require_role
@@ -34,10 +35,11 @@ from ..resources.rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
 from ..sections.plan import ClusterFile
 from .apply.ansible_variables import without_key_order
 from .apply.review import Review
+from .apply.scope_checks import describe_ignored_nodes
 from .apply.section import DeclarationSection
 from .model.declaration import Declaration
 from .node.controller_view import list_members
-from .node.manager import DeclaredResources
+from .node.enforcement import Enforcement
 from .node.previews import preview_diffs
 from .store.content_store import ContentStore, read_content
 from .store.removals import give_up_removal
@@ -49,17 +51,21 @@ class DeclaredHandlers:
     _bus: Client
     _cluster: ClusterQueries
     _runner: EffectRunner
-    _declared: DeclaredResources
+    _declared: Enforcement
     _contents: ContentStore
     _section: DeclarationSection
 
     @verb()
-    async def declared(self, *, fresh: bool = False, wait: Seconds = 5.0) -> DeclaredStatus:
+    async def declared(self, *, fresh: bool = False, wait: Seconds = 5.0, actor: str = "") -> DeclaredStatus:
         """Compare this node's resources with the cluster file's declarations: `{count, items, corrected}`.
 
         `items` has `{name, class, key, state, attributes, message, hint}` for each one that is missing, different,
         failed, invalid, unknown, or pending in a rollout. `fresh` first runs a discovery, for up to `wait` seconds.
+        With `actor`, the node that acts for that controller responds.
         """
+        if actor:
+            node = await self._cluster.actors.require(actor, MAX_POLL_SECONDS)
+            return await call_resources(self._bus, node=node, timeout=2 * wait + 1).declared(fresh=fresh, wait=wait)
         return await self._declared.status(fresh, clamp_wait(wait, MAX_POLL_SECONDS))
 
     @verb()
@@ -70,32 +76,39 @@ class DeclaredHandlers:
     @verb(Role.COMPONENT)
     async def rollout_after_hold(self, *, names: list[str], nodes: list[str]) -> dict[str, Any]:
         """Return the registry values with which the end of a hold rolls these declarations out, from one of `nodes`."""
-        return await self._declared.rollouts.plan_after_hold(names, nodes)
+        return await self._declared.own.rollouts.plan_after_hold(names, nodes)
 
     @verb()
     async def rollout_status(self) -> RolloutStatus:
         """Describe the last rollout of declarations: `{state, id, started, revision, declarations, nodes, message}`."""
-        return await self._declared.rollouts.status()
+        return await self._declared.own.rollouts.status()
 
     @verb(Role.COMPONENT)
     async def rollout_findings(self) -> list[Finding]:
         """Check only the rollout, which takes no request to the other nodes."""
-        return await self._declared.rollouts.findings()
+        findings = await self._declared.own.rollouts.findings()
+        mirror = self._declared.own.mirror
+        for ignored in describe_ignored_nodes(mirror.written, mirror.actors):
+            findings.append(Finding("doctor.actor", "warning", None, ignored, "edit the cluster file, and apply it"))
+        return findings
 
     @verb(Role.OPERATOR)
     async def rollout_retry(self, request: Request) -> RolloutStatus:
         """Continue a rollout that cannot go on by itself, and make all nodes retry their failed declarations."""
-        is_retried = await self._declared.rollouts.retry("halted", "stuck", "waiting")
+        is_retried = await self._declared.own.rollouts.retry("halted", "stuck", "waiting")
         await self._section.start_over()
         await audit(self._bus, request.source, request.uid, "rollout_retry", "done", {"new_rollout": is_retried})
-        return await self._declared.rollouts.status()
+        return await self._declared.own.rollouts.status()
 
     @verb(Role.COMPONENT)
     async def declared_preview(
-        self, *, before: dict[str, Declaration], after: dict[str, Declaration]
+        self, *, before: dict[str, Declaration], after: dict[str, Declaration], actor: str = ""
     ) -> list[DeclaredChange]:
-        """Return what this node would do under the declarations `after`, which replace or remove those in `before`."""
-        return await self._declared.preview(before, after)
+        """Return what this node would do under the declarations `after`, which replace or remove those in `before`.
+
+        With `actor`, return what it would do as the actor of that controller.
+        """
+        return await self._declared.as_actor(actor).preview(before, after)
 
     @verb(Role.COMPONENT)
     async def declared_diffs(self, *, after: dict[str, Declaration], contents: list[bytes]) -> list[DeclaredChange]:
@@ -113,7 +126,7 @@ class DeclaredHandlers:
     @verb(Role.COMPONENT)
     async def declared_local(self, *, cls: str, known: str = "") -> AssignedResources:
         """Return this node's declared resources of a class as `{version, items}`. A `known` version has no items."""
-        return await self._declared.view.listing(await self._runner.request(DescribeClass(cls)), known)
+        return await self._declared.list_for_controller(await self._runner.request(DescribeClass(cls)), known)
 
     @verb(Role.COMPONENT)
     async def members(self) -> list[ClusterMember]:

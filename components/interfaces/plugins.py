@@ -7,6 +7,7 @@ from msgspec import UNSET, field
 from ...bus.rpc.component_context import ComponentMethods
 from ...bus.rpc.results import Maybe, Result, Time, one_of
 from ...plugins.log_handlers import Level
+from .resources import ActorStatus
 
 PluginState = Annotated[str, one_of("found", "running", "blocked", "failed", "shadowed", "incompatible")]
 
@@ -25,9 +26,10 @@ class PluginRow(Result, frozen=True):
 
 
 class ExplainedPlugin(PluginRow, frozen=True, kw_only=True):
-    """A plugin with the lines of its load history. The command adds a controller's `recent_errors` from the log."""
+    """A plugin with the lines of its load history. The command adds a controller's `actor` and `recent_errors`."""
 
     story: list[str]
+    actor: Maybe[ActorStatus] = UNSET
     recent_errors: Maybe[list["LogLine"]] = UNSET
 
 

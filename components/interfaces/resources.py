@@ -20,6 +20,12 @@ from .conditions import ConditionMethods
 from .health import Finding
 from .rollouts import RolloutMethods
 
+ACTOR_LOCKS = "covey.actor:"
+"""With a controller's name, this is the lock whose holder acts for its cluster-scoped classes."""
+
+ACTORS_FEATURE = "actors"
+"""A node with this feature knows cluster-scoped classes. No node acts for one until all have it."""
+
 RunState = Annotated[str, one_of("queued", "running", "cancelling", "done", "failed", "cancelled", "timeout")]
 
 
@@ -31,6 +37,7 @@ class ClassSummary(msgspec.Struct):
     controller: str
     nodes: list[int]
     scope: Maybe[Scope] = UNSET
+    cluster_scoped: Maybe[bool] = UNSET
     node_names: Maybe[list[str]] = UNSET
 
 
@@ -40,6 +47,26 @@ class ClassListing(Result, frozen=True):
     items: list[ClassSummary]
     warnings: list[str]
     told: list[int]
+
+
+class ActorStatus(Result, frozen=True):
+    """The node that acts for a controller's cluster-scoped classes and its fencing token, or else the `reason`."""
+
+    controller: str
+    classes: list[str]
+    node: int | None = None
+    node_name: str | None = None
+    token: int | None = None
+    reason: str = ""
+    warnings: list[str] = []
+
+
+class CandidateStatus(Result, frozen=True):
+    """Whether a node acts for a controller, or else the `obstacle` that keeps it from queuing for the lock."""
+
+    is_acting: bool = False
+    obstacle: str = ""
+    warning: str = ""
 
 
 class ResourceEvent(Result, frozen=True):
@@ -288,10 +315,11 @@ class ResourcesMethods(ResourceQueries, ConditionMethods, RolloutMethods, Protoc
         select: str = ...,
         of_node: int | None = ...,
     ) -> StoredEvents: ...
+    async def actors(self) -> list[ActorStatus]: ...
     async def watch_local(
         self, *, cls: str, select: str = ..., token: str = ..., since: int = ..., wait: float = ...
     ) -> LocalChanges: ...
-    async def declared(self, *, fresh: bool = ..., wait: float = ...) -> DeclaredStatus: ...
+    async def declared(self, *, fresh: bool = ..., wait: float = ..., actor: str = ...) -> DeclaredStatus: ...
     async def findings(self) -> list[Finding]: ...
     async def misfits(self, *, controller: str) -> list[str]: ...
     async def rollout_findings(self) -> list[Finding]: ...

@@ -1,4 +1,4 @@
-"""Checks the writes that a role alone does not decide: those of applications, and those under failover's locks."""
+"""Checks the writes that a role alone does not decide: those of applications, and those under reserved locks."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from ...bus.server.grants import NO_GRANT, UNKNOWN_GRANTS_HINT, Grant, matches_a
 from ...bus.server.interface import call_broker
 from ...errors import BadKey, Denied, KeyNotFound, LeaseNotFound, NoService, NoVerb
 from ..interfaces.registry import LeaseDetails, Operation
+from ..interfaces.resources import ACTOR_LOCKS
 from . import messages
 from .keys import USER_PREFIX
 from .locks.queue import LOCKS_PREFIX
@@ -29,19 +30,21 @@ FAILOVER_LOCKS = "failover."
 FENCING_LOCKS = ("failover.fence:", "failover.check:")
 """Prefixes of the locks under which nodes are fenced and devices are checked."""
 FAILOVER_DEFINITIONS_PREFIX = "/failover/services/"
-_FAILOVER_LOCKS_PREFIX = LOCKS_PREFIX + FAILOVER_LOCKS
+RESERVED_LOCKS = (FAILOVER_LOCKS, ACTOR_LOCKS)
+"""Prefixes of the locks that covey's own components rely on."""
+_RESERVED_PREFIXES = tuple(LOCKS_PREFIX + name for name in RESERVED_LOCKS)
 
 _, _OPERATOR, _ADMIN, _COMPONENT = Role  # Looking up an enum member costs as much as a function call.
 
 
 def needs_check(role: Role, keys: Iterable[str] = ()) -> bool:
-    """Whether `Permissions` must check a write: any of an application, and an operator's under failover's locks."""
+    """Whether `Permissions` must check a write: any of an application, and an operator's under a reserved lock."""
     if role >= _ADMIN:
         return False
     if role < _OPERATOR:
         return True
     for key in keys:  # noqa: SIM110 - A generator would take twice as long.
-        if key.startswith(_FAILOVER_LOCKS_PREFIX):
+        if key.startswith(_RESERVED_PREFIXES):
             return True
     return False
 
@@ -52,7 +55,7 @@ def may_write_unchecked(role: Role, operations: Iterable[Operation]) -> bool:
         return True
     for operation in operations:
         key = operation.key
-        if not key.startswith(USER_PREFIX) or (role < _ADMIN and key.startswith(_FAILOVER_LOCKS_PREFIX)):
+        if not key.startswith(USER_PREFIX) or (role < _ADMIN and key.startswith(_RESERVED_PREFIXES)):
             return False
     return role >= _OPERATOR
 
@@ -67,7 +70,7 @@ class Permissions:
     async def check_keys(self, request: Request, keys: Sequence[str]) -> str:
         """Check a write of these keys, and return the id under which it is deduplicated."""
         if request.role >= Role.OPERATOR:
-            await self._check_failover_locks(request, keys)
+            await self._check_reserved_locks(request, keys)
             return request.request_id
         grant = await self._fetch_grant(request)
         _check_grant(grant, keys)
@@ -98,8 +101,10 @@ class Permissions:
             raise NoService("the caller's node does not know the cluster's applications yet", UNKNOWN_GRANTS_HINT)
         return grant
 
-    async def _check_failover_locks(self, request: Request, keys: Sequence[str]) -> None:
-        for lock in sorted({_lock_of(key) for key in keys if key.startswith(_FAILOVER_LOCKS_PREFIX)}):
+    async def _check_reserved_locks(self, request: Request, keys: Sequence[str]) -> None:
+        for lock in sorted({_lock_of(key) for key in keys if key.startswith(_RESERVED_PREFIXES)}):
+            if lock.startswith(ACTOR_LOCKS):
+                raise Denied(f"the lock {lock[:80]!r} chooses an actor, so writing it needs the role admin")
             if lock.startswith(FENCING_LOCKS):
                 raise Denied(f"the lock {lock[:80]!r} is used for fencing, so writing it needs the role admin")
             service = lock.removeprefix(FAILOVER_LOCKS)
@@ -142,6 +147,8 @@ def _check_grant(grant: Grant, keys: Sequence[str]) -> None:
             lock = _lock_of(key)
             if lock.startswith(FAILOVER_LOCKS):
                 raise Denied(f"the lock {lock[:80]!r} is reserved for failover services")
+            if lock.startswith(ACTOR_LOCKS):
+                raise Denied(f"the lock {lock[:80]!r} is reserved for the actors of controllers")
             if not matches_any(grant.locks, lock):
                 raise grant.refusal(f"using the lock {lock[:80]!r}", "locks", lock[:80])
         elif not key.startswith(grant.keys):

@@ -23,5 +23,6 @@ def covey_component() -> Component:
             "rollouts.2",
             "rollouts.3",
             "descriptions.5",
+            "actors",
         ),
     )

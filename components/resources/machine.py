@@ -57,6 +57,8 @@ from .messages import (
     RequestVersions,
     SelectLocal,
     StoredItems,
+    TermBegun,
+    TermEnded,
     VersionsBroadcast,
     WatchLocal,
     Withdrawn,
@@ -111,7 +113,7 @@ class ResourcesMachine:
         self.catalog = Catalog()
         self.pending_requests = PendingRequests(node, self.controllers, self.catalog)
         self.writer = RegistryWriter(node, self.settings, self.next_id)
-        self.changes = ChangeQueue(node, self.settings, self.next_id)
+        self.changes = ChangeQueue(node, self.settings, self.next_id, self.versions)
         self.watch_buffer = WatchBuffer(node, token, self.settings)
         self.followers: list[Follower] = []
         self._token = token
@@ -127,6 +129,7 @@ class ResourcesMachine:
         self._version_request_fanout = 1
         self._reported_steps: list[int] = []
         self._declared_classes: dict[str, tuple[float, str, bool] | None] = {}  # What was last announced.
+        self._candidacies: dict[str, frozenset[str]] = {}  # Likewise.
 
     @property
     def deadline(self) -> float | None:
@@ -158,6 +161,8 @@ class ResourcesMachine:
                 effects += self._handle_message(now, source, message)
             case Withdrawn(run, reason):
                 effects += self.changes.withdraw(run, reason)
+            case TermBegun() | TermEnded():
+                self._handle_term(now, input)
             case Abandoned(request):
                 self.watch_buffer.remove_watcher(request)
             case Asked():
@@ -193,6 +198,7 @@ class ResourcesMachine:
         effects += self.pending_requests.tick(now, self._controllers_listed)
         effects += self.watch_buffer.tick(now)
         effects += self._announce_observations()
+        effects += self._announce_candidacies()
         return effects
 
     def may_have_class(self, cls: str) -> bool:
@@ -208,7 +214,7 @@ class ResourcesMachine:
     def expects_controller(self, cls: str) -> bool:
         """Return whether the controller of a class is expected. Any controller may bring a class that none has."""
         if (owner := self.pending_requests.owner(cls)) is not None:
-            return owner.is_expected
+            return owner.is_expected or owner.is_taking_over(cls)
         return not self._controllers_listed or any(each.is_expected for each in self.controllers.values())
 
     def check_invariants(self) -> None:
@@ -260,6 +266,14 @@ class ResourcesMachine:
                 for follower in self.followers:
                     follower.handle(now, event)
         return []
+
+    def _handle_term(self, now: float, event: TermBegun | TermEnded) -> None:
+        match event:
+            case TermBegun(term, items) if term.controller in self.controllers:
+                self.writer.adopt(now, items)
+                self.controllers[term.controller].begin_term(now, term)
+            case TermEnded(name) if name in self.controllers:
+                self.controllers[name].end_term(now)
 
     def _handle_controller_event(
         self, now: float, event: ControllerStarted | ControllerAppeared | ControllerGone | ControllerRemoved
@@ -330,7 +344,10 @@ class ResourcesMachine:
             case Described() if self._may_yield(supervisor) and (owner := self._find_file_plugin(supervisor)):
                 supervisor.yield_classes(message, f"the class {FILE_CLASS} belongs to the controller '{owner}'")
             case Described():
+                cluster_classes = supervisor.role.classes
                 if supervisor.handle_described(now, message, self.catalog):
+                    if cluster_classes - supervisor.role.classes:  # An actor has replaced this node's own entries.
+                        self.writer.reload(now)
                     return self._announce_versions()
             case Discovered():
                 supervisor.handle_discovered(now, message)
@@ -431,12 +448,27 @@ class ResourcesMachine:
         effects: list[Effect] = []
         for cls, announced in self._declared_classes.items():
             supervisor = self.pending_requests.owner(cls)
-            listing = (supervisor.listed_at, supervisor.listing_problem(cls)) if supervisor else (0.0, "absent")
+            listing = (supervisor.listed_at, self.listing_problem(supervisor, cls)) if supervisor else (0.0, "absent")
             observed = (*listing, self.expects_controller(cls))
             if observed != announced:
                 self._declared_classes[cls] = observed
                 effects.append(Notify("class_observed", cls))
         return effects
+
+    def _announce_candidacies(self) -> list[Effect]:
+        """Announce each controller for which the set of classes that this node could act for has changed."""
+        before = self._candidacies
+        self._candidacies = {
+            name: supervisor.role.classes.difference(self.versions.disputes)
+            for name, supervisor in self.controllers.items()
+            if supervisor.role.classes and supervisor.reachable
+        }
+        changed = sorted(name for name in before | self._candidacies if before.get(name) != self._candidacies.get(name))
+        return [Notify("candidacy", (name, self._candidacies.get(name, frozenset()))) for name in changed]
+
+    def listing_problem(self, supervisor: ControllerSupervisor, cls: str) -> str:
+        """Return why this node must not act on what it has discovered of a class, or ""."""
+        return self.versions.disputes.get(cls) or supervisor.listing_problem(cls)
 
     def _may_discover(self, supervisor: ControllerSupervisor) -> bool:
         """Return whether the controllers that this one depends on have attempted a discovery.

@@ -286,6 +286,33 @@ class VersionsBroadcast(msgspec.Struct, frozen=True):
     classes: Versions
 
 
+class Term(msgspec.Struct, frozen=True):
+    """The time for which this node holds a controller's lock, and so acts for its cluster-scoped `classes`."""
+
+    controller: str
+    classes: frozenset[str]
+    lock_key: str
+    token: int
+
+    @property
+    def guard(self) -> tuple[str, int]:
+        """The key and the revision that a transaction compares, so that it fails once the lock has passed on."""
+        return self.lock_key, self.token
+
+
+class TermBegun(msgspec.Struct, frozen=True):
+    """This node has become an actor. `items` are the resources that it has adopted, as in `StoredItems`."""
+
+    term: Term
+    items: tuple[tuple[str, dict[str, Any], int], ...] = ()
+
+
+class TermEnded(msgspec.Struct, frozen=True):
+    """This node no longer acts for a controller."""
+
+    controller: str
+
+
 class ClassesDeclared(msgspec.Struct, frozen=True):
     """The classes of this node's declared resources. News about them is announced as `class_observed`."""
 

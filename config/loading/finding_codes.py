@@ -228,6 +228,8 @@ FINDINGS: dict[str, str] = {
     "plugin to use the built-in one.",
     "doctor.orphaned": "Stored resources belong to a plugin that is not installed on their node. Reinstall it, or "
     "run `covey plugin purge NAME`.",
+    "doctor.actor": "A controller has classes with `scope: cluster`, and no node acts for them, or the acting node "
+    "has a warning. `covey plugin why NAME` says more.",
     "doctor.class_versions": "Nodes have different versions of a resource class, so attributes and units may differ. "
     "This is expected while a plugin is being upgraded.",
 }

@@ -8,7 +8,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 from .base import Resource
 
@@ -25,6 +25,9 @@ class Restorable(ABC):
 
     It must also implement `define` and `undefine`. The copies must outlast a restart, and either call may be repeated.
     """
+
+    has_shared_copies: ClassVar[bool] = False
+    """Whether every node can read the copies. Otherwise no cluster-scoped class is restorable: its actor may change."""
 
     @abstractmethod
     def save(self, resource: Resource, point: SavePoint) -> Awaitable[None] | None:

@@ -130,7 +130,7 @@ class ClusterReader(Protocol):
 class Node:
     """The local node at the time the controller was created. `state` is its state directory.
 
-    Its methods block, so a coroutine calls them through `asyncio.to_thread`.
+    Its methods block, unlike its properties, so a coroutine calls them through `asyncio.to_thread`.
     """
 
     number: int = 1
@@ -139,6 +139,21 @@ class Node:
     state: str = ""
     reader: Callable[[str], list[Resource]] | None = field(default=None, repr=False, compare=False)
     cluster_reader: ClusterReader | None = field(default=None, repr=False, compare=False)
+    token_reader: Callable[[], int] | None = field(default=None, repr=False, compare=False)
+
+    @property
+    def fencing_token(self) -> int:
+        """A number that is greater for each new actor of the cluster-scoped classes, and 0 unless this node acts now.
+
+        A backend that remembers the greatest token can reject a late request of an earlier actor. It is 1 in a test
+        without a node.
+        """
+        return self.token_reader() if self.token_reader else 1
+
+    @property
+    def is_actor(self) -> bool:
+        """Whether this node acts for the controller's cluster-scoped classes now."""
+        return self.fencing_token > 0
 
     def resources(self, class_name: str) -> list[Resource]:
         """Return this node's resources of another controller's class that the description names in `depends`.

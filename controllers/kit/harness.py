@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -142,6 +143,7 @@ async def open_harness(
             )
         service = ControllerService(bound.name, lambda: 1, root=root)
         service.attach(bound, instance, executor)
+        await service.act(token=1, deadline=math.inf)  # There is no other node.
         try:
             await service.profile()
             yield Harness(bound, service, executor)

@@ -24,7 +24,7 @@ from ..api.replication import Replicable
 from ..schema.classes import Action, ClassDescription
 from ..schema.description import Description, load_builtin_description, load_description, parse_generated_description
 from ..schema.values import format_value
-from .lifecycle import is_single_threaded, list_plain_tasks
+from .lifecycle import is_single_threaded, list_actor_tasks, list_plain_tasks
 from .options import format_findings_inline, options_model
 
 log = logging.getLogger(__name__)
@@ -123,12 +123,20 @@ def _with_abilities(controller: type[Controller], description: Description) -> D
     classes = tuple(
         msgspec.structs.replace(
             cls,
-            is_restorable=issubclass(controller, Restorable) and controller.can_restore(cls.name),
+            is_restorable=_can_restore(controller, cls),
             is_previewable=issubclass(controller, Previewable),
         )
         for cls in description.classes
     )
     return Description(description.controller, classes, description.file)
+
+
+def _can_restore(controller: type[Controller], cls: ClassDescription) -> bool:
+    if not issubclass(controller, Restorable):
+        return False
+    if cls.cluster_scoped and not controller.has_shared_copies:
+        return False
+    return controller.can_restore(cls.name)
 
 
 def _split_documents(returned: Any) -> Iterator[tuple[int, Any]]:
@@ -191,6 +199,8 @@ def _check_required_methods(controller: type[Controller], description: Descripti
     if dynamic and controller.read is Controller.read:
         yield f"{dynamic[0]} has dynamic attributes but read() is not implemented"
     yield from _check_abilities(controller)
+    if (tasks := list_actor_tasks(controller)) and not any(cls.cluster_scoped for cls in description.classes):
+        yield f"{tasks[0]} is an actor task, but no class has `scope: cluster`"
     replicated = [cls.name for cls in description.classes if cls.replication]
     if replicated and not issubclass(controller, Replicable):
         yield f"{replicated[0]} has 'replication' but {controller.__name__} is not a subclass of covey.Replicable"

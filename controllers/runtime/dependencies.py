@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from ...errors import BadAttribute, CoveyError, Failed, KeyNotFound, Retry
 from ..api.base import Member, Resource
-from ..schema.classes import ClassDescription, resource_id
+from ..schema.classes import ClassDescription
 from ..schema.code_values import attributes_for_code
 from ..schema.queries import ResourceQueries, query_resources
 
@@ -77,7 +77,7 @@ class Dependencies:
                 Resource(
                     class_name,
                     attributes_for_code(description, item.key),
-                    resource_id(self._bus.node.number, item.key),
+                    description.id_of(self._bus.node.number, item.key),
                     attributes_for_code(description, item.values),
                 )
                 for item in listing.items
@@ -145,7 +145,8 @@ async def _list_resources(bus: Client, class_name: str) -> list[Resource]:
             local = await resources.select_local(cls=class_name, select="true")
             rows = {row.id: row for row in local.items}
             if incomplete := local.undiscovered or local.partial:
-                stored = await resources.ls(cls=class_name, of_node=bus.node.number)
+                of_node = None if description.cluster_scoped else bus.node.number
+                stored = await resources.ls(cls=class_name, of_node=of_node)
                 rows = {row.id: row for row in stored.items} | rows
     except (CoveyError, TimeoutError) as error:
         raise Retry(f"cannot read {class_name}: {getattr(error, 'message', 'timed out')}") from None

@@ -14,7 +14,7 @@ from ...errors import PluginError
 from ..api import partial_discovery
 from ..api.base import Found, Resource, pause_seconds
 from ..api.reporter import Report, TaskRun
-from ..schema.classes import ClassDescription, resource_id
+from ..schema.classes import ClassDescription
 from ..schema.code_values import attributes_for_code
 from ..schema.conformance import Violation, check_key, check_reported, checked_key, redact_attributes
 from ..schema.description import Description
@@ -51,7 +51,7 @@ class Inventory:
     def resource(self, cls: ClassDescription, key: dict[str, Any], stored: Mapping[str, Any] | None = None) -> Resource:
         """Return the argument for a controller method. Raises BadAttribute for an invalid key."""
         valid_key = checked_key(cls, key)
-        resource_key = (cls.name, resource_id(self._node(), valid_key))
+        resource_key = (cls.name, cls.id_of(self._node(), valid_key))
         defaults = {
             attribute.name: attribute.default
             for attribute in cls.attributes
@@ -70,7 +70,7 @@ class Inventory:
     def as_declared(self, cls: ClassDescription, item: AssignedResource) -> Resource:
         """Return a resource whose attributes are only its declared values. Raises BadAttribute for an invalid key."""
         valid_key = checked_key(cls, item.key)
-        identity = resource_id(self._node(), valid_key)
+        identity = cls.id_of(self._node(), valid_key)
         attributes = attributes_for_code(cls, item.values)
         return Resource(cls.name, attributes_for_code(cls, valid_key), identity, attributes, self._poll_of(cls))
 
@@ -80,7 +80,7 @@ class Inventory:
     def has_found(self, cls: ClassDescription, key: dict[str, Any]) -> bool:
         """Return whether a resource with this key was discovered, reported or defined, and is not gone."""
         valid_key = checked_key(cls, key)
-        known = self._known.get((cls.name, resource_id(self._node(), valid_key)))
+        known = self._known.get((cls.name, cls.id_of(self._node(), valid_key)))
         # An id has only 48 bits of the key's hash, so a caller could construct another key with the same id.
         return known is not None and known.key == valid_key
 
@@ -106,6 +106,12 @@ class Inventory:
         """Forget a resource that was undefined."""
         self._known.pop((resource.class_name, resource.id), None)
         self._set_values.pop((resource.class_name, resource.id), None)
+
+    def forget_classes(self, classes: Collection[str]) -> None:
+        """Forget all resources of some classes, because another node may change them from now on."""
+        for table in (self._known, self._set_values, self._reporting_runs):
+            for resource_key in [each for each in table if each[0] in classes]:
+                del table[resource_key]
 
     def find_expired(self, cls: ClassDescription, resource: Resource, read: Collection[str]) -> list[Violation]:
         """Return a violation for each dynamic value that a task pushed before it failed, and that was not read."""
@@ -226,7 +232,7 @@ class Inventory:
         violations += new_violations
         entry = {
             "class": cls.name,
-            "id": resource_id(self._node(), key),
+            "id": cls.id_of(self._node(), key),
             "key": key,
             "attributes": redact_attributes(cls, valid),
         }

@@ -14,8 +14,9 @@ from typing import Any, TypeVar
 from ...errors import CoveyError, PluginError
 from ..api.base import Controller, Method, Resource, Seconds, validate_deadline
 from ..api.reporter import Reporter, Reports
+from .acting import Acting
 from .executor import Executor
-from .tasks import Tasks, takes_reporter
+from .tasks import TaskFailure, Tasks, takes_reporter
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +51,14 @@ def task(method: Method) -> Method:
     true in a plain one, which has a thread of its own.
     """
     return _mark_hook(method, "task")
+
+
+def actor_task(method: Method) -> Method:
+    """Like `task`, but the method runs only while this node acts for the controller's cluster-scoped classes.
+
+    If the controller has no other classes, that is true of all its tasks.
+    """
+    return _mark_hook(method, "actor_task")
 
 
 def teardown(method: Method) -> Method:
@@ -110,8 +119,13 @@ def has_hooks(controller: type[Controller]) -> bool:
 
 def list_plain_tasks(controller: type[Controller]) -> list[str]:
     """Return the names of the tasks that need a thread of their own."""
-    names = _find_hook_names(controller, "task")
+    names = _find_hook_names(controller, "task") + list_actor_tasks(controller)
     return [name for name in names if not inspect.iscoroutinefunction(getattr(controller, name))]
+
+
+def list_actor_tasks(controller: type[Controller]) -> list[str]:
+    """Return the names of the methods that are marked with `actor_task`."""
+    return _find_hook_names(controller, "actor_task")
 
 
 def _mark_hook(method: Method, hook: str) -> Method:
@@ -151,18 +165,30 @@ def _find_hook_names(controller: type[Controller], hook: str) -> list[str]:
 class Lifecycle:
     """Runs the hooks of one controller instance. `reports` is None if it can have neither reports nor tasks."""
 
-    def __init__(self, name: str, controller: Controller, executor: Executor) -> None:
+    def __init__(self, name: str, controller: Controller, executor: Executor, acting: Acting, only_acts: bool) -> None:
+        """`only_acts` means that all classes of the controller are cluster-scoped."""
         self._name = name
         self._controller = controller
         self._executor = executor
         self._pending = _find_hooks(controller, "setup")
         self._needs_teardown = not self._pending
         self._lock = asyncio.Lock()
+        self._acting = acting
         self._unstarted_tasks = _find_hooks(controller, "task")
+        self._actor_methods = _find_hooks(controller, "actor_task")
+        if only_acts:
+            self._actor_methods += self._unstarted_tasks
+            self._unstarted_tasks = []
         self._queue = Reports()
-        self.tasks = Tasks(name, executor, self._queue)
+        self._tasks = Tasks(name, executor, self._queue)
+        self._actor_tasks = Tasks(name, executor, self._queue)
         may_report = any(takes_reporter(hook) or inspect.iscoroutinefunction(hook) for hook in self._pending)
-        self.reports = self._queue if may_report or self._unstarted_tasks else None
+        self.reports = self._queue if may_report or self._unstarted_tasks or self._actor_methods else None
+
+    @property
+    def task_failures(self) -> list[TaskFailure]:
+        """The failures of the background tasks that are down."""
+        return [*self._tasks.failures.values(), *self._actor_tasks.failures.values()]
 
     @property
     def pending_setup_hooks(self) -> int:
@@ -201,16 +227,28 @@ class Lifecycle:
 
     async def set_up(self, deadline: float) -> None:
         """Run the set-up hooks that have not succeeded yet, and then start the tasks. Raises CoveyError."""
-        if not self._pending and not self._unstarted_tasks:
-            return
+        if self._pending or self._unstarted_tasks:
+            await self._run_set_up(deadline)
+        if self._acting.may_begin and not self._actor_tasks.is_started:
+            self._actor_tasks.start(map(self._acting.guard, self._actor_methods))
+
+    async def stop_actor_tasks(self) -> None:
+        """Cancel the tasks that run only on the actor. `set_up` starts them again once this node acts."""
+        await self._actor_tasks.stop()
+        if self._actor_tasks.failures:
+            self._actor_tasks.failures.clear()
+            self._queue.announce_task_change()
+
+    async def _run_set_up(self, deadline: float) -> None:
         async with self._lock:
             while self._pending:
                 method = self._pending[0]
                 arguments = [Reporter(self._queue)] if takes_reporter(method) else []
-                await self._executor.exclusive("setup", self.tasks.watch_spawned(method), *arguments, deadline=deadline)
+                watched = self._tasks.watch_spawned(method)
+                await self._executor.exclusive("setup", watched, *arguments, deadline=deadline)
                 self._pending.pop(0)
                 self._needs_teardown = True
-            self.tasks.start(self._unstarted_tasks)
+            self._tasks.start(self._unstarted_tasks)
             self._unstarted_tasks = []
 
     async def tear_down(self) -> list[CoveyError]:
@@ -218,7 +256,8 @@ class Lifecycle:
         errors = []
         self._queue.close()
         self._unstarted_tasks = []
-        await self.tasks.stop()
+        self._actor_methods = []
+        await asyncio.gather(self._tasks.stop(), self._actor_tasks.stop())
         needed, self._needs_teardown = self._needs_teardown, False
         for method in reversed(_find_hooks(self._controller, "teardown")) if needed else ():
             try:

@@ -191,6 +191,12 @@ class Operations:
             if run and operation.run == run:
                 operation.cancel("was cancelled")
 
+    def cancel_classes(self, classes: Collection[str], reason: str) -> None:
+        """Cancel the actions and changes of some classes."""
+        for operation in self._active():
+            if operation.resource.class_name in classes:
+                operation.cancel(reason)
+
     async def drain(self, wait: float, hold: float) -> list[RunningOperation]:
         """Refuse new operations and wait for the running ones. Return those that are left after `wait` seconds.
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial, update_wrapper
@@ -45,6 +46,7 @@ from ..schema.key_notation import key_text
 from ..schema.queries import AssignedResource
 from ..schema.secret_tracking import fields_showing_secrets, register_secrets
 from ..schema.values import format_value
+from .acting import Acting
 from .binding import BoundController
 from .executor import Executor
 from .interface import (
@@ -99,6 +101,11 @@ class ControllerService:
         self.name = name
         self.reason = self.detail = ""
         self.operations = operations or Operations(name)
+        self.acting = Acting(name)
+        self.acting.on_deadline = self._stop_acting
+        self._cluster_classes: list[str] = []
+        self._only_acts = False  # Whether all classes are cluster-scoped.
+        self._stopping_tasks: asyncio.Task[None] | None = None
         self.loggers: tuple[str, ...] = ()
         """The loggers that only this controller uses."""
         self._log_level: log_handlers.Level = "default"
@@ -126,14 +133,16 @@ class ControllerService:
         self._bound, self._controller, self._executor = bound, controller, executor
         self._revision = revision
         self._inventory = Inventory(bound.description, self._node, poll)
-        self._lifecycle = Lifecycle(self.name, controller, executor)
+        self._cluster_classes = [cls.name for cls in bound.classes if cls.cluster_scoped]
+        self._only_acts = bool(bound.classes) and all(cls.cluster_scoped for cls in bound.classes)
+        self._lifecycle = Lifecycle(self.name, controller, executor, self.acting, self._only_acts)
         self.reason = self.detail = ""
         self._attached.set()
 
     @property
     def task_failures(self) -> list[TaskFailure]:
         """The failures of the background tasks that are down."""
-        return [] if self._controller is None else list(self._lifecycle.tasks.failures.values())
+        return [] if self._controller is None else self._lifecycle.task_failures
 
     # --- RPC methods ----------------------------------------------------------------------------------------
 
@@ -177,25 +186,40 @@ class ControllerService:
         return Profile(self._discover_deadline, pushes, executor.single_threaded, self._lifecycle.pending_setup_hooks)
 
     @verb(role=Role.COMPONENT)
+    async def act(self, *, token: int, deadline: float) -> bool:
+        """Allow calls for the cluster-scoped classes until `deadline` on the lease clock.
+
+        Return whether a change that outlasts it would be stopped.
+        """
+        self._require_loaded()
+        is_new = token != self.acting.fencing_token()
+        self.acting.grant(token, deadline)
+        if is_new:
+            self._inventory.forget_classes(self._cluster_classes)
+        return self.acting.may_end_process
+
+    @verb(role=Role.COMPONENT)
+    async def resign(self, *, deadline: float) -> None:
+        """Begin no further call for the cluster-scoped classes, and return once no change and no actor task runs."""
+        self._require_loaded()
+        self.acting.resign(deadline)
+        await self._lifecycle.stop_actor_tasks()
+        await self.acting.wait_until_idle()
+
+    @verb(role=Role.COMPONENT)
     async def discover(self, request: Request, *, paged: bool = False) -> DiscoveryPage:
         """Return the resources as `found: [{class, id, key, attributes}]`, with `findings` for discarded values.
 
         An invalid key discards the resource. An invalid attribute discards only that attribute. With `paged`, the
         response may have `more: true`, and `next_page` returns the rest.
         """
-        _, controller, executor = self._require_loaded()
+        self._require_loaded()
         unsupported: list[Violation] = []  # Why this host can have no resources.
         deadline = _limit_timeout(self._discover_deadline or DISCOVER_TIMEOUT_SECONDS, request)
         async with self._discovery_lock:
+            token = self.acting.fencing_token() if self.acting.may_begin else 0
             try:
-                await self._lifecycle.set_up(deadline)
-                self._inventory.begin_discovery()
-                result = await executor.call(controller.discover, deadline=deadline)
-                if not isinstance(result, (list, tuple, set, frozenset)):
-                    raise PluginError(f"discover: returned {format_value(result)}, not resources", _bug_hint(self.name))
-                if len(result) > MAX_RESOURCES:
-                    text = f"discover: found {len(result)} resources, the limit is {MAX_RESOURCES}"
-                    raise Failed(text, "report fewer, coarser resources")
+                result = await self._call_discover(deadline)
                 failures = [
                     self._inventory.check_undiscovered(item) for item in result if isinstance(item, Undiscovered)
                 ]
@@ -209,6 +233,10 @@ class ControllerService:
         if self.reason:
             log.warning("controller %s: partial discovery: %s", self.name, self.reason)
         found = [item for item in result if not isinstance(item, Undiscovered)]
+        if not token or token != self.acting.fencing_token():  # The code may have skipped the cluster's classes.
+            found = [item for item in found if getattr(item, "class_name", "") not in self._cluster_classes]
+            skipped = [Undiscovered(cls, "this node is not the actor") for cls in self._cluster_classes]
+            failures += map(self._inventory.check_undiscovered, skipped)
         pages = self._iter_pages(found, unsupported, failures, paged)
         if paged:
             self._pages = pages
@@ -267,7 +295,7 @@ class ControllerService:
         resource = self._inventory.resource(description, key, stored if request.role >= Role.COMPONENT else None)
         resource = replace(resource, probe=True) if probe else resource
         deadline = _limit_timeout(self._inventory.deadline(resource) or CALL_TIMEOUT_SECONDS, request)
-        await self._lifecycle.set_up(deadline)
+        await self._prepare_call(cls, deadline)
         with self._logging_errors():
             result = await executor.exclusive((cls, resource.id), controller.read, resource, deadline=deadline)
         register_secrets(description.attributes, result, "controller")
@@ -280,6 +308,8 @@ class ControllerService:
         """Return why the controller would reject each of these declared resources, or an empty string."""
         description = self._find_class(cls)
         resources = [self._inventory.as_declared(description, item) for item in items]
+        if description.cluster_scoped:
+            self.acting.require()
         with self._logging_errors():
             return await self._lifecycle.validate(resources, _limit_timeout(VALIDATION_SECONDS, request))
 
@@ -390,7 +420,7 @@ class ControllerService:
         )
         resources = [self._inventory.as_declared(description, item) for item in items]
         try:
-            await self._lifecycle.set_up(ends_at - clock())
+            await self._prepare_call(cls, ends_at - clock())
         except Timeout:
             return []
         outcomes = await collect_previews(executor, controller.preview, resources, proposal, ends_at - clock())
@@ -468,7 +498,7 @@ class ControllerService:
         if method != "instance_status":
             await self._operate(method, function, resource, *arguments, run=run, deadline=deadline)
             return None
-        await self._lifecycle.set_up(deadline)
+        await self._prepare_call(cls, deadline)
         with self._logging_errors():
             status = await executor.call(function, resource, deadline=deadline)
         try:
@@ -478,6 +508,7 @@ class ControllerService:
 
     async def close(self) -> list[CoveyError]:
         """Run the controller's tear-down hooks and return their failures."""
+        self.acting.resign(math.inf)
         return [] if self._controller is None else await self._lifecycle.tear_down()
 
     async def wait_until_broken(self) -> str:
@@ -499,6 +530,36 @@ class ControllerService:
             known = ", ".join(description.name for description in bound.classes)
             raise ResourceNotFound(f"the controller {self.name} has no class {name!r}", f"available: {known}")
         return cls
+
+    async def _prepare_call(self, cls: str, deadline: float) -> None:
+        """Set the controller up for a call about a class. Raises Retry if only another node may make that call."""
+        if cls not in self._cluster_classes:
+            await self._lifecycle.set_up(deadline)
+            return
+        self.acting.require()
+        await self._lifecycle.set_up(deadline)
+        self.acting.require()  # The set-up may have outlasted the grant.
+
+    async def _call_discover(self, deadline: float) -> Collection[Any]:
+        """Return what the controller's code discovers. It is not called if it could find only another node's work."""
+        _, controller, executor = self._require_loaded()
+        self._inventory.begin_discovery()
+        if self._only_acts and not self.acting.may_begin:
+            return []
+        await self._lifecycle.set_up(deadline)
+        if self._only_acts and not self.acting.may_begin:  # The set-up has outlasted the grant.
+            return []
+        result = await executor.call(controller.discover, deadline=deadline)
+        if not isinstance(result, (list, tuple, set, frozenset)):
+            raise PluginError(f"discover: returned {format_value(result)}, not resources", _bug_hint(self.name))
+        if len(result) > MAX_RESOURCES:
+            text = f"discover: found {len(result)} resources, the limit is {MAX_RESOURCES}"
+            raise Failed(text, "report fewer, coarser resources")
+        return result
+
+    def _stop_acting(self) -> None:
+        self.operations.cancel_classes(self._cluster_classes, "was cancelled because its node is no longer the actor")
+        self._stopping_tasks = asyncio.create_task(self._lifecycle.stop_actor_tasks())
 
     def _require_restorable(self) -> Restorable:
         controller = self._require_loaded()[1]
@@ -546,7 +607,9 @@ class ControllerService:
         self, name: str, method: Callable[..., Any], resource: Resource, *arguments: Any, run: str = "", deadline: float
     ) -> Any:
         executor = self._require_loaded()[2]
-        await self._lifecycle.set_up(CALL_TIMEOUT_SECONDS)
+        await self._prepare_call(resource.class_name, CALL_TIMEOUT_SECONDS)
+        if resource.class_name in self._cluster_classes:
+            method = self.acting.guard(method)
         with self._logging_errors():
             return await self.operations.call(
                 executor, method, resource, *arguments, name=name, run=run, deadline=deadline

@@ -27,6 +27,7 @@ from ..api.base import GROUP, Controller, Node
 from ..schema.description import description_files, load_builtin_description
 from ..schema.queries import Progress, query_resources
 from . import limits, options
+from .acting import Acting
 from .binding import BoundController, add_described_classes, bind
 from .dependencies import Dependencies
 from .executor import Executor, first_result
@@ -53,7 +54,7 @@ async def run_controllers(
 ) -> None:
     """Serve the third-party controller `name`, or all enabled built-in ones, until cancelled.
 
-    `alone` means the process is dedicated to it. Raises PluginError when the process must be restarted.
+    `alone` means the process runs nothing else. Raises PluginError when the process must be restarted.
     """
     settings = context.local.settings.get("controllers") or {}
     names = [name] if name else list_builtin_controllers(plugins, settings)
@@ -64,6 +65,8 @@ async def run_controllers(
         async with serve_controllers(
             context.bus, plugins, names, context.kept, context.local, alone=alone and bool(name)
         ) as services:
+            for service in services:
+                service.acting.may_end_process = alone
             if alone and name and services:
                 return await services[0].wait_until_broken()
             return await asyncio.Future[str]()
@@ -190,7 +193,7 @@ async def load_service(
         if not is_shipped:
             executor.lingering_methods = _serial_methods(bound.controller)
         controller = await executor.call(
-            instantiate, name, bound.controller, local, dependencies, deadline=LOAD_TIMEOUT_SECONDS
+            instantiate, name, bound.controller, local, dependencies, service.acting, deadline=LOAD_TIMEOUT_SECONDS
         )
         revision = await executor.call(
             compute_revision, executor.root, getattr(controller, "options", None), deadline=LOAD_TIMEOUT_SECONDS
@@ -245,10 +248,13 @@ async def _retry_slow_start(start: Start, service: ControllerService, executor: 
             return
 
 
-def instantiate(name: str, controller: type[Controller], local: Local | None, dependencies: Dependencies) -> Controller:
+def instantiate(
+    name: str, controller: type[Controller], local: Local | None, dependencies: Dependencies, acting: Acting
+) -> Controller:
     """Instantiate a controller from the node configuration."""
     if local is None:
         return options.create_controller(controller)
     configured = ((local.settings.get("controllers") or {}).get(name) or {}).get("options")
-    node = Node(local.node, local.node_name, local.cluster_name, local.state_dir, dependencies, dependencies)
+    readers = (dependencies, dependencies, acting.fencing_token)
+    node = Node(local.node, local.node_name, local.cluster_name, local.state_dir, *readers)
     return options.create_controller(controller, configured, local.settings.get("folder", ""), node)

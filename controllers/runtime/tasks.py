@@ -52,6 +52,11 @@ class Tasks:
         self._supervisors: list[asyncio.Task[None]] = []
         self._loop = asyncio.get_running_loop()
 
+    @property
+    def is_started(self) -> bool:
+        """Whether any tasks were started and not stopped."""
+        return bool(self._supervisors)
+
     def start(self, methods: Iterable[Callable[..., Any]]) -> None:
         """Run each method until `stop`."""
         self._supervisors += [asyncio.create_task(self._supervise(method)) for method in methods]

@@ -38,6 +38,11 @@ NUMERIC: tuple[TypeName, ...] = ("int32", "uint32", "int64", "uint64", "float32"
 
 Kind = Literal["persistent", "dynamic"]
 
+CLUSTER_SCOPE = 0
+"""Takes the place of a node number in the ids of resources that belong to the cluster, and in their alerts."""
+
+_CLUSTER_MARK = "+cluster"
+
 _CANONICAL_ENCODER = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False)
 
 
@@ -176,6 +181,10 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     def action(self, name: str) -> Action | None:
         return next((action for action in self.actions if action.name == name), None)
 
+    def id_of(self, node: int, key: Mapping[str, Any]) -> str:
+        """Return the id of a resource that a node has found. That of a cluster-scoped one is the same on all nodes."""
+        return resource_id(CLUSTER_SCOPE if self.cluster_scoped else node, key)
+
     @cached_property
     def fingerprint(self) -> str:
         """A hash of the parts that nodes must agree on. It excludes summaries, intervals and counter marks."""
@@ -201,13 +210,17 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
             shape["replication"] = self.replication
         if roles := {action.name: action.role for action in self.actions if action.role != "operator"}:
             shape["roles"] = roles
-        if self.cluster_scoped:
-            shape["scope"] = "cluster"
         if self.settle:
             shape["settle"] = self.settle
         if create_only := sorted(attribute.name for attribute in self.attributes if attribute.create_only):
             shape["create_only"] = create_only
-        return hashlib.sha256(_canonical_json(shape)).hexdigest()[:16]
+        digest = hashlib.sha256(_canonical_json(shape)).hexdigest()[:16]
+        return digest + _CLUSTER_MARK if self.cluster_scoped else digest
+
+
+def is_cluster_fingerprint(fingerprint: str) -> bool:
+    """Return whether a fingerprint is that of a cluster-scoped class. Nodes exchange nothing else about a class."""
+    return fingerprint.endswith(_CLUSTER_MARK)
 
 
 def to_wire(description: ClassDescription) -> dict[str, Any]:
@@ -272,6 +285,11 @@ def _replace_types(data: Any, type_of: Callable[[Mapping[str, Any]], str]) -> An
 def resource_id(node: int, key: Mapping[str, Any]) -> str:
     """Return the id of a resource: its node's number and a hash of its key, as in `/resources/<class>/<id>`."""
     return f"{node}-{hashlib.sha256(_canonical_json(dict(key))).hexdigest()[:12]}"
+
+
+def is_cluster_id(identity: str) -> bool:
+    """Return whether an id is that of a resource that belongs to no node."""
+    return identity.startswith(f"{CLUSTER_SCOPE}-")
 
 
 def resource_path(class_name: str, identity: str) -> str:

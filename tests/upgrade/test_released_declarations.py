@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 import subprocess
@@ -17,7 +18,7 @@ from covey.components.alerts.silences import SILENCES_PREFIX, active_silences
 from covey.components.declared.model.compatibility import ReleasedJournal
 from covey.components.declared.model.declaration import Declaration
 from covey.components.declared.model.removals import Removals
-from covey.components.declared.node.journal import Journal
+from covey.components.declared.node.journal import FileJournal
 from covey.components.declared.node.states import Checking, GivenUp, SetBack
 from covey.components.declared.rollouts.state import Progress, Report
 from covey.components.declared.rollouts.stored import decode_changes
@@ -94,8 +95,8 @@ def test_a_silence_lasts_until_its_end(release: Path) -> None:
 
 
 def test_the_journal_of_a_change_in_progress_is_read_whole(release: Path) -> None:
-    journal = Journal(release)
-    journal.load()
+    journal = FileJournal(release)
+    asyncio.run(journal.load())
     (record,) = [each for each in journal.records["Note"].values() if each.name == "shopping"]
     assert isinstance(record.state, Checking) and record.undo == SetBack({"Text": "milk"})
     stored = msgspec.msgpack.decode((release / "declared.journal").read_bytes())
@@ -134,8 +135,8 @@ def test_a_change_that_was_given_up_stays_so(release: Path, tmp_path: Path) -> N
     for record in stored["records"]["Note"].values():
         record["phase"] = "held" if stored["format"] == 1 else "given_up"
     (tmp_path / "declared.journal").write_bytes(msgspec.msgpack.encode(stored))
-    journal = Journal(tmp_path)
-    journal.load()
+    journal = FileJournal(tmp_path)
+    asyncio.run(journal.load())
     assert {type(record.state) for record in journal.records["Note"].values()} == {GivenUp}
 
 

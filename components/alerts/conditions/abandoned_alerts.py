@@ -12,11 +12,13 @@ import msgspec
 
 from ....bus.rpc.client import Client
 from ....bus.wall_clock import current_timestamp
-from ....controllers.schema.classes import resource_id
+from ....controllers.schema.classes import CLUSTER_SCOPE, is_cluster_id, resource_id
 from ....errors import Refused
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from ...registry.client import NODES_PREFIX, read_prefix
-from ...resources.model.health_classes import CLUSTER_SCOPE, HEALTH_CLASSES, NODE_HEALTH
+from ...resources.actors.adoption import replace_entries
+from ...resources.messages import Term
+from ...resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
 from ..definitions import CLEARED_KEY, CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX, Record, record_path
 from ..messages import ConditionsChanged
 
@@ -24,6 +26,7 @@ MAX_MOVES_PER_TRANSACTION = 100
 
 UNDEFINED_REASON = "the node was undefined"
 MOVED_REASON = "the node moved to another cluster"
+RESCOPED_REASON = "its class now belongs to the cluster, which has one alert for all nodes"
 
 RELOAD_RECORDS = Operation("put", CLEARED_KEY, {})
 
@@ -45,6 +48,7 @@ async def end_alerts_of_departed_nodes(bus: Client, moved: Collection[int]) -> N
     Also give a node that has returned its undelivered ends back, so that none follows a new start.
     """
     items = await read_prefix(bus, RECORDS_PREFIX)  # Read before the nodes, so a new node is never missed.
+    items = [item for item in items if not is_cluster_id(item.value["id"])]  # Those outlast the node that evaluates.
     defined = {int(node.key.removeprefix(NODES_PREFIX)) for node in await read_prefix(bus, NODES_PREFIX)}
     await end_alerts(bus, [item for item in items if item.value["node"] not in defined], UNDEFINED_REASON)
     await end_alerts(bus, [item for item in items if item.value["node"] in defined.intersection(moved)], MOVED_REASON)
@@ -56,6 +60,24 @@ async def end_alerts_of_departed_nodes(bus: Client, moved: Collection[int]) -> N
             key = _in_scope(item.key, item.value["node"])
             returns.append((item, [] if key in keys else [Operation("put", key, item.value)]))
     await _replace(bus, returns)
+
+
+async def adopt_alerts(bus: Client, term: Term, node: int) -> None:
+    """Move the records of a term's classes to its node, so that their alerts continue there. Raises CoveyError.
+
+    The alerts about each node's own resources, from before a class was cluster-scoped, end.
+    """
+    items = [item for item in await read_prefix(bus, RECORDS_PREFIX) if item.value["class"] in term.classes]
+    items = [item for item in items if not item.key.startswith(CLUSTER_RECORDS_PREFIX)]
+    await end_alerts(bus, [item for item in items if not is_cluster_id(item.value["id"])], RESCOPED_REASON)
+    moves = [
+        (item, [Operation("delete", item.key), Operation("put", key, item.value)])
+        for item in items
+        if is_cluster_id(item.value["id"]) and (key := _in_scope(item.key, node)) != item.key
+    ]
+    await replace_entries(bus, term, moves)
+    if items:
+        await call_registry(bus).txn(then=(RELOAD_RECORDS,))
 
 
 async def end_own_alerts(

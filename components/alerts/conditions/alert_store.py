@@ -8,11 +8,12 @@ An alert ends when its rules change, and the record of a removed condition stays
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 
 import msgspec
 
 from ....bus.machine import Effect, Notify, Send
+from ....controllers.schema.classes import is_cluster_id
 from ...resources.local.registry_cache import Transaction
 from ...resources.local.registry_writer import REGISTRY, PendingRead, PendingWrite
 from ...resources.messages import CallFailed, ReadStored, StoredItems, Write, Written
@@ -89,6 +90,10 @@ class AlertStore:
         self.conditions: dict[str, tuple[Condition, int]] = {}
         self.recipients = Recipients(format_time)
         self.ready = False
+        self.guards: Mapping[str, tuple[str, int]] = {}
+        """What a write must also compare, for each cluster-scoped class that this node acts for."""
+        self._own_classes: Collection[str] | None = None
+        self._skipped_classes: set[str] = set()  # Those with records that are here, but were left to an actor.
         self._format_time = format_time
         self._definitions = ConditionsChanged({})
         self._node = node
@@ -126,8 +131,24 @@ class AlertStore:
             or message.recovered_at > before.recovered_at
             or message.undecodable != before.undecodable
         )
+        if is_outdated:
+            self._pending_read = None  # Its response may be older than that change.
         if self.conditions and (not self.ready or is_outdated):
             self.reload(now)
+
+    def set_own_classes(self, now: float, classes: Collection[str]) -> None:
+        """Name the classes that this node evaluates. Its records about the cluster's other resources are left alone."""
+        self._own_classes = classes
+        for path, alert in list(self.alerts_by_path.items()):
+            if self.is_left_to_actor(alert.record.cls, alert.record.id):
+                self._skipped_classes.add(alert.record.cls)
+                self.drop(path)
+        if not self._skipped_classes.isdisjoint(classes):
+            self.reload(now)
+
+    def is_left_to_actor(self, cls: str, resource_id: str) -> bool:
+        """Return whether a resource belongs to the cluster, and this node does not act for it."""
+        return self._own_classes is not None and is_cluster_id(resource_id) and cls not in self._own_classes
 
     def definition(self, record: Record) -> tuple[Condition, int]:
         """Return a record's condition and its revision. One that is not evaluated here has rules that never apply."""
@@ -179,6 +200,7 @@ class AlertStore:
             return []
         self._pending_read, self.ready = None, True
         stored = {path: (value, revision) for path, value, revision in message.items}
+        self._skipped_classes = set()
         changed = []
         for path, alert in self.alerts_by_path.items():
             if path not in stored and alert.revision:  # The record was purged.
@@ -188,6 +210,9 @@ class AlertStore:
         for path, (value, revision) in stored.items():
             record = msgspec.convert(value, Record)
             if record.condition in self._definitions.undecodable:
+                continue
+            if self.is_left_to_actor(record.cls, record.id):
+                self._skipped_classes.add(record.cls)
                 continue
             alert = self.alerts_by_path.setdefault(path, Alert(record))
             if alert.revision != revision:
@@ -318,7 +343,12 @@ class AlertStore:
         name = alert.record.condition
         condition, definition_revision = self.definition(alert.record)
         # The definition is compared too, so a changed or removed one cannot fire.
-        compare = ((path, alert.revision), (f"{CONDITIONS_PREFIX}{name}", definition_revision))
+        compare: tuple[tuple[str, int], ...] = (
+            (path, alert.revision),
+            (f"{CONDITIONS_PREFIX}{name}", definition_revision),
+        )
+        if guard := self.guards.get(alert.record.cls):
+            compare += (guard,)
         record = self._next_record(now, alert, condition)
         alert.transition_in_write = alert.transition
         is_unwanted = alert.is_expired or name not in self.conditions

@@ -56,7 +56,8 @@ def format_transition(payload: Mapping[str, Any], node_name: str = "", values: M
     Without `node_name`, the node is given by number. `values` are shown instead of those in the payload.
     """
     resource = f"{payload['class']} {key_text(payload['key'])}"
-    if payload["class"] not in HEALTH_CLASSES:  # The key or the values of these name the node, if one is concerned.
+    # The key or the values of a health class name the node, if one is concerned. A cluster-scoped resource has none.
+    if payload["class"] not in HEALTH_CLASSES and payload["node"]:
         resource += f" on node {node_name or payload['node']}"
     shown = _format_values(payload["values"] if values is None else values)
     details = ": ".join(

@@ -17,7 +17,7 @@ import msgspec
 
 from ....bus.machine import Effect, Notify
 from ....config.expressions import evaluators
-from ....controllers.schema.classes import ClassDescription, resource_path
+from ....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, is_cluster_id, resource_path
 from ....errors import BadExpression
 from ...resources.local.polling import PolledResource, Poller
 from ...resources.local.registry_cache import Resource
@@ -110,6 +110,7 @@ class AlertTracker:
         self._timer_heap: list[tuple[float, str]] = []  # Only entries that match `_timers` are valid.
         self._next_clock_tick_at: float | None = None
         self._wall_time: datetime | None = None
+        self._followed_roles: list[object] | None = None  # What `_follow_terms` has last seen of the controllers.
 
     @property
     def deadline(self) -> float | None:
@@ -182,6 +183,7 @@ class AlertTracker:
     def tick(self, now: float) -> list[Effect]:
         """Evaluate queued samples, write transitions and start pending responses."""
         effects: list[Effect] = []
+        self._follow_terms(now)
         if self._store.ready:
             self._wall_time = None
             new_rules = self._compile_rules(now, effects)
@@ -201,6 +203,18 @@ class AlertTracker:
         """Raise AssertionError if an invariant is violated."""
         self._store.check_invariants()
         assert self._timers.keys() <= self._store.alerts_by_path.keys(), "a timer has no alert"
+
+    def _follow_terms(self, now: float) -> None:
+        """Keep the alerts of cluster-scoped resources only while this node acts for them."""
+        owners = self._controllers.values()
+        roles: list[object] = [part for owner in owners for part in (owner.classes, owner.role.term)]
+        if roles == self._followed_roles:
+            return
+        self._followed_roles = roles
+        terms = [owner.role.term for owner in owners if owner.role.term]
+        self._store.guards = {cls: term.guard for term in terms for cls in term.classes}
+        self._store.set_own_classes(now, {cls for owner in owners for cls in owner.classes.keys() - owner.role.standby})
+        self._timers = {path: at for path, at in self._timers.items() if path in self._store.alerts_by_path}
 
     def _compile_rules(self, now: float, effects: list[Effect]) -> set[Rule]:
         """Compile what is new after a change of the definitions or classes, evaluate it, and return those rules."""
@@ -276,6 +290,7 @@ class AlertTracker:
         return {
             resource.path: PolledResource(resource, None, now, reason=owner.reason, unreadable_since=since)
             for resource in self._stored_resources(name)
+            if not is_cluster_id(resource.id)  # Another node takes these over.
             if resource.cls not in discovered_classes and (failure is None or failure.covers(resource.cls))
         }
 
@@ -306,6 +321,8 @@ class AlertTracker:
                 self._timers.pop(path, None)
 
     def _handle_sample(self, now: float, resource: Resource, reading: Reading | None, new_rules: set[Rule]) -> None:
+        if self._store.is_left_to_actor(resource.cls, resource.id):
+            return  # The term has ended since the sample was queued.
         if reading is None:
             for name, (condition, _) in self._store.conditions.items():
                 if condition.covers(resource.cls):
@@ -337,7 +354,8 @@ class AlertTracker:
             needs_state = rule.has_history or is_in_doubt
             if not needs_state and not rule.event(reading.attributes, reading.unreadable, reading.at):
                 return  # A healthy resource needs no state.
-            alert = Alert(Record(name, rule.rules_digest, resource.cls, resource.id, resource.key, self._node))
+            node = self._node_of(resource)
+            alert = Alert(Record(name, rule.rules_digest, resource.cls, resource.id, resource.key, node))
             self._store.alerts_by_path[path] = alert
         if alert.evaluator is None or alert.evaluator.rule is not rule:
             alert.evaluator = Evaluator(rule)
@@ -362,7 +380,7 @@ class AlertTracker:
 
     def _node_of(self, resource: Resource) -> int:
         """Return the node that an alert is about."""
-        return self._node
+        return CLUSTER_SCOPE if is_cluster_id(resource.id) else self._node
 
     def _values_to_report(self, evaluator: Evaluator, reading: Reading) -> Mapping[str, Any]:
         """Return the values to record with a transition."""

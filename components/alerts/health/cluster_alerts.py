@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from ....controllers.schema.classes import CLUSTER_SCOPE
 from ...resources.local.registry_cache import Resource
-from ...resources.model.health_classes import CLUSTER_SCOPE, FINDING
+from ...resources.model.health_classes import FINDING
 from ...resources.settings import Settings
 from ..conditions.evaluation import Evaluator, Reading
 from ..conditions.transitions import AlertTracker, CompiledClass
@@ -32,6 +33,9 @@ class ClusterAlertTracker(AlertTracker):
         """Choose the classes to evaluate."""
         if tables != self._tables:
             self._tables, self._compiled_for = dict(tables), None
+
+    def _follow_terms(self, now: float) -> None:
+        """The health classes have no actor."""
 
     def _local_classes(self) -> Iterator[CompiledClass]:
         return (CompiledClass(table, table.description, {}) for table in self._tables.values())

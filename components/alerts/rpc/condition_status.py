@@ -15,6 +15,7 @@ from msgspec import UNSET
 
 from ....bus import wall_clock
 from ....bus.rpc.client import Client
+from ....controllers.schema.classes import CLUSTER_SCOPE
 from ....errors import BadExpression, CoveyError, NoVerb
 from ...interfaces.conditions import (
     Alert,
@@ -246,7 +247,7 @@ class ConditionStatus:
     async def _read_records(self, conditions: Collection[str], nodes: Collection[int]) -> dict[str, list[Record]]:
         records: dict[str, list[Record]] = {name: [] for name in conditions}
         for item in await read_prefix(self._bus, RECORDS_PREFIX):
-            is_current = item.value["node"] in nodes or item.key.startswith(CLUSTER_RECORDS_PREFIX)
+            is_current = item.value["node"] in (CLUSTER_SCOPE, *nodes) or item.key.startswith(CLUSTER_RECORDS_PREFIX)
             if is_current and item.value["condition"] in records:
                 records[item.value["condition"]].append(msgspec.convert(item.value, Record))
         return records

@@ -11,11 +11,12 @@ import tempfile
 import threading
 import time
 from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 from ....bus import wall_clock
+from ....bus.lease_clock import inject_lease_clock, lease_clock
 from ....bus.rpc.client import opened
 from ....bus.virtual_clock import VirtualClockLoop
 from ....config.fields.quantities import validate_duration
@@ -25,7 +26,9 @@ from ....errors import CoveyError, Timeout, UsageError
 from ....plugins.manager import PluginManager
 from ...client.connection import Connection, hosted_nodes
 from ...interfaces.dcm import call_dcm
-from ...registry.locks.clock import inject_lease_clock, lease_clock
+from ...interfaces.registry import call_registry
+from ...interfaces.resources import ACTOR_LOCKS, ActorStatus, call_resources
+from ...registry.locks.queue import lock_prefix
 from .inline import run_node
 
 T = TypeVar("T")
@@ -42,6 +45,9 @@ MAX_CLOCK_SPEEDUP = 20.0
 
 COMPONENTS_WAIT_SECONDS = 60.0
 """Virtual seconds to wait for plugin components to start."""
+
+ACTOR_WAIT_SECONDS = 60.0
+"""Virtual seconds to wait for a controller's actor."""
 
 STUCK_AFTER_SECONDS = 3600.0
 """Virtual seconds after which a coroutine is assumed to be stuck."""
@@ -125,6 +131,40 @@ class HostedCluster:
         if not 1 <= number <= len(self._nodes):
             raise IndexError(f"there is no node {number}: node numbers are 1 to {len(self._nodes)}")
         return self._nodes[number - 1]
+
+    def actor(self, controller: str) -> HostedNode:
+        """Return the node that acts for a controller's cluster-scoped classes, once it has discovered them.
+
+        Raises Timeout if there is none.
+        """
+        node = self[self[1].run(self._wait_for_actor(controller)).node or 0]
+        node.run(call_resources(node.bus, timeout=ACTOR_WAIT_SECONDS).refresh())
+        return node
+
+    def take_over(self, controller: str) -> HostedNode:
+        """Take the lock from a controller's actor as if it were cut off, and return the next one, as `actor` does."""
+        self[1].run(self._revoke_lock(controller))
+        return self.actor(controller)
+
+    async def _revoke_lock(self, controller: str) -> None:
+        previous = await self._wait_for_actor(controller)
+        holder = await self[1].bus.lock_holder(ACTOR_LOCKS + controller)
+        assert holder is not None
+        await call_registry(self[1].bus).delete(key=lock_prefix(holder.name) + holder.lease)
+        await self._wait_for_actor(controller, after=previous.token or 0)
+
+    async def _wait_for_actor(self, controller: str, after: int = 0) -> ActorStatus:
+        """Wait for an actor whose fencing token is greater than `after`."""
+        reason = "it has no class with `scope: cluster`"
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ACTOR_WAIT_SECONDS):
+                while True:
+                    for actor in await call_resources(self[1].bus).actors():
+                        if actor.controller == controller and (actor.token or 0) > after:
+                            return actor
+                        reason = actor.reason if actor.controller == controller else reason
+                    await asyncio.sleep(0.1)
+        raise Timeout(f"no node acts for the controller {controller}: {reason}")
 
 
 @contextmanager

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import secrets
 from datetime import timedelta
+from typing import cast
 
 import msgspec
 
@@ -22,6 +23,7 @@ from ....controllers.api.base import Node
 from ....controllers.runtime.interface import call_controller
 from ....controllers.schema.classes import ClassDescription, from_wire
 from ....plugins import debugger
+from ...alerts.conditions.abandoned_alerts import adopt_alerts
 from ...alerts.conditions.responses import Responder, log_transition
 from ...alerts.conditions.transitions import AlertTracker, track_alerts
 from ...alerts.health.classes import HealthClasses, load_descriptions
@@ -29,14 +31,17 @@ from ...alerts.health.monitor import HealthMonitor
 from ...alerts.rpc.condition_rpc import ConditionHandlers
 from ...alerts.rpc.condition_status import ConditionStatus
 from ...alerts.rpc.health_queries import HealthQueries
+from ...client.connection import Connection
 from ...declared.apply.section import DeclarationSection
 from ...declared.handlers import DeclaredHandlers
 from ...declared.model.declaration import SECTION
-from ...declared.node.manager import DeclaredResources
+from ...declared.node.enforcement import Enforcement
 from ...declared.store.content_store import ContentStore
 from ...interfaces.health import Finding
+from ...resources.actors.candidacy import Candidacies, Duties
 from ...resources.effects import EffectRunner
 from ...resources.machine import ResourcesMachine
+from ...resources.messages import Term
 from ...resources.rpc.change_router import ChangeRouter
 from ...resources.rpc.cluster_queries import ClusterQueries
 from ...resources.rpc.resource_rpc import ResourceHandlers
@@ -60,7 +65,8 @@ class ResourcesService(ResourceHandlers, ConditionHandlers, DeclaredHandlers):
         settings: Settings,
         responder: Responder,
         alerts: AlertTracker,
-        declared: DeclaredResources,
+        declared: Enforcement,
+        candidacies: Candidacies,
         health: HealthQueries,
         contents: ContentStore,
         section: DeclarationSection,
@@ -69,6 +75,7 @@ class ResourcesService(ResourceHandlers, ConditionHandlers, DeclaredHandlers):
         self._health = self._health_classes = health
         self._contents = contents
         self._declared = declared
+        self._candidacies = candidacies
         self._bus = bus
         self._responder = responder
         self._alerts = alerts
@@ -81,8 +88,9 @@ class ResourcesService(ResourceHandlers, ConditionHandlers, DeclaredHandlers):
 
     @verb()
     async def findings(self) -> list[Finding]:
-        """Check conditions, responses, orphans, class versions and the rollout for `covey doctor`."""
-        return [*await self._check_conditions_and_classes(), *await self.rollout_findings()]
+        """Check conditions, responses, orphans, class versions, actors and the rollout for `covey doctor`."""
+        findings = await self._check_conditions_and_classes()
+        return [*findings, *await self._cluster.actors.findings(), *await self.rollout_findings()]
 
     @verb(Role.COMPONENT)
     async def misfits(self, *, controller: str) -> list[str]:
@@ -123,11 +131,28 @@ async def main(context: ComponentContext) -> None:
     runner.on("log_transition", log_transition)
     runner.on("bad_condition", lambda body: log.warning("cannot evaluate condition %(name)s: %(reason)s", body))
     contents = ContentStore(context.bus, cluster.variants)
-    declared = DeclaredResources(context, machine, runner, cluster.variants, contents)
+    declared = Enforcement(context, machine, runner, cluster.variants, contents)
+    candidacies = Candidacies(cast("Connection", context.bus), local.node, machine, runner)
+
+    async def prepare_term(term: Term) -> None:
+        await adopt_alerts(context.bus, term, local.node)
+        await declared.prepare_term(term)
+
     router.note_change = declared.note_manual_change
-    section = DeclarationSection(context.bus, cluster.variants, contents, declared.rollouts)
+    section = DeclarationSection(context.bus, cluster.variants, contents, declared.own.rollouts)
     handlers = ResourcesService(
-        context.bus, runner, cluster, router, settings, responder, alerts, declared, health, contents, section
+        context.bus,
+        runner,
+        cluster,
+        router,
+        settings,
+        responder,
+        alerts,
+        declared,
+        candidacies,
+        health,
+        contents,
+        section,
     )
     try:
         async with (
@@ -139,8 +164,8 @@ async def main(context: ComponentContext) -> None:
             service.cluster_id = context.local.cluster_id
             tasks.create_task(runner.driver.failed())
             tasks.create_task(boot.run())
-            tasks.create_task(declared.run())
-            tasks.create_task(declared.rollouts.run())
+            tasks.create_task(declared.own.run())
+            tasks.create_task(candidacies.run(Duties(prepare_term, declared.serve_term)))
             tasks.create_task(monitor.run())
     finally:
         runner.driver.stop()

@@ -12,12 +12,15 @@ from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....controllers.runtime.lifecycle import VALIDATION_SECONDS
 from ....controllers.schema.classes import from_wire
-from ....errors import Refused
+from ....errors import CoveyError, Refused
 from ...client.features import require_feature
+from ...interfaces.resources import ACTORS_FEATURE
+from ...resources.actors.directory import ActorDirectory
 from ...resources.change_roles import requires_admin
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile
 from ...sections.section import excuse_missing
+from ..model.actors import Actors
 from ..model.declaration import CHECKS_FEATURE, FEATURE, MAX_DECLARATIONS, MAX_SECTION_BYTES, SECTION
 from .ansible_variables import has_syntax
 from .parsing import Entries, as_declarations, problem_at
@@ -35,7 +38,13 @@ class ClusterCheck:
     """The check of one file. `entries` are all declarations after the apply, of which it has `changed` some."""
 
     def __init__(
-        self, bus: Client, variants: ClassVariants, file: ClusterFile, entries: Entries, changed: Sequence[str]
+        self,
+        bus: Client,
+        variants: ClassVariants,
+        file: ClusterFile,
+        entries: Entries,
+        changed: Sequence[str],
+        actors: Actors,
     ) -> None:
         self._bus = bus
         self._variants = variants
@@ -43,6 +52,13 @@ class ClusterCheck:
         self._entries = entries
         self._declarations = as_declarations(entries)
         self._changed = changed
+        self._actors = actors
+        if file.is_rollback:  # The version may be from before a class was cluster-scoped.
+            self._declarations |= {
+                name: msgspec.structs.replace(each, nodes=(), per_node={})
+                for name, each in self._declarations.items()
+                if each.cls in actors
+            }
 
     async def run(self, nodes: Mapping[str, int], former_nodes: Collection[str]) -> list[Problem]:
         """Return the errors and warnings. `nodes` has the numbers by name. `former_nodes` may be named too."""
@@ -81,6 +97,8 @@ class ClusterCheck:
             yield FEATURE, "using `rollout`, `per_node`, `after` or `on_change`", names[:1]
         if names := [name for name in self._changed if has_syntax(self._entries[name])]:
             yield CHECKS_FEATURE, "`Syntax`", names[:1]
+        if names := [name for name in self._changed if self._declarations[name].cls in self._actors]:
+            yield ACTORS_FEATURE, "`scope: cluster`", names[:1]
 
     async def _fetch_classes(self, nodes: Mapping[str, int]) -> _Classes:
         """Return the classes that the check needs, as they will be once the file's controller settings apply."""
@@ -121,6 +139,11 @@ class ClusterCheck:
             return []  # A validator runs as the daemon's user. The plan says that it needs an admin.
         description = versions[0].description
         nodes = self._variants.nodes(cls)
+        if description.cluster_scoped:
+            try:
+                nodes = [await ActorDirectory(self._bus, self._variants.table).require(description.controller)]
+            except CoveyError as error:
+                return [warn_unchecked(cls, list(changed), error.message)]
         if (own := self._bus.node.number) in nodes:
             return await run_validator(self._bus, description, changed, own, deadline)
         if not nodes or any(attribute.type == "content" for attribute in description.attributes):

@@ -20,17 +20,21 @@ from ....controllers.schema.content import is_content_reference
 from ....errors import BadAttribute, CoveyError, NoVerb, ResourceNotFound, Timeout
 from ...interfaces.cluster_file import NODE_IS_OFFLINE, Change, NodeChange
 from ...interfaces.resources import DeclaredChange
+from ...resources.actors.directory import ActorDirectory
 from ...resources.messages import SERVICE
 from ...sections.plan import ClusterFile
+from ..model.actors import Actors, actor_definitions, controller_of
 from ..model.compatibility import is_restorable, may_have_diffs
 from ..model.declaration import SECTION, Declaration
 from ..store.content_store import ContentStore
-from .parsing import as_declarations
 from .removal_plan import Classes, declared_resources
 from .review import MAX_WARNINGS
 
 PREVIEW_TIMEOUT_SECONDS = 10.0
 """How long a node may take to tell what it would change."""
+
+ACTOR_WAIT_SECONDS = 5.0
+"""How long a plan waits for a takeover."""
 
 MAX_RENDERED_DIFFS = 20
 """The templates of each node for which a plan shows the difference."""
@@ -41,7 +45,7 @@ _Declarations = dict[str, Declaration]
 
 class _PeerMethods(Protocol):
     async def declared_preview(
-        self, *, before: dict[str, Declaration], after: dict[str, Declaration]
+        self, *, before: dict[str, Declaration], after: dict[str, Declaration], actor: str = ...
     ) -> list[DeclaredChange]: ...
     async def declared_diffs(self, *, after: dict[str, Declaration], contents: list[bytes]) -> list[DeclaredChange]: ...
     async def declared_start_over(self) -> None: ...
@@ -52,15 +56,17 @@ call_peer = Interface(SERVICE, _PeerMethods)
 
 
 class NodePreview:
-    """The preview of one apply, which makes `changes` and leaves the declarations `after`."""
+    """The preview of one apply, which leads from the declarations `before` to those `after`."""
 
     def __init__(
         self,
         bus: Client,
         contents: ContentStore,
         file: ClusterFile,
-        changes: Sequence[Change],
+        directory: ActorDirectory,
+        before: Mapping[str, Declaration],
         after: Mapping[str, Declaration],
+        changes: Sequence[Change],
         classes: Classes,
     ) -> None:
         self.warnings: list[str] = []
@@ -69,14 +75,16 @@ class NodePreview:
         self._bus = bus
         self._contents = contents
         self._file = file
+        self._directory = directory
         self._changed = {change.name for change in changes}
-        self._replaced = as_declarations({change.name: change.before for change in changes if change.before})
+        self._replaced = {name: each for name, each in before.items() if name in self._changed}
         """The previous versions of the declarations that the apply changes or drops."""
         self._after = after
         self._classes = classes
 
-    async def run(self, nodes: Mapping[str, int], online: Collection[int]) -> list[NodeChange]:
-        """Return the rows of all nodes, with equal ones merged, and fill `warnings`."""
+    async def run(self, nodes: Mapping[str, int], actors: Actors, online: Collection[int]) -> list[NodeChange]:
+        """Return the rows of all nodes and actors, with equal ones merged, and fill `warnings`."""
+        nodes = {each["name"]: each["number"] for each in actor_definitions(actors)} | dict(nodes)
         requests = [self._rows_of(node, number, number in online) for node, number in nodes.items()]
         rows_by_node = dict(zip(nodes, await asyncio.gather(*requests), strict=True))
         for node, rows in rows_by_node.items():
@@ -96,9 +104,14 @@ class NodePreview:
             return []
         if not is_online:
             return self._with_changed_controllers({}, self._offline_rows(node, old, new))
+        controller = controller_of(node)
+        if controller and all(each.cls in self._file.classes for each in new.values()) and not old:
+            return self._with_changed_controllers(new, [])  # The controller may not have an actor yet.
         try:
+            if controller:
+                number = await self._directory.require(controller, ACTOR_WAIT_SECONDS)
             peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
-            rows = await peer.declared_preview(before=old, after=new)
+            rows = await peer.declared_preview(before=old, after=new, **({"actor": controller} if controller else {}))
             if self._file.role >= Role.ADMIN:  # Only an admin may see what is on a host.
                 rows = await self._with_diffs(node, number, new, rows)
         except CoveyError as error:

@@ -16,6 +16,7 @@ from ...interfaces.hold import REMOVALS_KEY
 from ...registry.client import NODES_PREFIX, read_prefix
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored
+from ..model.actors import Actors, actor_definitions
 from ..model.compatibility import is_restorable
 from ..model.declaration import FEATURE, GUARD_KEY, MAX_DECLARATIONS, RESTORE_FEATURE, Declaration, declared_key
 from ..model.removals import CONTROLLERS_PREFIX, Removal, Removals
@@ -65,6 +66,7 @@ async def plan_removals(
     classes: Classes,
     online: Collection[int],
     unfinished: Collection[str],
+    actors: Actors,
 ) -> RemovalUpdate:
     """Add the confirmed removals to a plan, and cancel those of resources that it declares again.
 
@@ -81,7 +83,7 @@ async def plan_removals(
     relevant |= {each.cls for each in ended_absences.values()}
     relevant |= {cls for cls, _, _ in file.undefine}
     classes = {cls: descriptions for cls, descriptions in classes.items() if cls in relevant}
-    definitions = [entry.value for entry in await read_prefix(bus, NODES_PREFIX)]
+    definitions = [entry.value for entry in await read_prefix(bus, NODES_PREFIX)] + actor_definitions(actors)
     planner = _RemovalPlanner(file, plan, before, after, classes, definitions)
     kept = planner.drop_cancelled(stored, unfinished)
     added = []

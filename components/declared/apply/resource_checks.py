@@ -11,6 +11,7 @@ from ....errors import BadAttribute
 from ...sections.section import unverified
 from ..model.declaration import FILE_CLASS, SECTION, Declaration, interpret, split_by_node
 from .parsing import problem_at, warning_at
+from .scope_checks import find_scope_mistakes
 from .validation import find_mistakes
 
 if TYPE_CHECKING:
@@ -46,7 +47,11 @@ def find_problems(
     With `is_local` there is no cluster, which may have further classes and declarations.
     """
     descriptions = {cls: [each.description for each in versions] for cls, versions in classes.items()}
-    for mistake in find_mistakes(declarations, changed, descriptions, nodes):
+    actors = {
+        cls: each.controller for cls, versions in descriptions.items() for each in versions if each.cluster_scoped
+    }
+    mistakes = find_mistakes(declarations, changed, descriptions, nodes)
+    for mistake in (*mistakes, *find_scope_mistakes(declarations, changed, actors)):
         if is_local and mistake.unknown:
             yield unverified((SECTION, *mistake.path), mistake.unknown)
         else:

@@ -23,6 +23,7 @@ from ...resources.change_roles import requires_admin
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan, Stored
 from ...sections.service import read_stored
+from ..model.actors import assign_to_actors
 from ..model.compatibility import is_restorable
 from ..model.declaration import FEATURE, FILE_CLASS, RESTORE_FEATURE, Declaration, declared_key
 from ..model.units import UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
@@ -244,6 +245,11 @@ class Review:
         if old.cls != new.cls or not self.classes[old.cls]:
             return
         description = self.classes[old.cls][0]
+        node_option = " --node NODE"
+        if description.cluster_scoped:
+            old, new = assign_to_actors({"old": old, "new": new}, {old.cls: description.controller}).values()
+            nodes = old.nodes
+            node_option = ""
         dropped: dict[str, dict[str, str]] = {}  # By attribute, the key of the resource on each node.
         for node in nodes:
             if not (old.concerns(node) and new.concerns(node)):
@@ -267,7 +273,7 @@ class Review:
                 yield (
                     f"resources/{name} no longer declares {attribute}, so its present value stays on "
                     f"{', '.join(places)}; to set it back{default}, declare the value, or run "
-                    f"`covey resource set {old.cls} {resource} {attribute}=VALUE --node NODE`"
+                    f"`covey resource set {old.cls} {resource} {attribute}=VALUE{node_option}`"
                 )
 
     def _report(self, path: tuple[str, ...], message: str, hint: str) -> None:

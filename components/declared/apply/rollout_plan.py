@@ -16,6 +16,7 @@ from ...interfaces.rollouts import FAILED_STATES
 from ...registry.client import read_prefix
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan, Stored
+from ..model.actors import ACTORS_PREFIX, Actors
 from ..model.declaration import FEATURE, SECTION, Declaration, interpret, source_name
 from ..model.linked_secrets import with_shared_rollouts
 from ..rollouts.driver import next_rollout, read_cluster
@@ -42,6 +43,7 @@ async def plan_rollout(
     before: dict[str, Declaration],
     after: dict[str, Declaration],
     removals: RemovalUpdate,
+    actors: Actors,
 ) -> None:
     """Replace the last rollout by one that leads to the declarations `after`, and carries out the removals.
 
@@ -53,6 +55,8 @@ async def plan_rollout(
     identify = await _identifier(variants, replaced & {declaration.cls for declaration in changed.values()})
     obstacle = await _find_obstacle(bus) if changed else ""
     entries = await read_prefix(bus, CLUSTER_PREFIXES)
+    values = {entry.key: entry.value for entry in entries if not entry.key.startswith(ACTORS_PREFIX)}
+    values |= {ACTORS_PREFIX + cls: controller for cls, controller in actors.items()}
     stored = Stored("", await read_prefix(bus, (PROGRESS_KEY, CHANGES_KEY)))
     progress = decode_progress(stored.values.get(PROGRESS_KEY))
     if obstacle and not progress.is_open:  # An open rollout goes on, or its changes would reach all nodes at once.
@@ -60,7 +64,7 @@ async def plan_rollout(
         return
     changes = decode_changes(stored.values.get(CHANGES_KEY))
     present = Rollout(with_shared_rollouts(before) | removals.before.tombstones(), changes, progress)
-    cluster = read_cluster(entries, variants.table, present)
+    cluster = read_cluster(values, variants.table, present, file.classes)
     wanted = with_shared_rollouts(after) | removals.after.tombstones()
     listed = _listed_names(file, plan, after, changed)
     rollout = await asyncio.to_thread(next_rollout, present, wanted, cluster, identify, listed)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
@@ -24,21 +24,28 @@ from ....errors import CoveyError
 from ...interfaces.cluster_file import Change, NodeChange
 from ...interfaces.rollouts import FAILED_STATES
 from ...registry.client import NODES_PREFIX, read_prefix
+from ...resources.actors.directory import ActorDirectory
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.node_names import find_former_names, warn_of_former_names
 from ...sections.plan import ClusterFile, Plan
 from ...sections.section import Section, SectionOwner
+from ..model.actors import assign_to_actors
 from ..model.declaration import GUARD_KEY, PREFIX, SECTION
-from ..rollouts.driver import RolloutDriver
+from ..rollouts.driver import RolloutDriver, list_online
+from ..store.actors import fetch_actors, plan_actors, store_actors, with_present_scopes
 from ..store.content_store import ContentStore
 from .cluster_check import ClusterCheck
 from .effects import declared_effects
 from .node_preview import NodePreview, call_peer
-from .parsing import as_declarations, parse_section
+from .parsing import as_declarations, parse_section, problem_at
 from .removal_plan import plan_removals
 from .review import Review, as_written
 from .rollout_plan import plan_rollout
+from .scope_checks import describe_ignored_nodes
 from .validation import needs_admin
+
+if TYPE_CHECKING:
+    from ....config.loading.error_locator import Problem
 
 
 class _Resources(Section):
@@ -66,12 +73,13 @@ class DeclarationSection(SectionOwner):
         self._contents = contents
         self._rollouts = rollouts
         self._variants = variants
+        self._directory = ActorDirectory(bus, variants.table)
 
     async def plan(self, file: ClusterFile) -> Plan:
-        parsed, written = await asyncio.to_thread(parse_section, file)
+        parsed, entries = await asyncio.to_thread(parse_section, file)
         current = await self.read()
         stored = current.stored[SECTION]
-        resolved, content_plan = await self._contents.resolve(file, written, stored.values)
+        resolved, content_plan = await self._contents.resolve(file, entries, stored.values)
 
         await self._variants.wait_for_reports()
         review = await Review.load(self._bus, self._variants, file, stored.values, resolved.entries)
@@ -89,36 +97,53 @@ class DeclarationSection(SectionOwner):
         former = await find_former_names(self._bus, file, stored.values, after, nodes)
         changed = {change.name: after[change.name] for change in changes if change.after}
         plan.warnings += warn_of_former_names(SECTION, changed, former)
-        problems = []
+        stored_actors = await fetch_actors(self._bus)
+        actors = with_present_scopes(stored_actors, self._variants.table, file.classes)
+        problems = self._find_disputes(changes, file.classes)
         # Unchanged entries are not checked again, so a dump still applies while a class is unavailable.
         may_break_order = bool(changes) and any("after" in entry for entry in after.values())
         if changed or may_break_order:
-            problems = await ClusterCheck(self._bus, self._variants, file, after, list(changed)).run(nodes, former)
+            check = ClusterCheck(self._bus, self._variants, file, after, list(changed), actors)
+            problems += await check.run(nodes, former)
         plan.findings = await asyncio.to_thread(parsed.findings, [*resolved.problems, *review.problems, *problems])
         if any(finding.severity == "error" for finding in plan.findings):
             return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
         review.complete(plan, nodes)
 
-        old = as_declarations(stored.values)
-        new = as_declarations(after)
+        plan.warnings += describe_ignored_nodes(as_declarations(after), actors) if actors else []
+        # Both sides have the same actors, so a class whose scope has changed releases no resource.
+        old = assign_to_actors(as_declarations(stored.values), actors)
+        new = assign_to_actors(as_declarations(after), actors)
         unfinished = await self._find_unfinished(plan.kept.get(SECTION, ()))
         if not file.is_rollback:
             own = unfinished.names if file.prune else (unfinished.names & after.keys()) - unfinished.omitted
             plan.unfinished[SECTION] = sorted(own)
-        online = self._variants.table.nodes
-        removals = await plan_removals(self._bus, file, plan, old, new, review.classes, online, unfinished.names)
+        online = list_online(self._variants.table, actors, file.classes)
+        removals = await plan_removals(
+            self._bus, file, plan, old, new, review.classes, online, unfinished.names, actors
+        )
 
         if file.role >= plan.role:  # The nodes read the secret files, so the preview needs the role of the changes.
-            preview = NodePreview(self._bus, self._contents, file, changes, new, review.classes)
-            rows = [row for row in await preview.run(nodes, online) if row.name not in unfinished.parked]
+            preview = NodePreview(self._bus, self._contents, file, self._directory, old, new, changes, review.classes)
+            rows = [row for row in await preview.run(nodes, actors, online) if row.name not in unfinished.parked]
             plan.warnings += preview.warnings
             _add_rows(plan, rows)
             plan.effects = declared_effects(old, new, rows, file.undefine)
         else:
             plan.warnings.append("the declarations were not checked on the nodes; only an admin's plan does that")
         if changes:
-            await plan_rollout(self._bus, self._variants, file, plan, old, new, removals)
+            plan_actors(plan, stored_actors, actors)
+            await plan_rollout(self._bus, self._variants, file, plan, old, new, removals, actors)
         return plan
+
+    def _find_disputes(self, changes: Sequence[Change], planned: Collection[str]) -> list[Problem]:
+        """Refuse to change a declaration while the nodes disagree on who would carry that out."""
+        classes = {entry["class"] for change in changes for entry in (change.before, change.after) if entry}
+        disputes = self._variants.table.disputes
+        hint = "install the same version of its controller on all nodes first"
+        return [
+            problem_at((), disputes[cls], hint) for cls in sorted(classes.intersection(disputes).difference(planned))
+        ]
 
     async def _find_unfinished(self, not_in_file: Collection[str]) -> _Unfinished:
         status = await self._rollouts.status()
@@ -130,11 +155,21 @@ class DeclarationSection(SectionOwner):
 
     async def applied(self, changes: list[Change]) -> list[str]:
         """Retry what the file lists and has failed. An apply with changes has done that in its own transaction."""
+        if not any(change.before or change.after for change in changes):
+            await self._store_present_scopes()
         # An apply without changes passes the names of `Plan.unfinished` as changes that have no values.
         names = [change.name for change in changes if not (change.before or change.after)]
         is_retried = bool(names) and await self._rollouts.retry("halted", "stuck", names=names)
         await self.start_over()
         return ["the rollout had failed, and is retried; see `covey cluster rollout status`"] if is_retried else []
+
+    async def _store_present_scopes(self) -> None:
+        """Give the declarations of a class that has `scope: node` again back to the nodes.
+
+        Only an apply does that, since one node with an outdated controller would otherwise be enough.
+        """
+        before = await fetch_actors(self._bus)
+        await store_actors(self._bus, before, with_present_scopes(before, self._variants.table))
 
     async def start_over(self) -> None:
         """Make the nodes check the unchanged declarations too. They learn of the changes by watching the registry."""

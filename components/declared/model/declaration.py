@@ -42,6 +42,9 @@ GUARD_KEY = GUARDS + SECTION
 
 FILE_CLASS = "File"
 
+ACTOR_NAME_PREFIX = "actor:"
+"""Begins the name of an actor, which no real node can have. See `actors.py`."""
+
 MAX_DECLARATIONS = 2000
 """Replacing all of them takes twice as many operations, which must fit in one transaction."""
 
@@ -138,7 +141,9 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
 
     def concerns(self, node_name: str) -> bool:
         """Return whether it applies to a node, provided that the node has the class."""
-        return not self.nodes or node_name in self.nodes
+        if self.nodes:
+            return node_name in self.nodes
+        return not node_name.startswith(ACTOR_NAME_PREFIX)
 
     def for_node(self, node_name: str) -> Declaration:
         """Return it with a node's own values in place of `per_node`. An override of a mapping keeps its other keys."""

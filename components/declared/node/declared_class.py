@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
-from ....controllers.schema.classes import ClassDescription, resource_id
+from ....controllers.schema.classes import ClassDescription
 from ....errors import BadAttribute
 from ..model.compatibility import is_reversible
 from ..model.declaration import Declaration, Target, interpret
@@ -94,7 +94,7 @@ class DeclaredClass:
             entry.target = Target(entry.declaration.values, {}, {})  # A tombstone's values are only the key.
         else:
             entry.target = interpret(description, self.declared_values(entry))
-        entry.id = resource_id(self._node, entry.target.key)
+        entry.id = description.id_of(self._node, entry.target.key)
 
     def find_misfits(self, description: ClassDescription) -> Iterator[str]:
         """Yield a message for each declaration that is not valid for a version of the class."""

@@ -1,21 +1,40 @@
-"""Keeps a node's records of declared resources in its state directory."""
+"""Keeps a node's records of declared resources in its state directory, and an actor's in the registry."""
 
 from __future__ import annotations
 
 import asyncio
+import base64
 import logging
+import zlib
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Literal, TypeVar
 
 import msgspec
 
+from ....bus.rpc.client import Client
+from ....bus.rpc.retry_delay import RetryDelay
 from ....config.atomic_files import write_atomic
+from ....errors import ChangedMeanwhile
+from ...interfaces.registry import Comparison, Operation, call_registry
+from ...resources.messages import Term
+from ...sections.service import read_stored, revision_of
+from ..model.actors import JOURNALS_PREFIX
 from ..model.compatibility import ReleasedJournal, upgrade_journal
 from .record import Records
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 FILE_NAME = "declared.journal"
+
+MAX_STORED_BYTES = 960 * 1024
+"""The compressed size of an actor's journal, which must fit in one value."""
+
+RETRY_SECONDS = (0.1, 1.0)
 
 
 class _Header(msgspec.Struct):
@@ -39,24 +58,31 @@ def decode_records(data: bytes) -> Records:
     return msgspec.convert(upgrade_journal(msgspec.msgpack.decode(data, type=ReleasedJournal)), Records)
 
 
-class Journal:
-    """One file for all records, so that any number of changes can share a write."""
+class Journal(ABC):
+    """One value for all records, so that any number of changes can share a write."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, place: str) -> None:
         self.records: Records = {}
-        self._path = directory / FILE_NAME
+        self._place = place
         self._saved = encode_records({})
         self._problem = ""
         self._lock = asyncio.Lock()
 
-    def load(self) -> None:
-        """Read the file. Blocks."""
+    @abstractmethod
+    async def _read(self) -> bytes | None:
+        """Return the content, or None if there is none yet."""
+
+    @abstractmethod
+    async def _write(self, data: bytes) -> str:
+        """Replace the content durably. Return why that has failed, or ""."""
+
+    async def load(self) -> None:
+        """Read the records."""
         try:
-            self.records.update(decode_records(self._path.read_bytes()))
-        except FileNotFoundError:
-            return
-        except (OSError, ValueError, KeyError, msgspec.MsgspecError) as error:
-            log.warning("cannot read %s, so unfinished changes are neither finished nor undone: %s", self._path, error)
+            if (data := await self._read()) is not None:
+                self.records.update(decode_records(data))
+        except (OSError, ValueError, KeyError, zlib.error, msgspec.MsgspecError) as error:
+            log.warning("cannot read %s, so unfinished changes are neither finished nor undone: %s", self._place, error)
         self._saved = encode_records(self.records)
 
     async def save(self) -> str:
@@ -65,10 +91,8 @@ class Journal:
             data = encode_records(self.records)
             if data == self._saved:
                 return ""
-            try:
-                await asyncio.to_thread(write_atomic, self._path, data, mode=0o600)
-            except OSError as error:
-                problem = f"cannot write {self._path}: {error.strerror}"
+            if reason := await self._write(data):
+                problem = f"cannot write {self._place}: {reason}"
                 if problem != self._problem:
                     log.warning("%s", problem)
                 self._problem = problem
@@ -76,3 +100,63 @@ class Journal:
             self._saved = data
             self._problem = ""
             return ""
+
+
+class FileJournal(Journal):
+    """The journal of a real node."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / FILE_NAME
+        super().__init__(str(self._path))
+
+    async def _read(self) -> bytes | None:
+        try:
+            return await asyncio.to_thread(self._path.read_bytes)
+        except FileNotFoundError:
+            return None
+
+    async def _write(self, data: bytes) -> str:
+        try:
+            await asyncio.to_thread(write_atomic, self._path, data, mode=0o600)
+        except OSError as error:
+            return str(error.strerror)
+        return ""
+
+
+class RegistryJournal(Journal):
+    """The journal of an actor, which passes from one term to the next.
+
+    While the registry is unavailable, a call waits. The lock is then lost before long, and that cancels the caller.
+    """
+
+    def __init__(self, bus: Client, term: Term) -> None:
+        self._bus = bus
+        self._term = term
+        self._key = JOURNALS_PREFIX + term.controller
+        self._revision = 0
+        super().__init__(f"the registry key {self._key}")
+
+    async def _read(self) -> bytes | None:
+        stored = await self._retry(partial(read_stored, self._bus, self._key))
+        self._revision = stored.revisions.get("", 0)
+        return zlib.decompress(base64.b64decode(stored.values[""])) if self._revision else None
+
+    async def _write(self, data: bytes) -> str:
+        value = base64.b64encode(zlib.compress(data)).decode()
+        if len(value) > MAX_STORED_BYTES:
+            return f"it would take {len(value)} bytes, and the limit is {MAX_STORED_BYTES}"
+        await self._retry(partial(self._put, value))
+        return ""
+
+    async def _put(self, value: str) -> None:
+        """Compare the key's revision too, so that a delayed earlier write cannot replace this one."""
+        compare = (Comparison(*self._term.guard), Comparison(self._key, self._revision))
+        written = await call_registry(self._bus).txn(compare=compare, then=(Operation("put", self._key, value),))
+        if not written.succeeded:
+            self._revision = await revision_of(self._bus, self._key)
+            raise ChangedMeanwhile("it has changed, or this node has lost the lock")
+        self._revision = written.revision
+
+    async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        report = partial(log.info, "cannot use %s yet: %s", self._place)
+        return await RetryDelay(*RETRY_SECONDS).until_success(attempt, report)

@@ -6,10 +6,10 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
+from typing import NamedTuple
 
 from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.retry_delay import RetryDelay
@@ -28,8 +28,9 @@ from ...interfaces.resources import (
 )
 from ...resources.effects import EffectRunner
 from ...resources.machine import ResourcesMachine
-from ...resources.messages import ChangeRequest, ClassesDeclared
+from ...resources.messages import ChangeRequest
 from ...resources.rpc.class_variants import ClassVariants
+from ..model.actors import actor_name
 from ..model.declaration import Declaration
 from ..model.removals import Removal
 from ..rollouts.driver import RolloutDriver
@@ -64,8 +65,16 @@ DESCRIBE_WAIT_SECONDS = 5.0
 """How long the description of a declaration waits for the current declarations."""
 
 
+class Identity(NamedTuple):
+    """Who takes the turns: this node itself, or the actor of a `controller`."""
+
+    number: int
+    definition_id: str
+    controller: str = ""
+
+
 class DeclaredResources:
-    """The declared resources of this node."""
+    """The declared resources of this node, or of an actor that it plays."""
 
     def __init__(
         self,
@@ -74,29 +83,43 @@ class DeclaredResources:
         runner: EffectRunner,
         variants: ClassVariants,
         contents: ContentStore,
+        on_new_classes: Callable[[], None],
+        identity: Identity,
+        journal: Journal,
     ) -> None:
+        """`on_new_classes` is called whenever `classes_in_use` may have changed."""
         bus, local = context.bus, context.local
         self._context = context
-        self._node_name = local.node_name
-        self._mirror = DeclarationMirror(bus, local.node, local.definition_id)
-        self._journal = Journal(Path(local.folder))
+        self._on_new_classes = on_new_classes
+        self._identity = identity
+        self._node_name = actor_name(identity.controller) if identity.controller else local.node_name
+        self._mirror = DeclarationMirror(bus, identity.number, identity.definition_id)
+        self._journal = journal
         self._progressed = asyncio.Event()
         units = UnitRecord(bus, variants)
         self._surroundings = Surroundings(
-            bus, machine, runner, self._mirror, self._journal, units, contents, self._progressed
+            bus, machine, runner, self._mirror, self._journal, units, contents, self._progressed, identity.controller
         )
         self._convergence = Convergence(self._journal.records, self._new_class, self._surroundings.observe)
         self._workload = self._convergence.workload
-        self._status = NodeStatus(self._surroundings, self._workload, local.node, local.definition_id)
+        self._status = NodeStatus(self._surroundings, self._workload, identity.number, identity.definition_id)
         self._reconcilers: dict[str, ClassReconciler] = {}
         self._corrected: deque[DeclaredCorrection] = deque(maxlen=MAX_REMEMBERED_CORRECTIONS)
         self._checks: list[tuple[Job, asyncio.Task[None]]] = []
         self._removal_finished = asyncio.Event()
         self._secret_changed = asyncio.Event()
         self._tasks = asyncio.TaskGroup()
-        self.rollouts = RolloutDriver(bus, local.node, machine.versions, self._mirror)
+        self.rollouts = RolloutDriver(bus, identity.number, machine.versions, self._mirror)
         self.view = ControllerView(lambda cls: self._surroundings.discover(cls, now()), units)
-        runner.on("class_observed", self._on_class_observed)
+
+    @property
+    def mirror(self) -> DeclarationMirror:
+        """The copy of the declarations."""
+        return self._mirror
+
+    def classes_in_use(self) -> list[str]:
+        """Return the classes that have declarations or records here."""
+        return self._workload.classes_in_use()
 
     def _new_class(self) -> DeclaredClass:
         """Return a class without declarations."""
@@ -105,8 +128,9 @@ class DeclaredResources:
     async def run(self) -> None:
         """Apply the declarations until cancelled."""
         await self._context.need("registry.writes")
-        await self._context.run_blocking(self._journal.load)
+        await self._journal.load()
         async with self._tasks:
+            self._tasks.create_task(self.rollouts.run())
             self._tasks.create_task(self._follow_up())
             self._tasks.create_task(self._drop_finished_removals())
             self._tasks.create_task(self._ask_for_turns())
@@ -159,7 +183,7 @@ class DeclaredResources:
         difference = next((item for item in items if item.name == name), None)
         rollout = await self.rollouts.status()
         for row in rollout.nodes:  # After a failed turn, the node enforces the previous values, which match.
-            if (row.number, row.declaration, row.state) == (self._context.local.node, name, "failed"):
+            if (row.name, row.declaration, row.state) == (self._node_name, name, "failed"):
                 message = f"the rollout of new values has failed here: {row.message}"
                 difference = DeclaredDifference(name, cls, "", "failed", [], message, rollout.hint)
         return DeclaredValues(name, values, difference)
@@ -205,6 +229,8 @@ class DeclaredResources:
 
     async def _refresh_node_name(self) -> bool:
         """Return whether this node was renamed, which does not restart its components."""
+        if self._identity.controller:
+            return False
         previous = self._node_name
         self._node_name = (await self._context.refresh()).node_name
         return self._node_name != previous
@@ -215,6 +241,8 @@ class DeclaredResources:
         if is_first and not self.view.too_early:
             since = -math.inf  # The discoveries of a join are recent enough for the declarations that exist then.
         assignment = self._mirror.assignment(self._node_name)
+        if not self._identity.controller:
+            self._forget_cluster_classes()
         if self._mirror.held:  # The time of a turn must not run while nothing may be changed.
             assignment = assignment._replace(turn=None)
         self.view.update(assignment.declarations | self._mirror.tombstones)
@@ -224,6 +252,11 @@ class DeclaredResources:
         self._convergence.assign(now(), self._node_name, assignment, since, applied)
         self._wake_reconcilers()
         self._progressed.set()
+
+    def _forget_cluster_classes(self) -> None:
+        """Drop this node's records from before a class was cluster-scoped. Its actor decides from now on."""
+        for cls in self._mirror.actors.keys() & self._journal.records.keys():
+            self._journal.records[cls].clear()
 
     def _wake_reconcilers(self) -> None:
         """Have each class planned, and start a reconciler for each new one."""
@@ -235,9 +268,9 @@ class DeclaredResources:
                 self._tasks.create_task(self._reconcilers[cls].run())
             self._reconcilers[cls].wake.set()
         if self._reconcilers:
-            self._surroundings.runner.feed(ClassesDeclared(frozenset(self._workload.classes_in_use())))
+            self._on_new_classes()
 
-    def _on_class_observed(self, cls: str) -> None:
+    def on_class_observed(self, cls: str) -> None:
         """React to a discovery, a report or a change of a controller's state."""
         self._status.note_observation()
         if cls in self._reconcilers:
@@ -278,7 +311,7 @@ class DeclaredResources:
     async def _run_job(self, job: Job) -> None:
         """Run an action or one try of a check, and note its result."""
         local = self._context.local
-        node = Node(local.node, self._node_name, local.cluster_name, local.state_dir)
+        node = Node(local.node, local.node_name, local.cluster_name, local.state_dir)
         try:
             error = await run_job(job, self._surroundings, node)
         except Postponed:
@@ -304,7 +337,7 @@ class DeclaredResources:
         finished = set(self._convergence.finished_removals())
 
         def is_over(removal: Removal, node: int) -> bool:
-            return node == self._context.local.node and removal.tombstone_name in finished
+            return node == self._identity.number and removal.tombstone_name in finished
 
         await drop_removals(self._context.bus, is_over)
 

@@ -48,6 +48,8 @@ class Surroundings:
     contents: ContentStore
     progressed: asyncio.Event
     """Set whenever an action, a check, another class or an outcome may have become due."""
+    actor: str = ""
+    """The controller whose actor the declarations concern, or "" if they are the node's own."""
 
     def supervisor_of(self, cls: str) -> ControllerSupervisor | None:
         """Return the state of the local controller that has a class."""
@@ -67,10 +69,13 @@ class Surroundings:
             is_absent = not self.machine.may_have_class(cls)
             return Observation(None, problem, managed=managed, is_absent=is_absent, expects_controller=is_expected)
         description = supervisor.classes[cls].description
+        if self.actor != (supervisor.name if description.cluster_scoped else ""):
+            problem = self.machine.versions.disputes.get(cls, f"the scope of {cls} leaves it to another node")
+            return Observation(None, problem, managed=managed)
         resources = _LocalResources(supervisor, description)
         return Observation(
             description,
-            supervisor.listing_problem(cls),
+            self.machine.listing_problem(supervisor, cls),
             supervisor.listed_at,
             resources.attributes,
             managed=managed,

@@ -24,15 +24,17 @@ from ....errors import Busy, CoveyError, Timeout
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import Finding
 from ...interfaces.hold import HELD
-from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
+from ...interfaces.registry import Comparison, Operation, call_registry
 from ...interfaces.resources import DeclaredDifference
-from ...interfaces.rollouts import FAILED_STATES, RolloutStatus
+from ...interfaces.rollouts import FAILED_STATES, RolloutNode, RolloutStatus
 from ...registry.client import read_prefix
 from ...registry.mirror import RegistryMirror
 from ...registry.watch import RegistryWatch
+from ...resources.actors.directory import ActorDirectory
 from ...resources.messages import SERVICE
 from ...resources.model.class_table import VersionTable
 from ...resources.rpc.change_router import audit
+from ..model.actors import Actors, actor_number, controller_of, read_actors
 from ..model.declaration import GUARD_KEY, Declaration, source_name
 from .mirror import DeclarationMirror
 from .services import Service, read_services
@@ -86,6 +88,7 @@ class RolloutDriver:
         self._node = node
         self._table = table
         self._mirror = mirror
+        self._actors = ActorDirectory(bus, table)
         self._clock = asyncio.get_running_loop().time
         self._entries: dict[str, Any] = {}
         """The nodes, their reports and the failover services, which are followed while a rollout is open."""
@@ -121,11 +124,18 @@ class RolloutDriver:
     async def status(self) -> RolloutStatus:
         """Describe the last rollout. Raises CoveyError unless that is known to be current."""
         status = self._describe((await self._fetch_cluster()).members)
+        status = replace(status, nodes=[await self._with_real_number(row) for row in status.nodes])
         if all(row.state != "offline" for row in status.nodes):
             return status
         clusters = {node.number: node.other_cluster for node in await call_dcm(self._bus).node_ls()}
         rows = [replace(row, other_cluster=clusters.get(row.number, UNSET)) for row in status.nodes]
         return replace(status, nodes=rows)
+
+    async def _with_real_number(self, row: RolloutNode) -> RolloutNode:
+        """Give the row of an actor the number of the node that has its lock, or 0."""
+        if controller := controller_of(row.name):
+            return replace(row, number=await self._actors.find_holder(controller) or 0)
+        return row
 
     def _describe(self, members: list[Member]) -> RolloutStatus:
         """Return the status. During a hold, what would be running is waiting, since no node changes anything."""
@@ -210,7 +220,7 @@ class RolloutDriver:
 
     async def _fetch_cluster(self) -> Cluster:
         entries, _ = await asyncio.gather(read_prefix(self._bus, CLUSTER_PREFIXES), self._catch_up())
-        return read_cluster(entries, self._table, self._mirror.rollout)
+        return read_cluster({entry.key: entry.value for entry in entries}, self._table, self._mirror.rollout)
 
     async def _catch_up(self) -> None:
         try:
@@ -266,10 +276,11 @@ class RolloutDriver:
             self._first_seen = {}  # No node changes anything until `covey cluster resume`, so no turn runs out.
             return
         ages = self._measure_turns(rollout.progress, now)
-        members = read_members(self._entries, self._table.nodes, rollout.wanted)
-        online = [member.number for member in members if member.node.is_online]
+        numbers = list_online(self._table, self._mirror.actors, rollout.progress.arriving)
+        members = read_members(self._entries, numbers, rollout.wanted)
+        online = [member.number for member in members if member.node.is_online and not member.node.is_actor]
         if self._node not in online:
-            return  # This node does not know yet who is online.
+            return  # This node does not know yet who is online, or it is an actor, which only stores its reports.
         nodes = self._excuse_short_absences([member.node for member in members], rollout.progress, now)
         services = self._end_long_vacancies(read_services(self._entries), now)
 
@@ -341,7 +352,8 @@ def _find_failing_nodes(rollout: Rollout, members: Iterable[Member]) -> Iterator
         if member.node.is_online and names:
             name = min(names)
             message = f"resources/{source_name(name)} keeps failing on {member.node.name}: {member.failing[name]}"
-            yield Finding("doctor.rollout", "error", member.number, message, "see `covey cluster drift`")
+            number = None if member.node.is_actor else member.number
+            yield Finding("doctor.rollout", "error", number, message, "see `covey cluster drift`")
 
 
 def _find_standstill(rollout: Rollout, members: list[Member], status: RolloutStatus) -> Iterator[Finding]:
@@ -366,10 +378,21 @@ def _find_outdated_nodes(status: RolloutStatus) -> Iterator[Finding]:
             yield Finding("doctor.rollout", "warning", row.number, message, "upgrade it")
 
 
-def read_cluster(entries: Iterable[RegistryEntry], table: VersionTable, present: Rollout) -> Cluster:
-    """Interpret the entries under `CLUSTER_PREFIXES`."""
-    values = {entry.key: entry.value for entry in entries}
-    return Cluster(read_members(values, table.nodes, present.wanted), read_services(values))
+def list_online(table: VersionTable, actors: Actors, arriving: Collection[str]) -> list[int]:
+    """Return the numbers of the nodes that have a Resource Manager, and of the actors that some node can play.
+
+    An actor stays online during a takeover, and is online already while one of its classes is `arriving`.
+    """
+    available = {*table.cluster_classes, *arriving}
+    return [*{actor_number(controller) for cls, controller in actors.items() if cls in available}, *table.nodes]
+
+
+def read_cluster(
+    values: Mapping[str, Any], table: VersionTable, present: Rollout, arriving: Collection[str] = ()
+) -> Cluster:
+    """Interpret the values under `CLUSTER_PREFIXES`. An apply may bring further classes, which are `arriving`."""
+    online = list_online(table, read_actors(values), {*arriving, *present.progress.arriving})
+    return Cluster(read_members(values, online, present.wanted), read_services(values))
 
 
 def next_rollout(

@@ -16,6 +16,7 @@ from ...registry.mirror import RegistryMirror
 from ...registry.watch import RegistryBatch, RegistryWatch
 from ...resources.messages import APPLIED_PREFIX
 from ...resources.rpc.failover_rules import DEFINITIONS_PREFIX, STATES_PREFIX
+from ..model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
 from ..model.assignment import Assignment, Outcome, Turn
 from ..model.declaration import GUARD_KEY, PREFIX, Declaration
 from ..model.linked_secrets import with_shared_rollouts
@@ -23,7 +24,7 @@ from ..model.removals import Removals
 from .state import Node, Progress, Report, Rollout
 from .stored import CHANGES_KEY, PROGRESS_KEY, Applied, decode_changes, decode_progress
 
-FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, DEFINITIONS_PREFIX, STATES_PREFIX)
+FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, ACTORS_PREFIX, DEFINITIONS_PREFIX, STATES_PREFIX)
 """The keys whose revisions show whether the copy is current."""
 
 MAX_MESSAGE_LENGTH = 1000
@@ -41,6 +42,8 @@ class DeclarationMirror:
 
     def __init__(self, bus: Client, node: int, definition_id: str) -> None:
         self.declarations: dict[str, Declaration] = {}
+        """Those of cluster-scoped classes concern only their actors."""
+        self.actors: dict[str, str] = {}
         self.tombstones: dict[str, Declaration] = {}
         """The pending removals of this node."""
         self.applied = Applied()
@@ -77,6 +80,11 @@ class DeclarationMirror:
         """The definitions and states of the failover services."""
         keys = [key for key in self._fencing.values if key.startswith((DEFINITIONS_PREFIX, STATES_PREFIX))]
         return [RegistryEntry(key, self._fencing.values[key], self.revision(key)) for key in keys]
+
+    @property
+    def written(self) -> dict[str, Declaration]:
+        """The declarations as they are stored."""
+        return self._declarations.values
 
     @property
     def undecodable(self) -> dict[str, str]:
@@ -121,7 +129,6 @@ class DeclarationMirror:
         async for batch in RegistryWatch(self._bus, prefixes, poll=POLL_SECONDS).batches():
             self.settled = False
             self._declarations.apply(batch)
-            self.declarations = self._declarations.values
             self._fencing.apply(batch)
             self._changes.apply(batch)
             if self._applied.apply(batch):
@@ -155,7 +162,8 @@ class DeclarationMirror:
         self.rollout_changed.set()
         progress = decode_progress(self._fencing.values.get(PROGRESS_KEY))
         keys = {change.key for change in batch.changes}
-        if batch.is_listing or not keys.isdisjoint((GUARD_KEY, CHANGES_KEY, REMOVALS_KEY)):
+        has_new_declarations = any(key.startswith((PREFIX, ACTORS_PREFIX)) for key in keys)
+        if batch.is_listing or has_new_declarations or not keys.isdisjoint((GUARD_KEY, CHANGES_KEY, REMOVALS_KEY)):
             self._replace_rollout(progress)
             return True
         own_progress_before = self.rollout.progress_of(self._assigned)
@@ -164,6 +172,8 @@ class DeclarationMirror:
 
     def _replace_rollout(self, progress: Progress) -> None:
         """Build `rollout` and `tombstones` again, since the declarations, the changes or the removals are new."""
+        self.actors = read_actors(self._fencing.values)
+        self.declarations = assign_to_actors(self._declarations.values, self.actors)
         tombstones = msgspec.convert(self._fencing.values.get(REMOVALS_KEY, {}), Removals).tombstones()
         own_id = self._definition_id
         self.tombstones = {name: each.for_node(own_id) for name, each in tombstones.items() if own_id in each.nodes}

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from ..model.assignment import Assignment, Turn
 from ..model.compatibility import is_reversible
-from ..model.declaration import Declaration
+from ..model.declaration import ACTOR_NAME_PREFIX, Declaration
 
 RolloutState = Literal["none", "running", "stuck", "halted", "waiting", "complete"]
 """A *stuck* rollout has a node that keeps retrying, and a *halted* one has a turn that has failed for good.
@@ -61,6 +61,11 @@ class Node(NamedTuple):
     """Whether it has `RESTORE_FEATURE`, and so understands `Progress.skipped`."""
     awaiting: frozenset[str] = frozenset()
     """The declarations for which it needs a turn, because their secret files have changed there."""
+
+    @property
+    def is_actor(self) -> bool:
+        """Whether it stands for the actor of a controller, and not for a real node."""
+        return self.name.startswith(ACTOR_NAME_PREFIX)
 
 
 class Received(msgspec.Struct, frozen=True):
@@ -298,6 +303,8 @@ class Rollout:
 
     def _changes_for(self, node: Node) -> list[str]:
         """Return the changes that concern a node. A tombstone lists its nodes by id, and a declaration by name."""
+        if node.is_actor:
+            return self._changes_by_node.get(node.name, [])
         return [name for key in (node.name, node.id, None) for name in self._changes_by_node.get(key, ())]
 
     def _needs_turn(self, name: str, node: Node) -> bool:

@@ -12,6 +12,7 @@ import msgspec
 from ...client.features import FEATURES_PREFIX
 from ...registry.client import NODES_PREFIX
 from ...resources.messages import APPLIED_PREFIX, ROLLOUT_KEY
+from ..model.actors import ACTORS_PREFIX, actor_definitions, read_actors
 from ..model.declaration import CHECKS_FEATURE, FEATURE, RESTORE_FEATURE, Declaration
 from .services import SERVICE_PREFIXES
 from .state import Change, Node, Progress, Rollout
@@ -25,7 +26,7 @@ CHANGES_KEY = "/declared-rollout/changes"
 REPORTS_PREFIX = "/declared-rollout/reports/"
 """Each node's last `Report` under its number, until the rollout is complete."""
 
-CLUSTER_PREFIXES = (NODES_PREFIX, FEATURES_PREFIX, APPLIED_PREFIX, *SERVICE_PREFIXES)
+CLUSTER_PREFIXES = (NODES_PREFIX, FEATURES_PREFIX, APPLIED_PREFIX, ACTORS_PREFIX, *SERVICE_PREFIXES)
 """The keys about nodes and failover services on which a rollout depends."""
 
 MAX_CHANGES_BYTES = 960 * 1024
@@ -62,11 +63,14 @@ class Member(NamedTuple):
 def read_members(
     entries: Mapping[str, Any], online: Collection[int], wanted: Mapping[str, Declaration]
 ) -> list[Member]:
-    """Return the nodes in order, given the values under `CLUSTER_PREFIXES` and the nodes with a Resource Manager."""
+    """Return the actors and the nodes in order, given the values under `CLUSTER_PREFIXES` and who is `online`."""
     advertised = {value["definition_id"]: value["features"] for value in _values_under(FEATURES_PREFIX, entries)}
     stored_work = {value["node"]: value for value in _values_under(APPLIED_PREFIX, entries)}
+    actors = actor_definitions(read_actors(entries))
+    # There are actors only if all nodes are upgraded.
+    advertised |= {each["definition_id"]: (FEATURE, CHECKS_FEATURE, RESTORE_FEATURE) for each in actors}
     members = []
-    for definition in _values_under(NODES_PREFIX, entries):
+    for definition in (*actors, *_values_under(NODES_PREFIX, entries)):
         number = definition["number"]
         features = advertised.get(definition["definition_id"])
         # The oldest releases advertise nothing, but neither has a node that was never online.

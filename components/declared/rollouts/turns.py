@@ -223,7 +223,7 @@ class _Step:
             only_removes = self.rollout.pending(node) <= removals
             if only_removes and not all(self._waits_for_checker(other, node) for other in goes_before_removals):
                 continue
-            if self._waits_for_services(node):
+            if self._waits_for_services(node) or self._waits_for_actor(node, [*active, *unfinished]):
                 continue
             own_untried = self.rollout.pending(node) & untried
             if any(nodes_trying[name] >= pace.max_trying for name in own_untried):
@@ -233,6 +233,18 @@ class _Step:
             self._issue_turn(node)
             active.append(node)
             nodes_trying.update(own_untried)
+
+    def _waits_for_actor(self, node: Node, unfinished: Iterable[Node]) -> bool:
+        """Return whether a real node has a change that comes `after` one that an actor has yet to apply."""
+        actors = [each for each in unfinished if each.is_actor]
+        if node.is_actor or not actors:
+            return False
+        earlier = {name for own in self.rollout.pending(node) for name in self.rollout.wanted[own].after}
+        for actor in actors:
+            awaited = earlier & self.rollout.pending(actor)
+            if awaited & self.unproved or (awaited and actor.is_online):
+                return True
+        return False
 
     def _issue_turn(self, node: Node) -> None:
         self.issued += 1

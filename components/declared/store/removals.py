@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from ....bus.rpc.client import Client
-from ....controllers.schema.classes import resource_id
+from ....controllers.schema.classes import CLUSTER_SCOPE, resource_id
 from ....controllers.schema.key_notation import names_resource
 from ....errors import ResourceNotFound
 from ...interfaces.hold import REMOVALS_KEY
@@ -39,12 +39,13 @@ async def give_up_removal(bus: Client, cls: str, key: str, of_node: int | None) 
     """Drop the pending removal of a resource, on one node or on all. Raises ResourceNotFound."""
 
     def is_meant(item: Removal, node: int) -> bool:
+        node = max(node, CLUSTER_SCOPE)  # The number of an actor is negative.
         if item.cls != cls or of_node not in (None, node):
             return False
         return item.key == key or names_resource(key, resource_id(node, item.values), item.values)
 
     stored, _ = await read_removals(bus)
-    nodes = sorted({node for item in stored.items for node in item.nodes if is_meant(item, node)})
+    nodes = sorted({max(node, CLUSTER_SCOPE) for item in stored.items for node in item.nodes if is_meant(item, node)})
     if not nodes:
         raise ResourceNotFound(f"no removal of {cls} '{key}' is pending", "`covey cluster drift` lists those that are")
     await drop_removals(bus, is_meant)

@@ -199,6 +199,10 @@ def _list_uses(
 def _check_against_class(
     draft: covey.SectionDraft, path: Path, ref: ResourceRef, described: Mapping[str, Any], *, managed: bool
 ) -> None:
+    if described.get("cluster_scoped"):
+        message = f"{ref.cls} has `scope: cluster`, so its resources are on no node that a service could run on"
+        draft.error((*path, "class"), message, "declare the resource under `resources` instead")
+        return
     if managed and not ref.replicated:
         _check_actions(draft, path, ref, described)
     expression = "when" if path[1] == "requires" else "running"

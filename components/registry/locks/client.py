@@ -10,6 +10,7 @@ from math import inf
 from types import TracebackType
 from typing import Any, Self
 
+from ....bus.lease_clock import lease_clock
 from ....bus.rpc.client import Client
 from ....bus.rpc.execution import run_cleanup, wait_within_deadline
 from ....bus.rpc.retry_delay import RetryDelay
@@ -17,7 +18,6 @@ from ....bus.rpc.wakeups import Timer
 from ....errors import BadArguments, CoveyError, LeaseLost, LockLost, UsageError
 from ...interfaces.registry import RegistryMethods, call_registry
 from ..client import read_prefix
-from .clock import lease_clock
 from .lease_machine import (
     FIRST_RETRY_SECONDS,
     RESEND_SECONDS,

@@ -14,7 +14,7 @@ from msgspec import UNSET
 
 from ....bus.machine import Address, Effect, ImpossibleTransition, Notify, Reply, Send
 from ....bus.messages import Role
-from ....controllers.schema.classes import Action, ClassDescription, resource_id, resource_path
+from ....controllers.schema.classes import Action, ClassDescription, resource_path
 from ....controllers.schema.conformance import (
     check_result,
     checked_arguments,
@@ -31,8 +31,10 @@ from ....errors import (
     NoService,
     OtherKey,
     PluginError,
+    Refused,
     ResourceExists,
     ResourceNotFound,
+    Retry,
     ServiceDied,
     Timeout,
     from_wire,
@@ -40,6 +42,7 @@ from ....errors import (
 from ...interfaces.resources import ActionOutcome
 from ..change_roles import require_role
 from ..messages import CallFailed, Change, Changed, ChangeRequest, ChangeState
+from ..model.class_table import VersionTable
 from ..settings import Settings
 from .registry_cache import Resource
 from .supervision import ControllerSupervisor
@@ -90,8 +93,9 @@ class PendingChange(msgspec.Struct):
 class ChangeQueue:
     """This node's pending changes, in arrival order."""
 
-    def __init__(self, node: int, settings: Settings, next_id: Callable[[], str]) -> None:
+    def __init__(self, node: int, settings: Settings, next_id: Callable[[], str], versions: VersionTable) -> None:
         self._node = node
+        self._versions = versions
         self._settings = settings
         self._next_id = next_id
         self.pending: list[PendingChange] = []
@@ -107,7 +111,7 @@ class ChangeQueue:
         description = _require_description(query.cls, owner)
         if query.what == "define":
             key, values = checked_definition(description, query.values, query.as_text)
-            path = resource_path(query.cls, resource_id(self._node, key))
+            path = resource_path(query.cls, description.id_of(self._node, key))
         else:
             path, key, values = resource_path(query.cls, query.id), {}, {}
         self.pending.append(PendingChange(request, cause, query, path, key, self._next_id(), 0.0, values=values))
@@ -142,6 +146,8 @@ class ChangeQueue:
             return [] if change is None else self._refuse(change, error)
         if target.query.what == "run":
             return self._finish_action(now, target, supervisor, message) if change is not None else []
+        if target.query.cls in supervisor.role.unlisted:  # The term in which it began is over.
+            return [] if change is None else self._refuse(change, _unstored_error(change))
         self._apply_result(now, target, supervisor, local_class.description, message)
         if change is not None:
             change.apply_event("answered")
@@ -175,7 +181,10 @@ class ChangeQueue:
         for change in list(self.pending):
             supervisor = owner(change.query.cls)
             is_next = change.state == "waiting" and change.path not in busy
-            if is_next and not _awaits_first_discovery(change, supervisor):
+            if change.state == "writing" and supervisor and change.query.cls in supervisor.role.standby:
+                change.apply_event("late")
+                effects += self._finish(change, _unstored_error(change))
+            elif is_next and not _awaits_first_discovery(change, supervisor):
                 effects += self._start(now, change, supervisor)
             elif change.state == "waiting" and not change.announced:
                 effects += self._announce_queued(change, supervisor)
@@ -219,6 +228,7 @@ class ChangeQueue:
         try:
             description = _require_description(change.query.cls, supervisor)
             assert supervisor is not None
+            self._require_authority(change.query.cls, supervisor)
             message = self._build_call(change, description, supervisor)
         except CoveyError as error:
             return self._refuse(change, error)
@@ -229,6 +239,14 @@ class ChangeQueue:
         change.expires_at = now + message.deadline + self._settings.change_margin
         call = Send(Address(f"controller.{supervisor.name}"), message, change.cause)
         return [call, *self._announce(change, description, supervisor)]
+
+    def _require_authority(self, cls: str, supervisor: ControllerSupervisor) -> None:
+        """Raise CoveyError if another node may be changing the resources of a class, or has changed them unseen."""
+        if dispute := self._versions.disputes.get(cls):
+            raise Refused(dispute, "nothing was done; install the same version of its controller on all nodes")
+        if cls in supervisor.role.unlisted:
+            hint = f"nothing was done; see `covey plugin why {supervisor.name}`"
+            raise Retry(supervisor.listing_problem(cls), hint, unavailable=True)
 
     def _build_call(
         self, change: PendingChange, description: ClassDescription, supervisor: ControllerSupervisor
@@ -368,6 +386,13 @@ def _expect_if_defined(now: float, change: PendingChange, supervisor: Controller
         supervisor.expect(now, change.query.cls, change.path, {})
 
 
+def _unstored_error(change: PendingChange) -> Timeout:
+    """Return the error for a change that was made, but whose node has stopped acting before it was stored."""
+    subject = f"{change.query.what} of {change.query.cls} '{key_text(change.key)}'"
+    message = f"{subject}: applied, but its node stopped being the actor before that was in the registry"
+    return Timeout(message, "the next actor discovers the result; check it, and repeat the change if necessary")
+
+
 def _writable_among(description: ClassDescription, values: Mapping[str, Any]) -> list[str]:
     return [attribute.name for attribute in description.attributes if attribute.writable and attribute.name in values]
 
@@ -388,6 +413,8 @@ def _octal_warnings(description: ClassDescription, query: ChangeRequest) -> Iter
 
 def _awaits_first_discovery(change: PendingChange, owner: ControllerSupervisor | None) -> bool:
     """Return whether the resource may still turn up in the first discovery of its running controller."""
+    if owner is not None and owner.is_taking_over(change.query.cls):
+        return True
     return (
         owner is not None
         and owner.reachable

@@ -242,11 +242,16 @@ class Poller:
 
     def remove(self, now: float, path: str) -> None:
         """Forget a resource that is gone."""
+        if (polled := self.release(path)) is not None:
+            self._listener(now, "gone", polled, ())
+
+    def release(self, path: str) -> PolledResource | None:
+        """Forget a resource without reporting it as gone, and return it."""
         polled = self.resources.pop(path, None)
         if polled is not None:
             self._readable_count -= polled.poll_interval is not None
             self._failing_paths.discard(path)
-            self._listener(now, "gone", polled, ())
+        return polled
 
     def stop(self) -> None:
         """Discard the planned reads and those in flight, because the controller exited or restarted."""

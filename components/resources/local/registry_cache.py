@@ -99,6 +99,15 @@ class Backlog:
         if first:
             self.values.move_to_end(resource.path, last=False)
 
+    def drop_classes(self, classes: Collection[str]) -> None:
+        """Write nothing more about some classes."""
+        for path in [path for path, value in self.values.items() if value["class"] in classes]:
+            del self.values[path]
+            self.awaited.discard(path)
+        if self.pending_sweep is not None:
+            swept, at = self.pending_sweep
+            self.pending_sweep = (set(swept).difference(classes), at)
+
 
 class StoredResources:
     """The registry's copy of this node's resources, as last read or written."""
@@ -174,6 +183,12 @@ class StoredResources:
             self._add(path, value, revision)
         for path in transaction.deletes:
             self._remove(path)
+
+    def adopt(self, items: Iterable[tuple[str, dict[str, Any], int]]) -> None:
+        """Add resources that have become this node's."""
+        for path, value, revision in items:
+            self._remove(path)
+            self._add(path, value, revision)
 
     def _add(self, path: str, value: dict[str, Any], revision: int) -> None:
         self._items[path] = (value, revision)

@@ -6,7 +6,7 @@ several transactions, and of each resource only the newest value is written.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -70,6 +70,13 @@ class RegistryWriter:
         self._stored = StoredResources(self._node, message.items)
         return [Notify("loaded")] if is_first_load else []
 
+    def adopt(self, now: float, items: Iterable[tuple[str, dict[str, Any], int]]) -> None:
+        """Add the resources that this node has taken over as an actor."""
+        if self._stored is not None:
+            self._stored.adopt(items)
+        if self._pending_read is not None:  # Its response may be older than the adoption.
+            self._pending_read = PendingRead(self._next_id(), now)
+
     def value(self, path: str) -> Mapping[str, Any]:
         """Return the cached registry value of a local resource."""
         return self._stored.value(path) if self._stored is not None else {}
@@ -124,6 +131,8 @@ class RegistryWriter:
             supervisor.handle_backlog_progress(now, progress=len(backlog.awaited) < before)
             if transaction is None:
                 return []
+            if term := supervisor.role.term:
+                transaction = msgspec.structs.replace(transaction, compare=(*transaction.compare, term.guard))
             write = PendingWrite(self._next_id(), transaction, now)
             self.writes[supervisor.name] = write
         if write.retry_at > now:

@@ -14,6 +14,7 @@ import msgspec
 
 from ..messages import Reported
 from ..model.set_values import update_set_values
+from .cluster_role import ClusterRole
 from .polling import Poller
 from .registry_cache import Backlog, Resource
 from .settling import RecentChanges, Values
@@ -29,6 +30,7 @@ class ResourceTable:
     def __init__(self, node: int, max_resources: int, poller: Poller, stored: StoredValue) -> None:
         self.backlog = Backlog(node)
         self.recent_changes = RecentChanges()
+        self.role = ClusterRole()
         self.undiscovered: Mapping[str, str] = {}
         """The error of each class that the last discovery failed for, wholly or in part."""
         self.incomplete_classes: set[str] = set()
@@ -52,25 +54,39 @@ class ResourceTable:
     def begin_discovery(self) -> None:
         """Discard the pages of an unfinished discovery."""
         self._pages, self._updated_during_discovery = [], set()
+        self.role.begin_discovery()
+
+    def end_term(self) -> None:
+        """Forget the cluster-scoped resources, and what was not stored of them. They are another node's from now on."""
+        self.role.end_term()
+        for path, polled in list(self._poller.resources.items()):
+            if polled.resource.cls in self.role.classes:
+                self._poller.release(path)
+        self.backlog.drop_classes(self.role.classes)
 
     def add_page(self, items: Collection[Any], findings: Collection[Any]) -> None:
         """Validate a page of the current discovery."""
-        self._pages.append(self._validate(items, findings))
+        findings = _without_classes(findings, "class_name", self.role.ignored)
+        self._pages.append(self._validate(_without_classes(items, "class", self.role.ignored), findings))
 
     def end_discovery(self, now: float, at: str, began_at: float) -> str:
         """Make the discovery the current state, and return its first warning, or ""."""
         pages, updated, classes = self._pages, self._updated_during_discovery or set(), self._poller.classes
         self._pages, self._updated_during_discovery = [], None
-        self._failed_parts = [part for page in pages for part in page.failed]
+        ignored = self.role.ignored
+        self._failed_parts = [part for page in pages for part in page.failed if part.cls not in ignored]
+        self.role.end_discovery([part.cls for part in self._failed_parts if not part.key])
         self.undiscovered = {
             cls: "; ".join(dict.fromkeys(part.reason for part in self._failed_parts if part.cls == cls))
             for cls in dict.fromkeys(part.cls for part in self._failed_parts)
         }
         updated |= self.recent_changes.compare(began_at, partial(self._find_values, pages))
         resources = {path: value for page in pages for path, value in page.resources.items() if path not in updated}
+        if ignored:  # The term may have ended after the first pages.
+            resources = {path: resource for path, resource in resources.items() if resource.cls not in ignored}
         values = {path: value for page in pages for path, value in page.values.items() if path not in updated}
         self.incomplete_classes = {cls for page in pages for cls in page.incomplete_classes}
-        complete_classes = classes.keys() - self.incomplete_classes
+        complete_classes = classes.keys() - self.incomplete_classes - ignored
         for path, polled in self._poller.resources.items():
             if path in resources or polled.resource.cls not in classes:
                 continue
@@ -127,7 +143,7 @@ class ResourceTable:
     def apply_reports(self, now: float, message: Reported) -> str:
         """Apply what the controller pushed, and return the first warning, or ""."""
         warnings = list(self._validate((), message.findings).warnings)
-        for report in message.reports:
+        for report in _without_classes(message.reports, "class", self.role.standby):
             validated = self._validate([report], ())
             warnings += validated.warnings
             for path, resource in validated.resources.items():
@@ -191,3 +207,10 @@ class ResourceTable:
     def _mark_updated(self, path: str) -> None:
         if self._updated_during_discovery is not None:
             self._updated_during_discovery.add(path)
+
+
+def _without_classes(items: Collection[Any], field: str, classes: Collection[str]) -> Collection[Any]:
+    """Leave out what a controller has reported about some classes. `field` names the class of an item."""
+    if not classes:
+        return items
+    return [item for item in items if not (isinstance(item, Mapping) and str(item.get(field)) in classes)]

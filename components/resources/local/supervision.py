@@ -18,7 +18,7 @@ from ....bus.machine import Address, Effect, ImpossibleTransition, Notify, Send
 from ....controllers.schema.catalog import Catalog
 from ....controllers.schema.queries import ControllerSummary
 from ....errors import CycleError, Gone, PluginError, Timeout
-from ..messages import AwaitReports, CallFailed, Describe, Described, Discover, Discovered, ReadResult, Reported
+from ..messages import AwaitReports, CallFailed, Describe, Described, Discover, Discovered, ReadResult, Reported, Term
 from ..settings import Settings
 from .polling import Poller
 from .registry_cache import Resource
@@ -85,6 +85,7 @@ class ControllerSupervisor:
         self.poller = poller
         self._table = ResourceTable(node, settings.max_resources, poller, stored)
         self.backlog = self._table.backlog
+        self.role = self._table.role
         self.recent_changes = self._table.recent_changes
         self.discover_deadline = settings.discover_deadline
         self.progress_at = float("-inf")
@@ -114,6 +115,7 @@ class ControllerSupervisor:
         self._call_started_at = float("-inf")
         self._pushes = False
         self._setup_hooks = 0
+        self._first_attempt_of_term = 0
         self._task_failure = ""  # Why background tasks are down. Discoveries and reads go on meanwhile.
         self._hang_reason = ""  # The last timeout that the controller itself reported, with the line where it hung.
         self._report_poll_id = ""
@@ -154,19 +156,54 @@ class ControllerSupervisor:
 
     def has_listed(self, cls: str) -> bool:
         """Whether the resources of a class are current, so that one that is missing is gone."""
+        if cls in self.role.unlisted:
+            return False
         if self.undiscovered:
             return cls in self.classes and cls not in self.undiscovered
         return self.state == "running"
 
     def listing_problem(self, cls: str) -> str:
         """Return why the last discovery of a class failed or may lack a resource, or ""."""
+        if cls in self.role.standby:
+            return f"controller {self.name}: this node is not the actor"
         if pause := self.poller.pauses.get(cls):
             return f"controller {self.name}: {pause.reason}"
         if reason := self._listing_failure or self._table.undiscovered.get(cls):
             return f"controller {self.name}: {reason}"
+        if cls in self.role.unlisted:
+            return f"controller {self.name}: {NOT_DISCOVERED}"
         if cls in self._table.incomplete_classes:
             return f"controller {self.name}: the last discovery of {cls} was partial"
         return ""
+
+    def is_taking_over(self, cls: str) -> bool:
+        """Whether this node has become the actor of a class, and its first discovery has neither ended nor failed."""
+        if cls not in self.role.unlisted or cls in self.role.standby:
+            return False
+        return self.finished_attempt < self._first_attempt_of_term
+
+    @property
+    def fails_as_actor(self) -> bool:
+        """Whether a class of the present term cannot be discovered, or none of the term's resources can be read."""
+        classes = self.role.classes - self.role.standby
+        if self._listing_failure not in ("", NOT_DISCOVERED) or not classes.isdisjoint(self._table.undiscovered):
+            return True
+        own = (each for each in self.poller.resources.values() if each.resource.cls in classes)
+        failures = [each.failures for each in own if each.poll_interval is not None]
+        return bool(failures) and all(failures)
+
+    def begin_term(self, now: float, term: Term) -> None:
+        """Begin to act for the cluster-scoped classes, with a discovery."""
+        if self._described:
+            self.role.begin_term(term)
+            self._first_attempt_of_term = self.attempt + 1
+            self._rediscover(now)
+
+    def end_term(self, now: float) -> None:
+        """Stop acting. A discovery follows, since the failures of the term no longer concern this node."""
+        if self.role.term is not None:
+            self._table.end_term()
+            self._rediscover(now)
 
     def failure_of(self, resource: Resource) -> str:
         """Return the failure of the controller if it concerns this resource, or ""."""
@@ -255,6 +292,8 @@ class ControllerSupervisor:
             self._fail(now, error.message)
             return False
         self.classes = self.poller.classes = classes
+        self.role.set_classes([name for name, each in classes.items() if each.description.cluster_scoped])
+        self._table.end_term()  # A class may have belonged to this node until now.
         self.discover_deadline = max(
             message.discover_deadline or self._settings.discover_deadline, self._settings.min_deadline
         )
@@ -289,6 +328,8 @@ class ControllerSupervisor:
         if count > limit:
             self._fail(now, f"found {count} resources, the limit is {limit}; nothing was stored")
             return
+        if message.cached:  # It is from before this node's term.
+            self.role.ignored = self.role.classes
         self._table.add_page(message.found, message.findings)
         if message.more:
             if self.call is not None:
@@ -489,6 +530,7 @@ class ControllerSupervisor:
         self._task_failure = ""
         self._report_poll_id, self._next_report_poll_at = "", None
         self.poller.stop()
+        self._table.end_term()
 
     def _apply_event(self, event: str) -> None:
         after = TRANSITIONS.get((self.state, event))

@@ -13,7 +13,7 @@ import msgspec
 from ....config.known_secrets import REDACTED
 from ....controllers.api import partial_discovery
 from ....controllers.api.base import MAX_DEADLINE_SECONDS, MAX_RESOURCE_BYTES, pause_seconds
-from ....controllers.schema.classes import ClassDescription, from_wire, resource_id, resource_path
+from ....controllers.schema.classes import ClassDescription, from_wire, resource_path
 from ....controllers.schema.conformance import Violation, check_key, check_reported, redact_attributes
 from ..model.set_values import carry_over, format_unapplied
 from ..settings import Settings
@@ -129,7 +129,7 @@ def validate_discovery(
             continue
         # Use the declared order, because that is how users read and type the key.
         key = {name: key[name] for name in description.key}
-        identity = resource_id(node, key)
+        identity = description.id_of(node, key)
         path = resource_path(description.name, identity)
         if path in resources:
             warnings.append(f"discovered {description.name} {key} twice; using the first"[:MAX_WARNING_LENGTH])

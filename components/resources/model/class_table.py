@@ -7,8 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
+from msgspec import UNSET
+
 from ....config.node_labels import NodeNames
 from ....controllers.schema.catalog import Versions
+from ....controllers.schema.classes import is_cluster_fingerprint
 from ...interfaces.resources import ClassSummary
 
 
@@ -19,6 +22,10 @@ class VersionTable:
         self.names = NodeNames()
         self._nodes: dict[int, Versions | None] = {}
         self._awaited: set[int] = set()
+        self.cluster_classes: dict[str, str] = {}
+        """The controller of each class that is cluster-scoped on some node."""
+        self.disputes: dict[str, str] = {}
+        """For each of those that another node has with another scope or controller, a sentence that says so."""
 
     @property
     def nodes(self) -> list[int]:
@@ -44,11 +51,42 @@ class VersionTable:
         """Replace the membership, keeping the versions of the remaining nodes. After `missed` events, await all."""
         self._awaited = {node for node in nodes if missed or node in self._awaited or node not in self._nodes}
         self._nodes = {node: self._nodes.get(node) for node in sorted(nodes)}
+        if self.cluster_classes:
+            self._update_scopes()
 
     def set_versions(self, node: int, versions: Versions) -> None:
         """Record a node's versions. Non-members are accepted because the join event may arrive later."""
         self._nodes[node] = versions
         self._awaited.discard(node)
+        if self.cluster_classes or any(is_cluster_fingerprint(each) for _, each, _ in versions.values()):
+            self._update_scopes()
+
+    def _update_scopes(self) -> None:
+        cluster_classes = {}
+        nodes_by_claim: dict[str, dict[str, list[int]]] = {}
+        for versions, nodes in self.group_by_versions():
+            for cls, (_, fingerprint, controller) in versions.items():
+                claim = "`scope: node`"
+                if is_cluster_fingerprint(fingerprint):
+                    cluster_classes[cls] = controller
+                    claim = f"`scope: cluster` in the controller {controller}"
+                nodes_by_claim.setdefault(cls, {}).setdefault(claim, []).extend(nodes)
+        self.cluster_classes = cluster_classes
+        self.disputes = {
+            cls: self._format_dispute(cls, claims) for cls, claims in nodes_by_claim.items() if len(claims) > 1
+        }
+
+    def _format_dispute(self, cls: str, claims: Mapping[str, list[int]]) -> str:
+        parts = [f"{claim} on {self.names.format(nodes)}" for claim, nodes in sorted(claims.items())]
+        return f"no node changes {cls} while it has {' and '.join(parts)}"
+
+    def controller_with_actor(self, cls: str) -> str:
+        """Return the controller of a class that all nodes agree to be cluster-scoped, and otherwise ""."""
+        return "" if cls in self.disputes else self.cluster_classes.get(cls, "")
+
+    def nodes_with(self, cls: str) -> list[int]:
+        """Return the nodes that have reported a class, sorted."""
+        return sorted(node for node, versions in self._nodes.items() if cls in (versions or ()))
 
     def has_class(self, cls: str) -> bool:
         """Return whether any node has reported a class."""
@@ -88,7 +126,7 @@ class VersionTable:
             for cls, (version, _, controller) in sorted((versions or {}).items()):
                 nodes.setdefault((cls, version, controller), []).append(node)
         return [
-            ClassSummary(cls, version, controller, version_nodes)
+            ClassSummary(cls, version, controller, version_nodes, cluster_scoped=cls in self.cluster_classes or UNSET)
             for (cls, version, controller), version_nodes in sorted(nodes.items())
         ]
 
@@ -126,4 +164,6 @@ class VersionTable:
             f"version {version} ({digest[:8]}) on {self.names.format(nodes)}"
             for (version, digest), nodes in sorted(variants.items())
         ]
+        if cls in self.disputes:
+            parts.append(self.disputes[cls])
         return f"class {cls} differs between nodes: {'; '.join(parts)}"

@@ -12,6 +12,3 @@ CLUSTER_CLASSES = (CLUSTER_NODE, CLUSTER_REGISTRY, FAILOVER_SERVICE, FINDING)
 """The classes that any node lists for the whole cluster. One node evaluates their conditions."""
 
 HEALTH_CLASSES = (*CLUSTER_CLASSES, NODE_HEALTH)
-
-CLUSTER_SCOPE = 0
-"""Takes the place of a node number in the ids of these resources, and in the keys of cluster-wide alerts."""

@@ -100,6 +100,7 @@ class ChangeRouter:
         """Apply a change on `node` (None for this node) on behalf of the caller. `expected` is its kind of outcome."""
         outcome: object
         change = msgspec.structs.replace(change, role=request.role)
+        node = await self._find_actor(request, change) or node
         if (peer := self._choose_peer(node, change)) is None:
             outcome = await self.execute(change, request.source, request.uid, request.cause)
         else:
@@ -110,6 +111,7 @@ class ChangeRouter:
     async def route_detached(self, request: Request, node: int, change: ChangeRequest) -> ActionRun:
         """Submit an action on `node` on behalf of the caller."""
         change = msgspec.structs.replace(change, role=request.role)
+        node = await self._find_actor(request, change) or node
         if self._choose_peer(node, change) is None:
             return await self.detach(change, request.source, request.uid, request.cause)
         try:
@@ -158,6 +160,12 @@ class ChangeRouter:
             self._runner.feed(Withdrawn(summary.run, "it was cancelled"))
         details = {"class": summary.cls, "id": summary.id, "action": summary.action, "run": summary.run}
         await audit(self._bus, caller, uid, "resource_cancel", "done", details)
+
+    async def _find_actor(self, request: Request, change: ChangeRequest) -> int | None:
+        """Return the node that must make a change if its class is cluster-scoped. It gets half of the caller's time."""
+        if controller := self._cluster.variants.table.controller_with_actor(change.cls):
+            return await self._cluster.actors.require(controller, (request.budget or DEFAULT_TIMEOUT_SECONDS) / 2)
+        return None
 
     def _choose_peer(self, node: int | None, change: ChangeRequest) -> int | None:
         """Note where a run goes, and return that node unless it is this one."""

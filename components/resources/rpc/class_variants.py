@@ -55,7 +55,7 @@ class ClassVariants:
         self._cache: dict[str, dict[str, ClassDescription]] = {}
 
     def nodes(self, cls: str) -> list[int]:
-        return sorted(node for nodes in self.table.variants().get(cls, {}).values() for node in nodes)
+        return self.table.nodes_with(cls)
 
     async def wait_for_reports(self) -> None:
         """Give the nodes that have not reported their classes a moment to do so."""

@@ -14,7 +14,7 @@ from contextlib import suppress
 from ....bus.rpc.client import Client
 from ....bus.rpc.deadlines import clamp_wait
 from ....config.expressions.predicate import Predicate
-from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, is_cluster_id
 from ....controllers.schema.queries import LocalSelection, Row, RowListing
 from ....controllers.schema.selection import compile_selection
 from ....errors import BadExpression, CoveyError, NoQuorum, NoVerb, ResourceNotFound, Unreachable, WrongCluster
@@ -22,6 +22,7 @@ from ...interfaces.dcm import call_dcm
 from ...interfaces.registry import Comparison, Consistency, Operation, RegistryEntry, WatchEvent, call_registry
 from ...interfaces.resources import ClassListing, StoredEvent, StoredEvents
 from ...registry.client import NODES_PREFIX, read_prefix
+from ..actors.directory import ActorDirectory
 from ..effects import EffectRunner
 from ..local.pending_requests import MAX_REASONS
 from ..local.registry_cache import MAX_TRANSACTION_KEYS
@@ -52,6 +53,7 @@ class ClusterQueries:
     def __init__(self, bus: Client, node: int, runner: EffectRunner, table: VersionTable, settings: Settings) -> None:
         self.variants = ClassVariants(bus, node, runner, table, settings)
         self.names = table.names
+        self.actors = ActorDirectory(bus, table)
         self.orphans = Orphans(bus, table.names, settings)
         self._bus = bus
         self._node = node
@@ -86,6 +88,8 @@ class ClusterQueries:
             listed = await self.ls(cls, of_node, fresh, gone=False)
             return RowListing([row for row in listed.items if _matches(predicate, row)], listed.warnings)
         default = next(entry for entry in compiled.values() if isinstance(entry, Predicate))
+        if self.variants.table.controller_with_actor(cls):
+            return await self._select_for_cluster(cls, default, of_node, fresh, select)
         defined, warnings = await self.nodes()
         without_class = set(self.variants.table.reported_nodes) - set(self.variants.nodes(cls))
         queried = [node for node in defined if node not in without_class and of_node in (None, node)]
@@ -118,6 +122,28 @@ class ClusterQueries:
             _mark_unavailable(row for row in stored if row.node in stored_only)
             rows += self._select_rows(stored, predicates, warnings)
         return RowListing(sort_rows(rows), warnings + await self._annotate_rows(cls, rows))
+
+    async def _select_for_cluster(
+        self, cls: str, predicate: Predicate, of_node: int | None, fresh: bool, select: str
+    ) -> RowListing:
+        """Select from a cluster-scoped class. Its stored rows stand in while their actor cannot.
+
+        A watcher follows each node separately, and takes a row that leaves a node for gone. So these rows count as
+        those of the node that is asked, whichever node acts. `watch_local` does the same with their changes.
+        """
+        if of_node not in (None, self._node):
+            return RowListing([], [f"{cls} belongs to the cluster, so select from it without naming a node"])
+        with suppress(CoveyError):
+            node = await self.actors.require(self.variants.table.controller_with_actor(cls))
+            response = await self._select_on_node(node, cls, select, fresh)
+            if isinstance(response, LocalSelection) and not response.undiscovered:
+                warnings = [f"node {self.names[node]}: {reason}" for reason in response.reasons]
+                return RowListing(response.items, warnings + await self._annotate_rows(cls, response.items))
+        items, warnings = await self._read_class(cls)
+        stored = stored_rows(items)
+        if _mark_unavailable(stored):
+            warnings.append(f"persistent attributes only: no actor of {cls} has responded")
+        return RowListing([row for row in stored if _matches(predicate, row)], warnings)
 
     async def show(self, cls: str, key: str, of_node: int | None, fresh: bool) -> Row:
         """Return the one row that `key` names, with `warnings`."""
@@ -178,6 +204,7 @@ class ClusterQueries:
         Resources are read before nodes, so a newly defined node is safe. Revision checks guard against other writers.
         """
         listed = [*await read_prefix(self._bus, PREFIX), *await read_prefix(self._bus, APPLIED_PREFIX)]
+        listed = [item for item in listed if not item.key.startswith(f"{APPLIED_PREFIX}-")]  # Those are of actors.
         stale = _items_of_undefined_nodes(listed, await read_prefix(self._bus, NODES_PREFIX))
         for start in range(0, len(stale), MAX_TRANSACTION_KEYS):
             batch = stale[start : start + MAX_TRANSACTION_KEYS]
@@ -217,6 +244,9 @@ class ClusterQueries:
         defined = await read_prefix(self._bus, NODES_PREFIX, consistency)
         numbers = self.names.learn(node.value for node in defined)
         nodes = [node for node in numbers if of_node in (None, node)]
+        if self.variants.table.controller_with_actor(cls):  # The resource is the same for every node.
+            nodes = [CLUSTER_SCOPE]
+            of_node = None
         items = _items_of_defined_nodes(
             await read_candidates(self._bus, self.variants, cls, key, nodes, consistency), defined
         )
@@ -288,6 +318,8 @@ class ClusterQueries:
         """Mark the rows that are orphaned or whose class differs between nodes, and return warnings."""
         without_class = set(self.variants.table.reported_nodes) - set(self.variants.nodes(cls))
         suspects = without_class & {row.node for row in rows}
+        if any(is_cluster_id(row.id) for row in rows):  # Any node that has the class can take these over.
+            suspects = set() if self.variants.nodes(cls) else without_class
         return [*await self.orphans.annotate_rows(cls, rows, suspects), *await self.variants.annotate_rows(cls, rows)]
 
     def _select_rows(
@@ -332,9 +364,10 @@ def _items_of_defined_nodes(items: Iterable[RegistryEntry], nodes: Iterable[Regi
 
 
 def _items_of_undefined_nodes(items: Iterable[RegistryEntry], nodes: Iterable[RegistryEntry]) -> list[RegistryEntry]:
-    """Return the stored resources whose node is not among the defined ones."""
+    """Return the stored resources whose node is not among the defined ones. Those of the cluster outlast any node."""
     defined = {node.key.removeprefix(NODES_PREFIX) for node in nodes}
-    return [item for item in items if isinstance(item.value, dict) and str(item.value.get("node")) not in defined]
+    of_nodes = (item for item in items if isinstance(item.value, dict) and not is_cluster_id(item.value.get("id", "")))
+    return [item for item in of_nodes if str(item.value.get("node")) not in defined]
 
 
 def _distinct_reasons(response: Iterable[DynamicValues]) -> list[str]:

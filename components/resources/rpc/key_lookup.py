@@ -12,7 +12,7 @@ from itertools import product
 from typing import Any
 
 from ....bus.rpc.client import Client
-from ....controllers.schema.classes import NUMERIC, ClassDescription, resource_id, resource_path
+from ....controllers.schema.classes import CLUSTER_SCOPE, NUMERIC, ClassDescription, resource_id, resource_path
 from ....controllers.schema.key_notation import ID_PATTERN, names_resource
 from ...interfaces.registry import Consistency, RegistryEntry, call_registry
 from ...registry.client import PAGE_SIZE, READ_TIMEOUT_SECONDS, read_prefix
@@ -38,6 +38,8 @@ async def read_candidates(
     if not first_page.more:
         return first_page.items
     described = {node: variant.description for variant in await variants.fetch_variants(cls) for node in variant.nodes}
+    if nodes == [CLUSTER_SCOPE] and described:
+        described[CLUSTER_SCOPE] = next(iter(described.values()))
     prefixes = [candidate for node in nodes for candidate in _prefixes_to_read(cls, text, node, described.get(node))]
     listings = await asyncio.gather(*(read_prefix(bus, candidate, consistency) for candidate in prefixes))
     items = [item for listing in listings for item in listing]

@@ -16,6 +16,7 @@ from msgspec import UNSET
 from ....bus.rpc.client import Client
 from ....config.node_labels import NodeNames
 from ....controllers.api.base import GROUP
+from ....controllers.schema.classes import CLUSTER_SCOPE, is_cluster_id
 from ....controllers.schema.queries import Row
 from ....errors import CoveyError, NotFound, Refused
 from ...interfaces.dcm import call_dcm
@@ -93,7 +94,17 @@ class Orphans:
                 plugin = item.value.get("controller", "") if item else ""
                 if item and not any(_may_provide(row, plugin) for row in plugins[node]):
                     orphans.append(Orphan(cls, node, plugin, any(row.name == plugin for row in plugins[node])))
+            if plugins and len(nodes) == len(plugins):
+                orphans += await self._find_for_cluster(cls, [row for rows in plugins.values() for row in rows])
         return orphans
+
+    async def _find_for_cluster(self, cls: str, rows: Plugins) -> list[Orphan]:
+        """Return the orphans of a cluster-scoped class that no node reports. `rows` are all nodes' controllers."""
+        item = await representative_item(self._bus, cls, CLUSTER_SCOPE)
+        plugin = item.value.get("controller", "") if item else ""
+        if item is None or any(_may_provide(row, plugin) for row in rows):
+            return []
+        return [Orphan(cls, CLUSTER_SCOPE, plugin, any(row.name == plugin for row in rows))]
 
     async def stored_classes(self) -> list[str]:
         """Return the classes that have stored resources, reading one key of each."""
@@ -111,10 +122,10 @@ class Orphans:
         """Set `orphaned` in the rows of those `nodes` where the class is orphaned, and return warnings."""
         orphans = {orphan.node: orphan for orphan in await self.find([cls], await self.plugins(nodes))}
         for row in rows:
-            if row.node in orphans:
+            if (CLUSTER_SCOPE if is_cluster_id(row.id) else row.node) in orphans:
                 row.orphaned = True
         return [
-            f"node {self._names[node]}: orphaned resources: {orphan.reason}; {orphan.hint}"
+            f"{self._names.format([node])}: orphaned resources: {orphan.reason}; {orphan.hint}"
             for node, orphan in orphans.items()
         ]
 
@@ -150,7 +161,7 @@ class Orphans:
     async def purge(self, purgeable: Purgeable) -> None:
         """Delete the resources from the registry and from their nodes' copies."""
         await delete_all(self._bus, purgeable.resources)
-        await asyncio.gather(*map(self._refresh, {node for _, node in purgeable.locations}))
+        await asyncio.gather(*map(self._refresh, {item.value["node"] for item in purgeable.resources}))
 
     async def _refresh(self, node: int) -> None:
         """Make a node drop its copy of the deleted keys. One that is offline reads them again when it joins."""

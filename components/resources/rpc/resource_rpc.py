@@ -5,6 +5,7 @@ The node filter is named `of_node` because the bus reserves `node` for routing.
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, Protocol
 
 import msgspec
@@ -28,12 +29,15 @@ from ....errors import Failed, ResourceStays, UsageError
 from ...interfaces.resources import (
     ANY_CHANGE,
     ActionOutcome,
+    ActorStatus,
+    CandidateStatus,
     ClassListing,
     ClassSummary,
     DiscoveryOutcome,
     LocalChanges,
     StoredEvents,
 )
+from ..actors.candidacy import Candidacies
 from ..effects import EffectRunner
 from ..messages import (
     SERVICE,
@@ -49,6 +53,7 @@ from ..messages import (
     WatchLocal,
 )
 from ..model.rows import DynamicValues
+from ..peers import call_peer
 from .action_rpc import ActionHandlers
 from .cluster_queries import MAX_POLL_SECONDS
 
@@ -75,6 +80,7 @@ class ResourceHandlers(ActionHandlers):
     _runner: EffectRunner
     _health_classes: HealthClassQueries
     _large_results: LargeResults
+    _candidacies: Candidacies
 
     @verb()
     async def classes(self) -> ClassListing:
@@ -171,11 +177,27 @@ class ResourceHandlers(ActionHandlers):
 
     @verb(Role.OPERATOR)
     async def refresh(self, request: Request, *, wait: Seconds = 0.0) -> list[DiscoveryOutcome]:
-        """Rerun discovery on this node and return a list of `{name, state: done|failed|late, reason}`."""
+        """Rerun discovery on this node and on the actors, and return `{name, state: done|failed|late, reason}`."""
         max_wait = await self._runner.request(LocalDeadline()) + 1.0
-        return await self._discover(
-            DiscoverAll(min(wait or max_wait, max_wait), rediscover=True, extend_on_progress=not wait), request
-        )
+        query = DiscoverAll(min(wait or max_wait, max_wait), rediscover=True, extend_on_progress=not wait)
+        outcomes = await self._discover(query, request)
+        if request.role >= Role.COMPONENT or not self._cluster.variants.table.cluster_classes:
+            return outcomes
+        return await self._add_outcomes_of_actors(outcomes, query.wait)
+
+    async def _add_outcomes_of_actors(self, own: list[DiscoveryOutcome], wait: float) -> list[DiscoveryOutcome]:
+        """Have the other nodes' actors discover too, because a user means the cluster's resources as well."""
+        outcomes = {outcome.name: outcome for outcome in own}
+        for actor in await self._cluster.actors.describe_all():
+            name = actor.controller
+            if name in outcomes and outcomes[name].state != "done":
+                continue
+            if actor.node is None:
+                outcomes[name] = DiscoveryOutcome(name, "failed", f"no node acts for it: {actor.reason}")
+            elif actor.node != self._bus.node.number:
+                peer = call_peer(self._bus, node=actor.node, timeout=wait + self._settings.peer_deadline)
+                outcomes |= {each.name: each for each in await peer.refresh(wait=wait) if each.name == name}
+        return [outcomes[name] for name in sorted(outcomes)]
 
     @verb(Role.COMPONENT)
     async def discover(self, request: Request, *, wait: Seconds | None = None) -> list[DiscoveryOutcome]:
@@ -282,18 +304,48 @@ class ResourceHandlers(ActionHandlers):
 
     @verb(long_poll=True)
     async def watch_local(
-        self, *, cls: str, select: str = "", token: str = "", since: int = 0, wait: Seconds = 10.0
+        self, request: Request, *, cls: str, select: str = "", token: str = "", since: int = 0, wait: Seconds = 10.0
     ) -> LocalChanges:
         """Wait for local changes to a class, including dynamic attributes. Returns `{token, to, missed, events}`.
 
         Resume with that `token` and `since=to`. An event is `{type: appeared|changed|gone, class, id, key, node,
         attributes, changed: names}`. `select` applies to the attributes after the change.
+
+        The changes of a cluster-scoped class come from the caller's own node, whichever node acts.
         """
         query = WatchLocal(cls, select, token, since, clamp_wait(wait, MAX_POLL_SECONDS))
         if await self._health_classes.includes(cls):
             return await self._health_classes.watch(query)
+        if controller := self._cluster.variants.table.controller_with_actor(cls):
+            return await self._watch_actor(request, controller, query)
         result: LocalChanges = await self._runner.long_poll(query)
         return result
+
+    async def _watch_actor(self, request: Request, controller: str, query: WatchLocal) -> LocalChanges:
+        """Relay the actor's changes. After a takeover the token is another node's, so the caller learns of a gap."""
+        if request.node not in (0, self._bus.node.number):
+            await asyncio.sleep(query.wait)
+            return LocalChanges(controller, 0, 0, [])
+        node = await self._cluster.actors.require(controller)
+        actor = call_peer(self._bus, node=node, timeout=query.wait + self._settings.peer_deadline)
+        return await actor.watch_as_actor(**msgspec.structs.asdict(query))
+
+    @verb(Role.COMPONENT, long_poll=True)
+    async def watch_as_actor(self, *, cls: str, select: str, token: str, since: int, wait: Seconds) -> LocalChanges:
+        """Like `watch_local`, for the changes that this node sees as the actor of a class."""
+        result: LocalChanges = await self._runner.long_poll(WatchLocal(cls, select, token, since, wait))
+        return result
+
+    @verb()
+    async def actors(self) -> list[ActorStatus]:
+        """Return `{controller, classes, node, node_name, token, reason, warnings}` for each controller that has
+        cluster-scoped classes. If no node acts for it, `node` is null and `reason` says why."""
+        return await self._cluster.actors.describe_all()
+
+    @verb(Role.COMPONENT)
+    async def candidate_local(self, *, controller: str) -> CandidateStatus:
+        """Return whether this node acts for a controller."""
+        return self._candidacies.status(controller)
 
     @verb(Role.COMPONENT)
     async def change_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> object:

@@ -196,6 +196,8 @@ class Exec(Controller):
             yield Undiscovered("", "; ".join(self._file_errors))
         for name, file in self._files.items():
             section, keys = file.sections[name], self._classes[name].key
+            if self._classes[name].cluster_scoped and not self.node.is_actor:
+                continue
             try:
                 resources = self._get_resources(name) if section.get else self._list_resources(name)
             except (Failed, Retry) as error:
@@ -413,6 +415,12 @@ class Exec(Controller):
     def _normalize_key(self, resource: Resource) -> Resource:
         return replace(resource, key=_normalize_values(resource.key, self._classes[resource.class_name].attribute))
 
+    def _require_fencing_token(self) -> int:
+        """A call may run several commands, and none may begin after this node has lost the lock. Raises Failed."""
+        if token := self.node.fencing_token:
+            return token
+        raise Failed("this node is no longer the actor")
+
     def _run_command(
         self,
         name: str,
@@ -428,6 +436,8 @@ class Exec(Controller):
 
         words = [substitute(word, resource.key if resource is not None else {}, arguments) for word in command]
         env = {**subprocesses.environment(self.node, resource), **variables}
+        if self._classes[name].cluster_scoped:
+            env["COVEY_FENCING_TOKEN"] = str(self._require_fencing_token())
         directory = self._files[name].directory
         result = subprocesses.run_command(
             words, env=env, timeout=timeout, directory=directory, max_output=self.options.max_output

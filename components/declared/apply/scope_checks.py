@@ -1,0 +1,44 @@
+"""Checks what a declaration may say if its class, or one that it refers to, is cluster-scoped. Pure: no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+
+from ....config.suggestions import format_some
+from ..model.actors import Actors
+from ..model.declaration import Declaration
+from .validation import Mistake
+
+
+def find_scope_mistakes(
+    declarations: Mapping[str, Declaration], changed: Collection[str], actors: Actors
+) -> Iterator[Mistake]:
+    """Check the changed declarations. An actor takes its turn alone, so it can neither wait for nor use others."""
+    for name in changed:
+        declaration = declarations[name]
+        own_actor = actors.get(declaration.cls)
+        for index, trigger in enumerate(declaration.on_change):
+            if actors.get(trigger.cls) != own_actor:
+                message = f"{name} and this action of {trigger.cls} are not carried out by the same node"
+                hint = "with `scope: cluster`, both need classes of that scope and of one controller"
+                yield Mistake((name, "on_change", index), message, hint)
+        if own_actor is None:
+            continue
+        for key in _list_node_keys(declaration):
+            message = f"{declaration.cls} has `scope: cluster`, so its resources are on no particular node"
+            yield Mistake((name, key), message, f"remove `{key}`")
+        for index, other in enumerate(declaration.after):
+            if other in declarations and actors.get(declarations[other].cls) != own_actor:
+                message = f"{name} has `scope: cluster`, so it can come only after others of that scope and controller"
+                yield Mistake((name, "after", index), message, f"apply {other} first, and remove it from `after`")
+
+
+def describe_ignored_nodes(declarations: Mapping[str, Declaration], actors: Actors) -> list[str]:
+    """Return a warning if some declarations name nodes although their classes are cluster-scoped."""
+    names = sorted(name for name, each in declarations.items() if each.cls in actors and _list_node_keys(each))
+    message = "`nodes` and `per_node` are ignored for a class with `scope: cluster`; remove them from"
+    return [f"{message} {format_some(names)}"] if names else []
+
+
+def _list_node_keys(declaration: Declaration) -> list[str]:
+    return [key for key in ("nodes", "per_node") if getattr(declaration, key)]

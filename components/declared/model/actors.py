@@ -1,0 +1,63 @@
+"""Gives the declarations of cluster-scoped classes to their actors. Pure: no I/O.
+
+To a rollout, the actor of a controller is one more node, whichever real node plays it. It has a name, a number and a
+journal of its own, so a takeover is to it what a restart is to a real node: its turn goes on from the journal.
+
+Declarations are stored as they were written. Whoever reads them replaces their `nodes` by the name of that actor. No
+real node is then concerned, and so no change of the nodes can release or remove such a resource.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from .declaration import ACTOR_NAME_PREFIX, Declaration
+
+ACTORS_PREFIX = "/declared-actors/"
+"""Under each cluster-scoped class, the name of its controller. Nodes that lack the class must know its scope too."""
+
+JOURNALS_PREFIX = "/declared-journals/"
+"""Under each controller, the journal of its actor."""
+
+Actors = Mapping[str, str]
+"""The controller of each cluster-scoped class."""
+
+
+def actor_name(controller: str) -> str:
+    """Return the name under which a controller's actor takes turns. It is also the id of its definition."""
+    return ACTOR_NAME_PREFIX + controller
+
+
+def controller_of(node_name: str) -> str:
+    """Return the controller of an actor's name, or "" for the name of a real node."""
+    return node_name.removeprefix(ACTOR_NAME_PREFIX) if node_name.startswith(ACTOR_NAME_PREFIX) else ""
+
+
+def actor_number(controller: str) -> int:
+    """Return the number of a controller's actor. It is negative, unlike that of any real node."""
+    return -1 - zlib.crc32(controller.encode())
+
+
+def actor_definitions(actors: Actors) -> list[dict[str, Any]]:
+    """Return what stands in for the definitions of these actors as nodes."""
+    return [
+        {"number": actor_number(controller), "name": actor_name(controller), "definition_id": actor_name(controller)}
+        for controller in sorted(set(actors.values()))
+    ]
+
+
+def read_actors(entries: Mapping[str, Any]) -> dict[str, str]:
+    """Return the actors among some registry values, which are by key."""
+    return {key.removeprefix(ACTORS_PREFIX): value for key, value in entries.items() if key.startswith(ACTORS_PREFIX)}
+
+
+def assign_to_actors(declarations: Mapping[str, Declaration], actors: Actors) -> dict[str, Declaration]:
+    """Return the declarations with those of cluster-scoped classes concerning only their actors."""
+    return {
+        name: replace(each, nodes=(actor_name(actors[each.cls]),), per_node={}) if each.cls in actors else each
+        for name, each in declarations.items()
+    }

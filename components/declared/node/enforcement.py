@@ -1,0 +1,148 @@
+"""All that this node enforces: its own declarations, and those of each controller for which it is the actor."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from ....bus.rpc.component_context import ComponentContext
+from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.queries import AssignedResources, Row
+from ....errors import Retry
+from ...interfaces.resources import ActionOutcome, DeclaredDifference, DeclaredStatus, DeclaredValues
+from ...resources.actors.directory import ActorDirectory
+from ...resources.effects import EffectRunner
+from ...resources.machine import ResourcesMachine
+from ...resources.messages import ChangeRequest, ClassesDeclared, Term
+from ...resources.rpc.class_variants import ClassVariants
+from ..model.actors import actor_name, actor_number
+from ..model.declaration import source_name
+from ..model.removals import Removal
+from ..store.actors import fetch_actors, store_actors
+from ..store.content_store import ContentStore
+from ..store.removals import drop_removals
+from .journal import FileJournal, RegistryJournal
+from .manager import DeclaredResources, Identity
+
+log = logging.getLogger(__name__)
+
+NO_ACTOR_HINT = "see `covey plugin why {}`; if the class has `scope: node` again, apply the cluster file"
+
+
+class Enforcement:
+    """Passes each request and event to the `DeclaredResources` that it concerns."""
+
+    def __init__(
+        self,
+        context: ComponentContext,
+        machine: ResourcesMachine,
+        runner: EffectRunner,
+        variants: ClassVariants,
+        contents: ContentStore,
+    ) -> None:
+        local = context.local
+        self._context = context
+        self._machine = machine
+        self._runner = runner
+        self._directory = ActorDirectory(context.bus, machine.versions)
+        self._new = partial(DeclaredResources, context, machine, runner, variants, contents, self._announce_classes)
+        self.own = self._new(Identity(local.node, local.definition_id), FileJournal(Path(local.folder)))
+        self._as_actor: dict[str, DeclaredResources] = {}
+        runner.on("class_observed", self._on_class_observed)
+
+    @property
+    def _all(self) -> list[DeclaredResources]:
+        return [self.own, *self._as_actor.values()]
+
+    def _announce_classes(self) -> None:
+        self._runner.feed(ClassesDeclared(frozenset(cls for each in self._all for cls in each.classes_in_use())))
+
+    def _on_class_observed(self, cls: str) -> None:
+        for each in self._all:
+            each.on_class_observed(cls)
+
+    # --- terms ---
+
+    async def prepare_term(self, term: Term) -> None:
+        """Take the declarations of a term's classes from the real nodes, if they have them. Raises CoveyError."""
+        bus = self._context.bus
+
+        def is_of_real_node(removal: Removal, node: int) -> bool:
+            """Such a removal meant one node's resource, which is now the one that the whole cluster uses."""
+            return removal.cls in term.classes and node > 0
+
+        await drop_removals(bus, is_of_real_node)
+        before = await fetch_actors(bus)
+        await store_actors(bus, before, before | dict.fromkeys(term.classes, term.controller))
+
+    async def serve_term(self, term: Term) -> None:
+        """Enforce the declarations of a controller's actor, until cancelled."""
+        name = term.controller
+        identity = Identity(actor_number(name), actor_name(name), name)
+        declared = self._as_actor[name] = self._new(identity, RegistryJournal(self._context.bus, term))
+        try:
+            await declared.run()
+        finally:
+            del self._as_actor[name]
+
+    # --- requests ---
+
+    def as_actor(self, controller: str) -> DeclaredResources:
+        """Return what this node enforces for a controller, or its own for "". Raises Retry unless it acts for it."""
+        if not controller:
+            return self.own
+        if controller not in self._as_actor:
+            raise Retry(f"this node is not the actor of the controller {controller}")
+        return self._as_actor[controller]
+
+    def _for_class(self, cls: str) -> DeclaredResources:
+        return self._as_actor.get(self._machine.versions.controller_with_actor(cls), self.own)
+
+    async def status(self, fresh: bool, wait: float) -> DeclaredStatus:
+        """Compare the resources with their declarations. Raises CoveyError if these are not known to be current."""
+        parts = await asyncio.gather(*(each.status(fresh, wait) for each in self._all))
+        items = [item for part in parts for item in part.items] + await self._list_without_actor()
+        corrected = [correction for part in parts for correction in part.corrected]
+        return DeclaredStatus(sum(part.count for part in parts), items, corrected)
+
+    async def _list_without_actor(self) -> list[DeclaredDifference]:
+        """Return what nobody compares. The online node with the lowest number reports that for the cluster."""
+        number = self._context.local.node
+        if number != min(self._machine.versions.nodes, default=number):
+            return []
+        items: list[DeclaredDifference] = []
+        for controller in sorted(set(self.own.mirror.actors.values())):
+            if self._wanted_by(controller) and (actor := await self._directory.describe(controller)).node is None:
+                items += self._describe_unchecked(controller, actor.reason)
+        return items
+
+    def _wanted_by(self, controller: str) -> dict[str, str]:
+        """Return the class of each declaration and pending removal of an actor."""
+        wanted = self.own.mirror.rollout.wanted
+        return {name: each.cls for name, each in wanted.items() if actor_name(controller) in each.nodes}
+
+    def _describe_unchecked(self, controller: str, reason: str) -> Iterator[DeclaredDifference]:
+        hint = NO_ACTOR_HINT.format(controller)
+        for name, cls in self._wanted_by(controller).items():
+            message = f"the declared {cls} cannot be checked: no node acts for it, because {reason}"
+            yield DeclaredDifference(source_name(name), cls, "", "unknown", [], message, hint)
+
+    async def describe(self, cls: str, resource_id: str) -> DeclaredValues | None:
+        """Return the declaration that this node enforces for a resource, if there is one."""
+        return await self._for_class(cls).describe(cls, resource_id)
+
+    async def list_for_controller(self, description: ClassDescription, known: str) -> AssignedResources:
+        """Return what a controller is told is declared. Raises CoveyError."""
+        return await self._for_class(description.name).view.listing(description, known)
+
+    def start_over(self) -> None:
+        """Compare all declarations with a new discovery, and retry failed changes now."""
+        for each in self._all:
+            each.start_over()
+
+    def note_manual_change(self, change: ChangeRequest, outcome: Row | ActionOutcome) -> list[str]:
+        """Take account of an operator's completed change, and return the warnings about it."""
+        return self._for_class(change.cls).note_manual_change(change, outcome)

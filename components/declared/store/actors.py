@@ -1,0 +1,63 @@
+"""Keeps the registry's record of which classes are cluster-scoped in step with the controllers."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from ....bus.rpc.client import Client
+from ....controllers.schema.classes import from_wire
+from ...interfaces.registry import Operation, call_registry
+from ...resources.model.class_table import VersionTable
+from ...sections.plan import Plan, PlannedClass
+from ...sections.service import read_stored
+from ..model.actors import ACTORS_PREFIX, JOURNALS_PREFIX, Actors
+
+
+async def fetch_actors(bus: Client) -> dict[str, str]:
+    """Return the stored controller of each cluster-scoped class."""
+    return dict((await read_stored(bus, ACTORS_PREFIX)).values)
+
+
+def with_present_scopes(
+    stored: Actors, table: VersionTable, planned: Mapping[str, PlannedClass] = {}
+) -> dict[str, str]:
+    """Update the actors from the classes on which the online nodes agree, and from those that a file has `planned`."""
+    actors = dict(stored)
+    for cls in (stored.keys() | table.cluster_classes.keys()) - table.disputes.keys():
+        if cls in table.cluster_classes:
+            actors[cls] = table.cluster_classes[cls]
+        elif table.has_class(cls):
+            del actors[cls]
+    for cls, each in planned.items():
+        description = from_wire(each.description)
+        if description.cluster_scoped:
+            actors[cls] = description.controller
+        else:
+            actors.pop(cls, None)
+    return actors
+
+
+def plan_actors(plan: Plan, before: Actors, after: Actors) -> None:
+    """Add a change of the actors to the transaction of an apply."""
+    puts, deletions = _list_writes(before, after)
+    plan.put |= puts
+    plan.delete += deletions
+
+
+def _list_writes(before: Actors, after: Actors) -> tuple[dict[str, str], list[str]]:
+    """Return the values to put and the keys to delete. An actor without classes loses its journal."""
+    puts = {ACTORS_PREFIX + cls: controller for cls, controller in after.items() if before.get(cls) != controller}
+    deletions = [ACTORS_PREFIX + cls for cls in sorted(before.keys() - after.keys())]
+    deletions += [JOURNALS_PREFIX + controller for controller in sorted(set(before.values()) - set(after.values()))]
+    return puts, deletions
+
+
+async def store_actors(bus: Client, before: Actors, after: Actors) -> None:
+    """Store a change of the actors, if there is one. Raises CoveyError."""
+    puts, deletions = _list_writes(before, after)
+    operations: Collection[Operation] = (
+        *(Operation("put", key, value) for key, value in puts.items()),
+        *(Operation("delete", key) for key in deletions),
+    )
+    if operations:
+        await call_registry(bus).txn(then=tuple(operations))
