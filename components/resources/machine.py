@@ -17,6 +17,7 @@ import msgspec
 
 from ...bus.machine import Abandoned, Address, Asked, Effect, Notify, Received, Reply, Send
 from ...controllers.schema.catalog import FILE_CLASS, Catalog, Versions
+from ...controllers.schema.classes import resource_path
 from ...controllers.schema.selection import compile_selection
 from ...errors import CoveyError
 from ..interfaces.resources import ClassListing
@@ -40,6 +41,7 @@ from .messages import (
     ControllerRemoved,
     ControllersListed,
     ControllerStarted,
+    DefinitionExpected,
     DescribeClass,
     Described,
     DiscoverAll,
@@ -161,8 +163,8 @@ class ResourcesMachine:
                 effects += self._handle_message(now, source, message)
             case Withdrawn(run, reason):
                 effects += self.changes.withdraw(run, reason)
-            case TermBegun() | TermEnded():
-                self._handle_term(now, input)
+            case TermBegun() | TermEnded() | DefinitionExpected():
+                self._handle_takeover(now, input)
             case Abandoned(request):
                 self.watch_buffer.remove_watcher(request)
             case Asked():
@@ -267,13 +269,15 @@ class ResourcesMachine:
                     follower.handle(now, event)
         return []
 
-    def _handle_term(self, now: float, event: TermBegun | TermEnded) -> None:
+    def _handle_takeover(self, now: float, event: TermBegun | TermEnded | DefinitionExpected) -> None:
         match event:
             case TermBegun(term, items) if term.controller in self.controllers:
                 self.writer.adopt(now, items)
                 self.controllers[term.controller].begin_term(now, term)
             case TermEnded(name) if name in self.controllers:
                 self.controllers[name].end_term(now)
+            case DefinitionExpected(cls, identity) if supervisor := self.pending_requests.owner(cls):
+                supervisor.expect(now, cls, resource_path(cls, identity), {})
 
     def _handle_controller_event(
         self, now: float, event: ControllerStarted | ControllerAppeared | ControllerGone | ControllerRemoved

@@ -257,7 +257,7 @@ def test_no_node_acts_until_all_are_upgraded(backend, cluster, monkeypatch):
 
 def test_an_exec_class_runs_its_commands_on_the_actor_with_the_fencing_token(cluster, tmp_path):
     def described(scope, log):
-        command = ["sh", "-c", f"echo $COVEY_NODE_NAME $COVEY_FENCING_TOKEN >> {log}; echo '[{{\"Name\": \"a\"}}]'"]
+        command = ["sh", "-c", f'echo $COVEY_NODE_NAME $COVEY_FENCING_TOKEN >> {log}; echo \'[{{"Name": "a"}}]\'']
         attributes = {"Name": {"type": "string", "kind": "persistent"}}
         return {"version": 1, "scope": scope, "key": ["Name"], "attributes": attributes, "exec": {"discover": command}}
 

@@ -95,11 +95,12 @@ class ResourcesService(ResourceHandlers, ConditionHandlers, DeclaredHandlers):
     @verb(Role.COMPONENT)
     async def misfits(self, *, controller: str) -> list[str]:
         """Return a message for each declaration and condition that does not fit a controller's present classes."""
-        classes: dict[str, ClassDescription | None] = dict.fromkeys(self._declared.stored_classes(controller))
+        classes: dict[str, ClassDescription | None] = dict.fromkeys(self._declared.own.stored_classes(controller))
         # The controller itself is asked, because the Resource Manager may not have noticed its restart yet.
         for wire in await call_controller(self._bus, service=f"controller.{controller}").classes():
             classes[wire["name"]] = from_wire(wire)
-        messages = [message for cls in sorted(classes) for message in self._declared.find_misfits(cls, classes[cls])]
+        own = self._declared.own
+        messages = [message for cls in sorted(classes) for message in own.find_misfits(cls, classes[cls])]
         return messages + await self._find_misfit_conditions(classes)
 
 

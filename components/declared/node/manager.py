@@ -161,6 +161,12 @@ class DeclaredResources:
     def find_misfits(self, cls: str, description: ClassDescription | None) -> list[str]:
         """Return why this node cannot enforce declarations with this version of a class, or without the class."""
         declared = self._workload.classes.get(cls)
+        if cls in self._mirror.actors:  # This node may become the actor at any time.
+            if description is None:
+                return []
+            declared = self._new_class()
+            of_class = {name: each for name, each in self._mirror.declarations.items() if each.cls == cls}
+            declared.declare(0.0, of_class, {})
         if declared is None:
             return []
         if description is not None:

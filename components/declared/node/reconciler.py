@@ -14,6 +14,7 @@ from ....bus.rpc.wakeups import wait_for_event
 from ....controllers.schema.content import is_content_reference
 from ....errors import Busy, CoveyError
 from ...interfaces.dcm import call_dcm
+from ...resources.messages import DefinitionExpected
 from .changes import PlannedChange, secret_problem
 from .comparison import assess
 from .convergence import Convergence
@@ -50,6 +51,8 @@ class ClassReconciler:
         self._surroundings = surroundings
         self._sender = sender
         self._on_idle = on_idle
+        self._interrupted = [each for each, record in self.declared.records.items() if record.is_new]
+        """The resources that were being defined before a restart or a takeover."""
 
     async def run(self) -> None:
         """Plan after each relevant event, until cancelled."""
@@ -84,11 +87,18 @@ class ClassReconciler:
         """Observe the class. If a new declaration cannot use it, first wait for the settings of the same apply."""
         observe = partial(self._surroundings.observe_with_secrets, self._cls, self.declared, record_units=True)
         observation = await observe()
+        if observation.description is not None:
+            self._expect_interrupted()
         if not self._may_need_new_settings(observation):
             return observation
         with suppress(CoveyError):
             await call_dcm(self._surroundings.bus, timeout=SETTINGS_TIMEOUT_SECONDS).controllers_catch_up()
         return await observe()
+
+    def _expect_interrupted(self) -> None:
+        """Give each interrupted definition its `settle` time again, since a repetition could create a second copy."""
+        while self._interrupted:
+            self._surroundings.runner.feed(DefinitionExpected(self._cls, self._interrupted.pop()))
 
     def _may_need_new_settings(self, observation: Observation) -> bool:
         """Return whether a declaration that has not been planned yet lacks a working class that fits it."""

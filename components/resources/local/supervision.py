@@ -186,6 +186,8 @@ class ControllerSupervisor:
     def fails_as_actor(self) -> bool:
         """Whether a class of the present term cannot be discovered, or none of the term's resources can be read."""
         classes = self.role.classes - self.role.standby
+        if not classes.isdisjoint(self.poller.pauses):
+            return False  # The backend has responded, and the next actor would not know that it wants a pause.
         if self._listing_failure not in ("", NOT_DISCOVERED) or not classes.isdisjoint(self._table.undiscovered):
             return True
         own = (each for each in self.poller.resources.values() if each.resource.cls in classes)

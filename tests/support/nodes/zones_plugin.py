@@ -4,7 +4,7 @@ from pathlib import Path
 
 from .fake_packages import put_package
 
-CODE = '''
+CODE = """
 import asyncio
 from dataclasses import dataclass, field
 
@@ -96,7 +96,7 @@ class Zones(covey.Controller):
 
     async def run(self, resource, action, arguments):
         self._note(action)
-'''
+"""
 
 
 def install_zones(site: Path) -> None:
