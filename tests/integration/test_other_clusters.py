@@ -18,6 +18,7 @@ from support.failover.pumps import SERVICE, pumps, wait_for_state
 from support.http_receiver import http_receiver
 from support.nodes.hosted_commands import CommandNode, with_commands
 from support.nodes.two_clusters import define_to, found_cluster, move
+from support.waiting import block_until
 
 __all__ = ["clock", "cluster", "pumps"]  # fixtures
 
@@ -166,6 +167,11 @@ def test_a_host_that_was_forced_away_with_its_service_is_not_fenced(pumps, clust
     first.call("failover", "resume", name="water", force=True, timeout=60)
     first.clock.advance("60s")
     assert devices.calls == []
-    assert "n3 is in the cluster night" in " ".join(first.call("failover", "why", name="water")["explanation"])
+
+    def names_the_cause() -> bool:  # An attempt that has just begun has no result yet.
+        first.clock.advance("0.5s")
+        return "n3 is in the cluster night" in " ".join(first.call("failover", "why", name="water")["explanation"])
+
+    block_until(names_the_cause, "the cause of the failed fencing")
     first.call("failover", "clear", name="water", force=True)
     assert wait_for_state(first, "running") == "n1"
