@@ -25,8 +25,9 @@ def test_an_installed_example_passes_its_tests(name: str, tmp_path: Path) -> Non
         assert "Increment the cluster-wide counter NAME" in process.stdout
 
 
-def test_the_redis_readme_shows_the_cluster_file_that_is_tested() -> None:
-    example = EXAMPLES / "controller-redis"
+@pytest.mark.parametrize("name", ["controller-redis", "controller-roles"])
+def test_a_readme_shows_the_cluster_file_that_is_tested(name: str) -> None:
+    example = EXAMPLES / name
     assert f"```yaml\n{(example / 'cluster.yaml').read_text()}```" in (example / "README.md").read_text()
 
 

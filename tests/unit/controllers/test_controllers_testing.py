@@ -177,7 +177,7 @@ EXAMPLES = sorted((ROOT / "examples").glob("controller-*"))
 @pytest.mark.system
 def test_example_tests_pass() -> None:
     """This runs the examples that need no node; tests/cluster/test_examples.py installs and tests all."""
-    plain = [example for example in EXAMPLES if example.name not in ("controller-certs", "controller-redis")]
+    plain = [example for example in EXAMPLES if example.name in ("controller-loadavg", "controller-notes")]
     sources = os.pathsep.join(str(example / "src") for example in plain)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--import-mode=importlib"]
     result = subprocess.run(
