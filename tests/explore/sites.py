@@ -30,12 +30,14 @@ from support.failover.flags import kill_guard, remove_cgroups
 from support.failover.ledger import put_ledger
 from support.nodes.fake_packages import put_package
 
+from .directory import CALLS, ENTRIES
 from .disks import Disks
 from .host import CHECK_SCRIPT, FENCE_SCRIPT, JOB_SCRIPT
 
 T = TypeVar("T")
 
 SERVERS = ("n1", "n2", "n3")
+CONTROLLERS = {"simulated": "explore.controller:SimulatedHost", "directory": "explore.directory:SharedDirectory"}
 NODES = (*SERVERS, "n4")
 CLUSTER_NAME = "lab"
 
@@ -73,7 +75,9 @@ class Site(ABC):
         (self.folder / "check.sh").write_text(CHECK_SCRIPT)
         (self.folder / "job.sh").write_text(JOB_SCRIPT)
         (self.folder / "fence.sh").write_text(FENCE_SCRIPT)
-        put_package(self.folder / "site", "covey-explore", {}, {"simulated": "explore.controller:SimulatedHost"})
+        (self.folder / ENTRIES).mkdir()
+        (self.folder / CALLS).touch()
+        put_package(self.folder / "site", "covey-explore", {}, CONTROLLERS)
         self.python_path = [str(self.folder / "site"), str(Path(__file__).parents[1])]
         for name, node in self.nodes.items():
             node.environment["PYTHONPATH"] = os.pathsep.join(self.python_path)

@@ -1,5 +1,6 @@
 """The steps and the promises, by part of the product. A new feature extends an area or adds one to `AREAS`."""
 
+from .actors import Actors
 from .alerts import Alerts
 from .applications import Applications
 from .calls import Calls
@@ -38,6 +39,7 @@ AREAS = (
     Rollouts,
     Plans,
     Files,
+    Actors,
     Keys,
     Events,
     Calls,

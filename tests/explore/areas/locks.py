@@ -117,7 +117,7 @@ class Locks(Area):
         if not self._wound_down:
             return
         for item in (await self.world.query("registry", "ls", prefix="/app/") or {}).get("items", ()):
-            if item.get("lease") and not item["key"].startswith("/app/locks/failover"):
+            if item.get("lease") and not item["key"].startswith(("/app/locks/failover", "/app/locks/covey.actor:")):
                 yield Unsettled("leak/lease", f"{item['key']} still exists")
         for group in await self.world.query("groups", "ls") or ():
             if group["name"] == GROUP and group["members"]:
