@@ -43,9 +43,19 @@ class Declarations:
         """Format an attribute of a row, which may be unknown. With `last`, a null one comes with its last value."""
         declared = self._variants.get(_variant(row), {}).get(name)
         formatter = partial(_format_value, row, name, declared)
-        if declared and declared.kind == "persistent":
+        if declared and declared.kind == "persistent" and not _was_discarded(row, declared):
             return formatter(row.attributes.get(name))
         return value_text(row, name, formatter, last=last, dynamic=declared is not None)
+
+
+def _was_discarded(row: Row, attribute: Attribute) -> bool:
+    """Return whether a persistent attribute is null because its discovered value did not match the class."""
+    if attribute.name in (row.last_known or {}):
+        return True
+    if row.age_s is None:  # Its node has not responded, so the row has only the stored values.
+        return False
+    is_null = attribute.name in row.attributes and row.attributes[attribute.name] is None
+    return is_null and not attribute.optional
 
 
 def _format_value(row: Row, name: str, declared: Attribute | None, value: Any) -> Any:

@@ -156,6 +156,23 @@ def test_late_changes_are_made_once(late: None, cloud: Any, node: HostedNode, ke
     assert cloud.calls.count("discover") < 30
 
 
+def test_a_late_removal_is_made_once(late: None, cloud: Any, node: HostedNode) -> None:
+    apply(node, {}, "35s")
+    confirmed = [("Bucket", "logs", "n1")]
+    node.call("dcm", "cluster_apply", text="covey: 1\nresources: {}", file="c.yaml", prune=True, undefine=confirmed)
+    node.clock.advance("35s")
+    assert (changes(cloud), drift(node), rollout_state(node)) == (["define", "undefine"], [], "complete")
+
+
+def test_a_guarded_change_that_never_appears_fails(late: None, cloud: Any, node: HostedNode) -> None:
+    apply(node, {"Tier": "hot"}, "45s")
+    cloud.lag = 1000
+    apply(node, {"Tier": "cold"}, "38s", rollout={"timeout": "1m"})
+    assert rollout_state(node) == "running"
+    node.clock.advance("10s")
+    assert rollout_state(node) == "halted"
+
+
 def test_a_change_is_repeated_after_the_settle_time(late: None, cloud: Any, node: HostedNode) -> None:
     cloud.lag = 1000
     apply(node, {}, "38s")

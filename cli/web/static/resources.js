@@ -61,7 +61,8 @@ const withUnit = (row, field) => (row.units ? { ...field, unit: row.units[field.
 
 function value(row, field, longest = Infinity) {
   const found = row.attributes[field.name];
-  if (found == null && row.unreadable && field.kind !== "persistent") return muted("unknown");
+  const wasDiscarded = row.last_known?.[field.name] || (found === null && !field.optional);
+  if (found == null && row.unreadable && (field.kind !== "persistent" || wasDiscarded)) return muted("unknown");
   return clip(quantity(found, withUnit(row, field)), longest);
 }
 

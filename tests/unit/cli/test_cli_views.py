@@ -222,6 +222,13 @@ def test_only_dynamic_attributes_are_unknown(covey, cluster) -> None:
     assert covey("resource", "ls", "Disk").stdout.splitlines()[-1].split() == ["n2", "a", "-", "unknown", "-"]
 
 
+def test_a_discarded_persistent_value_is_unknown(covey, cluster) -> None:
+    cluster.responses["resources", "class"] = class_with({"Name": "persistent", "Model": "persistent"})
+    row = {**ROWS[0], "attributes": {"Name": "a", "Model": None}, "unreadable": True}
+    cluster.responses["resources", "ls"] = {"items": [row], "warnings": []}
+    assert covey("resource", "ls", "Disk").stdout.splitlines()[-1].split()[:3] == ["n1", "a", "unknown"]
+
+
 def test_a_null_that_was_read_is_not_called_unknown(covey, cluster) -> None:
     row = {**ROWS[0], "attributes": {"Name": "a", "Size": None}, "last_known": {"Size": {"value": 5, "age_s": 125.0}}}
     cluster.responses["resources", "class"] = NotFound("no node answers")
