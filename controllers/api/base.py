@@ -139,7 +139,7 @@ class Node:
     state: str = ""
     reader: Callable[[str], list[Resource]] | None = field(default=None, repr=False, compare=False)
     cluster_reader: ClusterReader | None = field(default=None, repr=False, compare=False)
-    token_reader: Callable[[], int] | None = field(default=None, repr=False, compare=False)
+    token_reader: Callable[[], int] | None = field(default=None, repr=False, compare=False, kw_only=True)
 
     @property
     def fencing_token(self) -> int:

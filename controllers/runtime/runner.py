@@ -255,6 +255,6 @@ def instantiate(
     if local is None:
         return options.create_controller(controller)
     configured = ((local.settings.get("controllers") or {}).get(name) or {}).get("options")
-    readers = (dependencies, dependencies, acting.fencing_token)
-    node = Node(local.node, local.node_name, local.cluster_name, local.state_dir, *readers)
+    identity = (local.node, local.node_name, local.cluster_name, local.state_dir)
+    node = Node(*identity, dependencies, dependencies, token_reader=acting.fencing_token)
     return options.create_controller(controller, configured, local.settings.get("folder", ""), node)
