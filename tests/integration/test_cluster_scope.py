@@ -186,9 +186,13 @@ def test_a_turn_goes_on_after_a_takeover_and_can_be_undone_there(nodes, backend,
 
 def test_the_nodes_wait_for_a_change_of_the_actor_that_they_come_after(backend, cluster, tmp_path):
     nodes = cluster(2, controllers=ZONES | {"file": {}})
-    backend.hanging_on.add(nodes.actor("zones").name)
+    actor = nodes.actor("zones")
+    between = {"class": "Record", "after": ["www"], "values": {"Name": "api", "Target": "a"}}
+    apply(nodes[1], resources=record("a") | {"api": between})
+    assert rollout(nodes[1])["state"] == "complete"
+    backend.hanging_on.add(actor.name)
     path = tmp_path / "app.conf"
-    file = {"class": "File", "nodes": ["n2"], "after": ["www"], "values": {"Path": str(path), "Content": "b"}}
+    file = {"class": "File", "nodes": ["n2"], "after": ["api"], "values": {"Path": str(path), "Content": "b"}}
     apply(nodes[1], resources=record("b") | {"app": file})
     nodes[1].clock.advance("4s")
     assert not path.exists()

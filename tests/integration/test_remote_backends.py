@@ -92,6 +92,9 @@ class Cloud(covey.Controller):
     async def undefine(self, resource):
         call("undefine")
         change(resource.key["Name"], None)
+
+    async def run(self, resource, action, arguments):
+        call(f"{action} sees {visible()[resource.key['Name']]['Tier']}")
 """
 
 Start = Callable[..., HostedCluster]
@@ -171,6 +174,17 @@ def test_a_guarded_change_that_never_appears_fails(late: None, cloud: Any, node:
     assert rollout_state(node) == "running"
     node.clock.advance("10s")
     assert rollout_state(node) == "halted"
+
+
+def test_the_actions_after_an_undo_wait_until_it_appears(late: None, cloud: Any, cluster: Start) -> None:
+    cloud.extra["actions"] = {"Flush": {}}
+    node = cluster(controllers={"cloud": {}})[1]
+    node.clock.advance("2s")
+    apply(node, {"Tier": "hot"}, "45s")
+    flush = [{"class": "Bucket", "key": "logs", "action": "Flush"}]
+    apply(node, {"Tier": "cold"}, "80s", on_change=flush, rollout={"check": ["false"], "timeout": "5s"})
+    assert rollout_state(node) == "halted"
+    assert [call for call in cloud.calls if call.startswith("Flush")] == ["Flush sees cold", "Flush sees hot"]
 
 
 def test_a_change_is_repeated_after_the_settle_time(late: None, cloud: Any, node: HostedNode) -> None:

@@ -105,7 +105,7 @@ class JobScheduler:
         for record in self._workload.active_records():
             if isinstance(record.state, Failed | Reverting) and not record.error:
                 names.add(record.name)
-        return names
+        return names | self._workload.list_settling_undos()
 
     def _acting_names(self) -> set[str]:
         """Return the declarations whose actions are about to run, and have not failed."""

@@ -249,8 +249,9 @@ class LocalTurn:
     def _failure_outcome(self, failure: Problem) -> Outcome | None:
         """Describe a failed turn, once each undo and its actions have finished or have failed themselves."""
         records = self._failed_records()
+        settling = self._workload.list_settling_undos()
         for record in records:
-            is_finished = isinstance(record.state, GivenUp) and not record.actions
+            is_finished = isinstance(record.state, GivenUp) and not record.actions and record.name not in settling
             if not is_finished and not record.error:
                 return None
         parts = [record.describe_failure() for record in records if record.name == failure.name] or [failure.message]

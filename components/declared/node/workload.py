@@ -12,7 +12,7 @@ from ..model.order import stages
 from .declared_class import DeclaredClass
 from .entries import Entry, Observation
 from .record import Record, Records
-from .states import Settled
+from .states import GivenUp, Settled
 
 RUNNING_ATTRIBUTE = "ShouldRun"
 """A resource of any class is meant to be stopped where this is declared as false."""
@@ -132,6 +132,17 @@ class Workload:
             for record in declared.records.values():
                 if not isinstance(record.state, Settled) and (names is None or record.name in names):
                     yield record
+
+    def list_settling_undos(self) -> set[str]:
+        """Return the declarations whose undo is made, but which a late backend does not show yet."""
+        names = set()
+        for declared, resource_id, record in self.active():
+            if not isinstance(record.state, GivenUp) or declared.description is None:
+                continue
+            observation = self.observe(declared.description.name)
+            if not observation.problem and observation.is_settling(resource_id):
+                names.add(record.name)
+        return names
 
     def proves_nothing(self, name: str) -> bool:
         """Return whether this node cannot show that a declaration works, because its actions or check do not run."""

@@ -239,12 +239,23 @@ class _Step:
         actors = [each for each in unfinished if each.is_actor]
         if node.is_actor or not actors:
             return False
-        earlier = {name for own in self.rollout.pending(node) for name in self.rollout.wanted[own].after}
+        earlier = self._list_predecessors(self.rollout.pending(node))
         for actor in actors:
             awaited = earlier & self.rollout.pending(actor)
             if awaited & self.unproved or (awaited and actor.is_online):
                 return True
         return False
+
+    def _list_predecessors(self, names: Iterable[str]) -> set[str]:
+        """Return what some declarations come `after`, also through others that do not change."""
+        found: set[str] = set()
+        unvisited = list(names)
+        while unvisited:
+            declaration = self.rollout.wanted.get(unvisited.pop())
+            new = set(declaration.after if declaration else ()) - found
+            found |= new
+            unvisited += new
+        return found
 
     def _issue_turn(self, node: Node) -> None:
         self.issued += 1
