@@ -21,4 +21,7 @@ The modules that decide have no I/O:
   They share the node's `Workload`, and `convergence.py` calls them.
 
 `reconciler.py` and `follow_up.py` carry the decisions out, and `manager.py` runs both.
+
+`../README.md` defines the terms that these modules share. In the deciding modules, `now` and the other numeric times
+are seconds of the event loop's clock: `-math.inf` means "long ago", and `math.inf` means "not scheduled".
 """

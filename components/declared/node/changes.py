@@ -1,4 +1,9 @@
-"""Step 1 of a change: what to save first, what the journal needs, the request, and its outcome. Pure: no I/O."""
+"""Step 1 of a change: what to save first, what the journal needs, the request, and its outcome. Pure: no I/O.
+
+Two flags of a record sound alike. `is_new` means that the unfinished change has defined the resource, and it ends with
+that change. `is_created` means that covey has created the resource at some time, as opposed to having *adopted* one
+that the host already had.
+"""
 
 from __future__ import annotations
 
@@ -54,11 +59,18 @@ class PlannedChange:
 
     @property
     def _uses_present_secrets(self) -> bool:
-        """Whether the resource has the present secrets afterwards. A repair may leave them waiting for a turn."""
+        """Whether the change gives the resource the present contents of its secret files.
+
+        It does not if the change only repairs drift while changed secrets wait for a turn. `kept_contents` marks that.
+        """
         return self.assessment.kept_contents is None
 
     def save_points(self) -> list[SavePoint]:
-        """Return the copies that the controller must make first. One that an interrupted try has made must stay."""
+        """Return the copies of the resource that the controller must save before the change.
+
+        A rollback restores the `original`, and the undo of a guarded removal restores the `removal` copy. A copy that
+        an interrupted try has made is not made again, since the resource may have been altered after it.
+        """
         record = self._declared.record_of(self.entry)
         points: list[SavePoint] = []
         if not self._declared.is_restorable or self.assessment.is_resend:
@@ -67,16 +79,17 @@ class PlannedChange:
         needs_original = not record.is_original_saved and not record.is_created
         if needs_original and not self._takes_removal_back:
             points.append("original")
-        if self._removes_something and self._declared.is_guarded(self.entry) and not isinstance(record.undo, Restore):
+        has_removal_copy = isinstance(record.undo, Restore)
+        if self._removes_something and self._declared.is_guarded(self.entry) and not has_removal_copy:
             points.append("removal")
         return points
 
     def note_saved(self, point: SavePoint) -> None:
-        """Note that the controller has made a copy."""
+        """Note that the controller has saved a copy. For the `removal` copy, `begin` notes that in the undo."""
         if point == "original":
             record = self._declared.keep_record(self.entry)
             record.is_original_saved = True
-            record.removed_digest = ""
+            record.removed_digest = ""  # The new copy replaces the original that was kept from an earlier removal.
             self._has_saved_original = True
 
     @property
@@ -103,19 +116,25 @@ class PlannedChange:
             return
         self._previous_state = self._declared.record_of(self.entry).state
         record = self._declared.open(now, self.entry)
+        # An assessment lists attributes only for a `set`. Any other action concerns all of them.
         attributes = self.assessment.attributes or self._declared.writable_attributes(self.entry)
         undo = self._extend_undo(record, attributes, observation)
+        # A `set` leaves the resource new if an earlier try of this change has defined it.
         is_new = {"define": True, "set": record.is_new, "undefine": False}[self.assessment.action]
         record.handle(now, ChangeBegun(attributes, undo, is_new))
         if self.assessment.action == "undefine":
-            record.note = ""
+            record.note = ""  # It says why an earlier removal has left the resource in place.
         elif self._takes_removal_back:
             record.take_removal_back()
         elif self.assessment.action == "set" and self._declared.is_restorable:
             self._keep_earlier_values(record, observation)
 
     def _keep_earlier_values(self, record: Record, observation: Observation) -> None:
-        """Remember the values of the attributes that this change is the first to set, for a rollback."""
+        """Remember the values of the attributes that this change is the first to set, for a rollback.
+
+        `record.managed` has the attributes that have had declared values before. A resource that the unfinished change
+        has defined has no earlier values.
+        """
         assert self._declared.description is not None
         first_set = [name for name in self.assessment.attributes if name not in record.managed]
         if first_set and not record.is_new:
@@ -123,7 +142,10 @@ class PlannedChange:
             record.earlier = _with_replaced_values(record.earlier, self._declared.description, first_set, actual)
 
     def _extend_undo(self, record: Record, attributes: tuple[str, ...], observation: Observation) -> Undo | None:
-        """Return what takes back both this change and the earlier ones that the record's undo covers."""
+        """Return what takes back both this change and the earlier ones that the record's undo covers.
+
+        The result is None for an unguarded change, which is never undone.
+        """
         assert self._declared.description is not None
         undo, action = record.undo, self.assessment.action
         if undo is None:
@@ -131,9 +153,11 @@ class PlannedChange:
         if self._removes_something:
             return Restore(self.key)
         if action == "define" and self._declared.is_restorable:
-            # A resource that somebody has deleted stays once it is back, since it has worked before.
+            # If this node has seen or created the resource before, somebody has deleted it and this is a repair.
+            # The resource has worked then, so a failure leaves it in place: a `SetBack` without values does nothing.
             has_existed = self.entry.was_seen or record.is_created
             return SetBack(unknown=record.unknown_attributes) if has_existed else Undefine()
+        # A resource that this unfinished change has defined has no previous values to return to.
         if action == "set" and isinstance(undo, SetBack) and not record.is_new:
             actual = observation.attributes(self.entry.id) or {}
             return _with_replaced_values(undo, self._declared.description, attributes, actual)
@@ -142,6 +166,7 @@ class PlannedChange:
     def withdraw(self, now: float) -> None:
         """Take back `begin` for a change that was never sent, unless its turn has failed meanwhile."""
         record = self._declared.records.get(self.entry.id)
+        # No previous state means that `begin` has recorded nothing. A failed turn has moved the record past `Changing`.
         if self._previous_state is None or record is None or not isinstance(record.state, Changing):
             return
         record.handle(now, ChangeWithdrawn(self._previous_state))
@@ -156,13 +181,18 @@ class PlannedChange:
         cls = self.entry.declaration.cls
         values = resolve(self._declared.description, self._declared.declared_values(self.entry), secrets)
         if self.assessment.action == "define":
-            return ChangeRequest("define", cls, "", values)
+            return ChangeRequest("define", cls, values=values)
+        # Attributes that a rollback has dropped get the values that they had before they were declared.
         values |= self._declared.values_to_give_back(self.entry)
+        # While changed secrets wait for a turn, a content is set to what it already is, not made from the new ones.
         values |= self.assessment.kept_contents or {}
         return ChangeRequest("set", cls, self.entry.id, {name: values[name] for name in self.assessment.attributes})
 
     def _removal_request(self) -> ChangeRequest | None:
-        """Return the request that carries out a tombstone, with the role of the user who has confirmed it."""
+        """Return the request that carries out a tombstone, with the role of the user who has confirmed it.
+
+        A rollback restores the saved original instead of undefining. The result is None if nothing is left to remove.
+        """
         declaration = self.entry.declaration
         assert declaration.tombstone is not None
         if self._restores_original and (request := self.original_request()):
@@ -185,7 +215,10 @@ class PlannedChange:
         self._declared.keep_record(self.entry).note = f"stays: {reason}"
 
     def learn_normal_forms(self, names: Collection[str], returned: Mapping[str, Any], at: str) -> None:
-        """Note in which other form the controller has returned the attributes `names`. This precedes `finish`."""
+        """Note in which other form the controller has returned the attributes `names`. This precedes `finish`.
+
+        Such a *normal form* counts as matching the declared value from then on. `at` is the wall-clock time to report.
+        """
         record = self._declared.records.get(self.entry.id)
         if self.entry.target is None or record is None:
             return
@@ -193,6 +226,8 @@ class PlannedChange:
         for name, wanted in self.entry.target.values.items():
             if name not in names or returned.get(name, wanted) == wanted:
                 continue
+            # Another value is a failure to set it, and no normal form, if the type has only one way to write a value,
+            # or if the resource has matched the declared value exactly before.
             has_one_form = isinstance(wanted, bool) or is_content_reference(wanted)
             was_once_exact = self.entry.applied and name not in record.normal
             if not has_one_form and not was_once_exact:
@@ -202,8 +237,9 @@ class PlannedChange:
             record.normal_at = at
 
     def finish(self, now: float, observation: Observation, error: CoveyError | None) -> None:
-        """Note the outcome of the change."""
+        """Note the outcome of the change in its entry and its record. `error` is None after a success."""
         entry = self.entry
+        # A refresh only updates a content, such as that of a template, whose inputs have changed.
         if error is None and self.assessment.is_refresh:
             entry.attempts = 0  # The back-off is for fights with other programs, and must not delay the next input.
         entry.count_attempt(now, error, self._declared.backoff)
@@ -216,18 +252,21 @@ class PlannedChange:
             self._finish_record(now, record, observation, error)
 
     def _finish_record(self, now: float, record: Record, observation: Observation, error: CoveyError | None) -> None:
-        """Note what the change has done to the resource, and end step 1."""
+        """Note what the change has done to the resource, and end step 1 or note its error."""
         action = self.assessment.action
         if error is None:
             record.removed = self.entry.version if action == "undefine" else ""
+            # Defining a resource that the host has had before is a repair, and does not make it covey's creation.
             has_existed = self.entry.was_seen or bool(record.adopted_digest)
             if action == "define" and not has_existed:
                 record.is_created = True
-            if action == "undefine" and (self._restores_original or record.note):
+            has_stayed = bool(record.note)
+            if action == "undefine" and (self._restores_original or has_stayed):
                 record.adopted_digest = ""  # The host has its own resource, so no removal is left to take back.
         elif action == "define" and self._has_saved_original:
             record.is_original_saved = False  # Somebody else may create the resource before the next attempt.
         if isinstance(error, OtherKey):
+            # The controller has created the resource under another key. This note prevents a second `define`.
             record.key_change = error.message
         if isinstance(record.state, Failed):
             record.attempts.since = now  # The turn has failed meanwhile, and the undo needs a discovery after this.
@@ -236,6 +275,7 @@ class PlannedChange:
         elif isinstance(record.state, Changing):
             if self._uses_present_secrets:
                 record.note_secrets_sent(self.entry.stamp(observation))
+            # The attributes that a rollback has dropped get their earlier values only once for each version.
             record.given_back = self.entry.version if self.entry.declaration.gives_back else ""
             record.handle(now, ResourceChanged())
 
@@ -254,7 +294,10 @@ def secret_problem(declared: DeclaredClass, entry: Entry, secrets: Secrets) -> C
 def _with_replaced_values(
     undo: SetBack, description: ClassDescription, attributes: Collection[str], actual: Mapping[str, Any]
 ) -> SetBack:
-    """Add the present values of some attributes to an undo. The values that it has already are older, and stay."""
+    """Add the present values of some attributes to an undo. The values that it has already are older, and stay.
+
+    An attribute whose value cannot be set back is listed as `unknown`.
+    """
     known = {name: actual[name] for name in attributes if can_set_back(description, name, actual)}
     values = known | undo.values
     unknown = {*undo.unknown, *(name for name in attributes if name not in values)}

@@ -1,4 +1,13 @@
-"""Compares a resource with its declaration, and finds what may be done about a difference. Pure: no I/O."""
+"""Compares a resource with its declaration, and finds what may be done about a difference. Pure: no I/O.
+
+A discovery shows an attribute of `type: content` as a content reference, or as a name that its controller has chosen:
+
+- `FOUND_PREFIX` begins the name of any content that the controller has found on the host.
+- `OUTDATED_PREFIX` begins it if the controller has made the content itself, as from a template, and the inputs or
+  secrets have changed since. That is not drift.
+- `EXPOSED_PREFIX` begins it if the controller has made the content, and other users can read its secrets. Setting the
+  attribute to that same name protects the content without changing it.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +53,7 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
         return _assess_removal(declared, entry, exists=actual is not None)
     if actual is not None:
         return _assess_values(declared, entry, actual, observation)
+    # An earlier `define` has created the resource under another key than the declared one.
     if key_change := declared.record_of(entry).key_change:
         return Assessment("missing", f"does not exist ({key_change})", obstacle=KEY_CHANGES)
     if obstacle := _find_obstacle(declared, entry, observation):
@@ -52,7 +62,10 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
 
 
 def _assess_removal(declared: DeclaredClass, entry: Entry, exists: bool) -> Assessment:
-    """Assess a tombstone. It acts exactly once, since a resource that is defined later is another one."""
+    """Assess a tombstone. It acts exactly once, since a resource that is defined later is another one.
+
+    A missing resource is still to be "undefined", because the actions of its `on_change` must run.
+    """
     if declared.record_of(entry).removed == entry.version:
         return MATCHES
     return Assessment("different" if exists else "missing", "is not removed yet", action="undefine")
@@ -63,6 +76,7 @@ def _assess_values(
 ) -> Assessment:
     """Assess a resource that exists and has the attributes `actual`."""
     assert entry.target is not None
+    # A discovery shows the `visible` differences. It never shows secrets, so those count as different until sent.
     visible = _find_differences(declared, entry, actual)
     for name, reason in observation.discarded(entry.id).items():
         if name in entry.target.values:
@@ -79,11 +93,20 @@ def _assess_values(
     writable = tuple(filter(declared.is_writable, differences))
     if not writable:
         return Assessment("different", message, tuple(differences), obstacle=NOT_WRITABLE)
+    # A new run sends the secrets again. That is no change if the journal shows that their files are the same.
     is_first_sending = not visible and entry.sent_secrets is None
     is_resend = is_first_sending and declared.record_of(entry).secrets == entry.stamp(observation)
     is_refresh = all(str(actual.get(name)).startswith(OUTDATED_PREFIX) for name in differences)
     obstacle = _find_obstacle(declared, entry, observation, is_refresh)
-    assessment = Assessment("different", message, writable, "" if obstacle else "set", obstacle, is_resend, is_refresh)
+    assessment = Assessment(
+        "different",
+        message,
+        writable,
+        action="" if obstacle else "set",
+        obstacle=obstacle,
+        is_resend=is_resend,
+        is_refresh=is_refresh,
+    )
     if obstacle or not _must_wait_with_secrets(declared, entry, observation):
         return assessment
     repairable = {name: visible[name] for name in writable if name in visible}
@@ -97,19 +120,26 @@ def _hold_secrets_back(
 
     An edited content or sensitive value can only be repaired with the new secrets, so that change stays whole.
     """
+    # An outdated content is what the new secrets would change, so it waits for the turn.
     drift = {name: text for name, text in visible.items() if not str(actual.get(name)).startswith(OUTDATED_PREFIX)}
     if not drift:
         return replace(assessment, action="", obstacle=AWAITS_TURN)
+    # An exposed content can be protected as it is, without the new secrets.
     exposed = {name: actual[name] for name in drift if str(actual.get(name)).startswith(EXPOSED_PREFIX)}
     for name in drift.keys() - exposed.keys():
-        if name in target.files or is_content_reference(target.values.get(name)):
+        may_need_secrets = name in target.files or is_content_reference(target.values.get(name))
+        if may_need_secrets:
             return assessment
     message = "differs: " + "; ".join(drift.values())
     return Assessment("different", message, tuple(drift), "set", kept_contents=exposed)
 
 
 def _find_differences(declared: DeclaredClass, entry: Entry, actual: Mapping[str, Any]) -> dict[str, str]:
-    """Describe each attribute that differs, or whose last change has not succeeded."""
+    """Describe each attribute that differs, or whose last change has not succeeded.
+
+    A value does not differ if it is the controller's known normal form of the declared one. An attribute that a
+    rollback has dropped is compared with the value that it had before it was declared.
+    """
     assert entry.target is not None
     record = declared.record_of(entry)
     differences = {}
@@ -131,8 +161,10 @@ def _find_differences(declared: DeclaredClass, entry: Entry, actual: Mapping[str
 
 def _must_wait_with_secrets(declared: DeclaredClass, entry: Entry, observation: Observation) -> bool:
     """Return whether a declaration with `rollout:` has a changed secret file, and is not part of the node's turn."""
+    # Secrets do not take turns while a node of an older release prevents their rollout.
     if not declared.secrets_take_turns or entry.declaration.rollout is None:
         return False
+    # The present turn includes the declaration, so this is the time to apply its secrets.
     if declared.names_by_id[entry.id] in declared.guarded:
         return False
     if entry.used_secrets is not None:
@@ -157,11 +189,16 @@ def unsent_secrets(declared: DeclaredClass, entry: Entry, secrets: Secrets) -> l
 
 
 def _find_obstacle(declared: DeclaredClass, entry: Entry, observation: Observation, is_refresh: bool = False) -> str:
-    """Return why a difference must be left alone, or ""."""
+    """Return why a difference must be left alone, or "".
+
+    The obstacles are `drift: report` once the values have been applied, and a failover service that manages the
+    resource and does not run on this node. `is_refresh` means that only outdated contents differ, which is not drift.
+    """
     assert entry.target is not None and declared.description is not None
     if entry.applied and entry.declaration.drift == "report" and not is_refresh:
         return DRIFT_IS_REPORTED
     actual = observation.attributes(entry.id)
+    # A systemd unit may be changed on any node, except for values that would start or stop one that failover manages.
     if is_unit_class(entry.declaration.cls):
         return unit_conflict({**(actual or {}), **entry.target.key}, entry.target.values, observation.managed)
     record = declared.record_of(entry)
@@ -182,6 +219,7 @@ def _can_define_anywhere(description: ClassDescription, target: Target, resource
     The service could not start where its resource is missing. But a declared value that the start or stop action also
     changes might start it on every node.
     """
+    # A paused service, or one that a failed stop has blocked, is in the hands of an operator.
     if resource.state.get("paused") or resource.state.get("blocked"):
         return False
     actions = map(description.action, (resource.start_action, resource.stop_action))
@@ -190,7 +228,7 @@ def _can_define_anywhere(description: ClassDescription, target: Target, resource
 
 
 def _describe_giving_back(name: str, earlier: Any) -> str:
-    """Say that an attribute gets its earlier value, and quote that if it is short."""
+    """Say that a rollback gives an attribute its earlier value, and quote that, without secrets, if it is short."""
     text = scrub(format_value(hide_private_keys(earlier)))
     if str(earlier).startswith(FOUND_PREFIX) or len(text) > MAX_WHOLE_TEXT_CHARACTERS:
         return f"{name} goes back to what covey has found"

@@ -1,4 +1,8 @@
-"""Tells this node's controllers which of their resources are declared, and which nodes the cluster has."""
+"""Tells this node's controllers which of their resources are declared, and which nodes the cluster has.
+
+A controller asks for the *listing* of a class when it discovers. Some controllers only report the resources that are
+listed, so a listing also has those that `on_change` acts on, and those that are still to be removed.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,10 @@ class ControllerView:
         self._is_known = asyncio.Event()
 
     def update(self, declarations: Mapping[str, Declaration]) -> None:
-        """Replace the declarations that this node enforces, and its tombstones."""
+        """Replace the declarations that this node enforces, and its tombstones.
+
+        Each class whose controller has an outdated listing, or has had to do without one, is discovered again.
+        """
         self._declarations = declarations
         self._is_known.set()
         outdated = {cls for cls, listing in self._listings.items() if listing.inputs != self._inputs(cls)}
@@ -70,7 +77,10 @@ class ControllerView:
         self.too_early = set()
 
     async def listing(self, description: ClassDescription, known: str) -> AssignedResources:
-        """Return the resources of a class, or only their version if it is `known`. Raises CoveyError."""
+        """Return the listing of a class, without its items if it has not changed. Raises CoveyError.
+
+        `known` is the version of the listing that the controller already has.
+        """
         cls = description.name
         await wait_for_event(self._is_known, FIRST_LISTING_SECONDS)
         if not self._is_known.is_set():
@@ -79,6 +89,7 @@ class ControllerView:
         # The declarations may change while the units are fetched, and the listing is then made again.
         while cls not in self._listings or self._listings[cls].description is not description:
             inputs = self._inputs(cls)
+            # With `complete`, a unit that the registry lacks is stored there first.
             units = await self._units.fetch(description, [each.values for each in inputs.declarations], complete=True)
             if inputs == self._inputs(cls):
                 self._listings[cls] = _Listing(description, inputs, _list_resources(description, inputs, units))
@@ -94,7 +105,9 @@ class ControllerView:
             keys = admin_keys if _is_from_admin(declaration) else operator_keys
             keys.update(trigger.key for trigger in declaration.on_change if trigger.cls == cls)
             if declaration.cls == cls and declaration.tombstone:
+                # The resource must stay listed until it is removed, whoever has confirmed the removal.
                 admin_keys.add(key_text(declaration.values))
+                # Some removals keep the values of their former declaration, which the controller is told until then.
                 if last_values := declaration.tombstone.last_values:
                     declarations.append(msgspec.structs.replace(declaration, values=declaration.values | last_values))
             elif declaration.cls == cls:
@@ -103,7 +116,7 @@ class ControllerView:
 
 
 def _is_from_admin(declaration: Declaration) -> bool:
-    """Return whether an admin has applied a declaration, or has confirmed the removal that it stands for."""
+    """Return whether an admin has applied a declaration (its `approval`), or has confirmed its removal."""
     if declaration.tombstone:
         return declaration.tombstone.role >= Role.ADMIN
     return bool(declaration.approval)
@@ -113,11 +126,13 @@ def _list_resources(description: ClassDescription, inputs: _Inputs, units: Units
     """Return what a controller is told about a class. What does not fit is left out, and `cluster drift` reports it."""
     by_key: dict[bytes, AssignedResource] = {}
     for declaration in inputs.declarations:
+        # The class requires an admin, and none has applied this declaration.
         if declaration.lacks_approval(description):
             continue
         with suppress(CoveyError):
             target = interpret(description, with_units(description, declaration.values, units))
             by_key.setdefault(msgspec.json.encode(target.key), AssignedResource(target.key, target.values))
+    # A resource that is only named is listed without values. A declaration of the same key goes first.
     for text in inputs.trigger_keys:
         if text in inputs.operator_keys and requires_admin(description):
             continue  # Listing the resource would give operators its actions.
@@ -129,9 +144,11 @@ def _list_resources(description: ClassDescription, inputs: _Inputs, units: Units
 
 
 def parse_key(description: ClassDescription, text: str) -> dict[str, Any]:
-    """Read `VALUE,…` or `NAME=VALUE,…`. Raises BadAttribute or ValueError."""
+    """Return the key that `VALUE,…` or `NAME=VALUE,…` stands for. Raises BadAttribute or ValueError."""
+    # Neither an empty text nor the id of a resource contains the values of a key.
     if not text or ID_PATTERN.fullmatch(text):
         raise ValueError("this can only name a resource that was discovered")
+    # The split is limited, so that the last value may contain commas.
     words = to_key_text(description.name, text).split(",", len(description.key) - 1)
     values = {name: value for name, _, value in (word.strip().partition("=") for word in words)}
     if values.keys() != set(description.key):  # The words have no names, so they are in the order of the key.

@@ -3,6 +3,11 @@
 The caller passes each new assignment to `assign`. It calls `plan` for a class and makes the changes that are due. It
 calls `step` for the actions, checks and outcomes that follow. It makes the records durable before it carries out
 anything that is returned from here.
+
+To *close* a change is to settle its record and drop its undo. Two sets of an assignment often prevent that:
+
+- `reserved` has the changes that no node has checked yet. The rollout may still take them back.
+- `lacking` has the declarations of which this node has no version now, and which a later turn brings.
 """
 
 from __future__ import annotations
@@ -54,13 +59,17 @@ class Convergence:
     def assign(
         self, now: float, node_name: str, assignment: Assignment, since: float, applied: Mapping[str, str]
     ) -> None:
-        """Replace the declarations. A changed one needs a discovery that began at `since` or later."""
+        """Replace the turn and the declarations. A changed declaration needs a discovery begun at `since` or later.
+
+        `applied` has the digests of the declarations that an earlier run has applied, by name.
+        """
         is_other_turn = assignment.turn != self.workload.assignment.turn
         self.workload.add_classes(assignment)
         self._close_reported_changes(now, assignment, is_other_turn)
         self.workload.assign(node_name, assignment, since, applied)
         if is_other_turn:
             self._begin_turn(now, since, assignment.turn)
+        # In a guarded turn, every change gets an undo, even if its own declaration has no `rollout:`.
         guarded = {}
         if self._turn and self._turn.is_guarded:
             guarded = dict.fromkeys(self._turn.names, self._turn.turn.id)
@@ -80,14 +89,17 @@ class Convergence:
                 continue
             before = self.workload.entries.get(name)
             after = assignment.declarations.get(name)
+            # The turn is over, and the node goes on enforcing what it has applied.
             is_kept = assignment.turn is None and before is not None and after == before.declaration
+            # The declaration has left the cluster file, as opposed to waiting for another turn.
             is_dropped = after is None and name not in assignment.lacking
+            # A tombstone for it has arrived, and does not belong to the turn that has made the change.
             is_removed_later = name in being_removed and is_other_turn
             if is_kept or is_dropped or is_removed_later:
                 declared.close(now, resource_id)
 
     def _begin_turn(self, now: float, since: float, turn: Turn | None) -> None:
-        """Replace the present turn by another, or by none."""
+        """Replace the present turn by another or by none. The new one needs discoveries begun at `since` or later."""
         if turn is None:
             self._turn = None
             return
@@ -96,7 +108,11 @@ class Convergence:
             declared.begin_turn(since, turn.names, turn.id)
 
     def settle_removals(self, now: float) -> None:
-        """Drop the undo of each finished removal. Otherwise the loss of its tombstone would bring the resource back."""
+        """Drop the undo of each removal that has been carried out, but whose record is not closed yet.
+
+        This is for a restore of the registry, which may delete tombstones. A guarded change whose declaration vanishes
+        is undone, and that would bring the removed resource back.
+        """
         for records in self.workload.records.values():
             for record in records.values():
                 if record.removed and isinstance(record.state, Applying):
@@ -110,10 +126,10 @@ class Convergence:
     # --- changes ---
 
     def plan(self, now: float, cls: str, observation: Observation) -> Work:
-        """Decide what to do next about a class."""
+        """Return the changes, undos and discovery that a class needs, given the order among all classes."""
         declared = self.workload.classes[cls]
         declared.needs_plan = False
-        if observation.description:
+        if observation.description:  # It names the classes whose resources must be in place first.
             self.workload.learn_dependencies(cls, observation.description.depends)
         work = planner.plan(now, declared, observation)
         update_waits(self.workload, self._turn)
@@ -121,7 +137,8 @@ class Convergence:
         due = ((name, declared.entries[name]) for name in work.due)
         work.due = [name for name, entry in due if not entry.wait and entry.declared_at <= observation.listed_at]
         if work.undos and self._is_other_class_reverting(declared):
-            # Another undo may need a new resource, as a unit needs its file to be stopped and disabled.
+            # Delay the undos that delete a newly created resource, since the other class's undo may still need it.
+            # For example, a systemd unit can only be stopped and disabled while its file exists.
             work.undos = [each for each in work.undos if not isinstance(declared.records[each].undo, Undefine)]
             work.plan_at(now + CHECK_INTERVAL_SECONDS)
         return work
@@ -129,6 +146,7 @@ class Convergence:
     def _is_other_class_reverting(self, own: DeclaredClass) -> bool:
         """Return whether a class other than `own` is about to set values back or to restore a resource."""
         for declared, _, record in self.workload.active():
+            # An undo that has an error may never succeed, so nothing waits for it.
             is_reverting = isinstance(record.state, Failed | Reverting) and not record.error
             if declared is not own and is_reverting and not isinstance(record.undo, Undefine):
                 return True
@@ -140,7 +158,7 @@ class Convergence:
         """Decide what follows the changes. Afterwards, each class with `needs_plan` must be planned."""
         turn = self._turn if self._turn and not self._turn.is_over else None
         step = Step()
-        self.workload.forget_stopped()
+        self.workload.forget_stopped()  # Which resources are meant to be stopped is cached for one step only.
         if turn:
             turn.advance(now)
         self._undo_removals_outside_turn(now)
@@ -153,8 +171,12 @@ class Convergence:
         return step
 
     def _undo_removals_outside_turn(self, now: float) -> None:
-        """Bring back what a node has removed while catching up, if a change that followed has failed."""
+        """Bring back what a node has removed while catching up, if a change that followed has failed.
+
+        A node *catches up* when it applies changes without a turn, for example after it was offline.
+        """
         workload = self.workload
+        # This is a change with `rollout:` that has failed, or else one that is unfinished.
         unsettled = find_unsettled_change(workload) if workload.removals else None
         if unsettled is None or unsettled.standing != "failed":
             return
@@ -165,7 +187,10 @@ class Convergence:
                 declared.fail(now, record, Failure(blame(unsettled.name)))
 
     def _request_verifications(self, now: float) -> None:
-        """Ask for the discovery of step 4. The changes of a turn wait for each other, so that they can share one."""
+        """Ask for the discovery of step 4. The changes of a turn wait for each other, so that they can share one.
+
+        A record whose `observe_at` is infinite has not asked for that discovery yet.
+        """
         unrequested = [
             (declared, record)
             for declared, _, record in self.workload.active()
@@ -173,14 +198,17 @@ class Convergence:
         ]
         if not unrequested:
             return
+        # A turn makes progress while it has unfinished changes, actions or checks, and none of them is failing.
         waiting = self._turn.names if self._turn and self._turn.is_making_progress() else frozenset()
         for declared, record in unrequested:
             if record.name not in waiting:
+                # The tick excludes a discovery that has begun earlier at this same time.
                 record.attempts.observe_at = now + CLOCK_TICK_SECONDS
                 declared.needs_plan = True
 
     def _conclude_turn(self, now: float, turn: LocalTurn, step: Step) -> None:
         """Add the turn's outcome to a step if there is a new one, and make sure that another step follows."""
+        # A turn has *passed* once its changes have succeeded, and only the removals that cannot be undone are left.
         had_passed = turn.has_passed
         if outcome := turn.conclude(now):
             step.report = (turn.turn, outcome)
@@ -202,13 +230,16 @@ class Convergence:
             if record.undo is not None and declared.is_outdated(resource_id):
                 continue  # The next plan undoes it.
             if may_undo_removals and record.has_something_to_undo and record.name in workload.removals:
-                continue
+                continue  # A change with `rollout:` has not succeeded yet, and its failure undoes this removal.
             declared.close(now, resource_id)
 
     # --- what the node tells the cluster ---
 
     def given_up(self) -> dict[str, str]:
-        """Return why each declaration is given up, except for those whose failure the present turn reports."""
+        """Return why each declaration is given up, except for those whose failure the present turn reports.
+
+        A declaration is *given up* if its guarded change has failed. A failure of an earlier version does not count.
+        """
         turn_id = self._turn.turn.id if self._turn else None
         return {
             record.name: record.describe_failure()
@@ -217,7 +248,11 @@ class Convergence:
         }
 
     def failing(self, now: float) -> dict[str, str]:
-        """Return why declarations outside the present turn keep failing, although each change of them succeeds."""
+        """Return why declarations outside the present turn keep failing, although each change of them succeeds.
+
+        Either the discovery after the change has missed the declared values, or something keeps undoing the
+        corrections of drift.
+        """
         reasons = {}
         for declared in self.workload.classes.values():
             for name, entry in declared.entries.items():
@@ -232,7 +267,7 @@ class Convergence:
         return sorted(name for name, entry in self.workload.entries.items() if entry.awaits_turn)
 
     def finished_removals(self) -> list[str]:
-        """Return the tombstones that have been carried out for good."""
+        """Return the tombstones that are carried out for good: closed, and not part of the present turn."""
         finished = []
         for name in self.workload.removals:
             record = self.workload.record_of(name)

@@ -45,7 +45,11 @@ class DeclaredClass:
     # --- declarations ---
 
     def declare(self, now: float, declarations: Mapping[str, Declaration], applied: Mapping[str, str]) -> None:
-        """Replace the declarations. `applied` has the digests of those that were applied in an earlier run."""
+        """Replace the declarations.
+
+        A declaration with the same values keeps its entry. Any other waits for a discovery that begins at `now` or
+        later. `applied` has the digests of the declarations that an earlier run has applied, by name.
+        """
         before = self.entries
         self.entries = {}
         for name, declaration in sorted(declarations.items()):
@@ -57,7 +61,10 @@ class DeclaredClass:
         self._index()
 
     def describe(self, description: ClassDescription | None, units: Units | None = None) -> None:
-        """Interpret the declarations for this version of the class, and for the recorded `units` if they are given."""
+        """Interpret the declarations anew if the version of the class or the units of their numbers have changed.
+
+        `description` is None while no controller has the class. Without `units`, the previous ones stay.
+        """
         if units is None:
             units = self.units
         if description is self.description and units == self.units:
@@ -69,7 +76,11 @@ class DeclaredClass:
         self._index()
 
     def _index(self) -> None:
-        """Find the resource of each declaration, or why it is invalid. A declaration goes before a removal."""
+        """Fill `names_by_id`, and note in each invalid entry why it cannot be applied.
+
+        Of several entries for one resource, only the first is valid. Tombstones are visited last, so that a resource
+        that is declared again is not removed.
+        """
         self.names_by_id = {}
         for name, entry in sorted(self.entries.items(), key=lambda item: bool(item[1].declaration.tombstone)):
             entry.invalid = ""
@@ -107,7 +118,11 @@ class DeclaredClass:
                 yield f"resources/{name} is not enforced, because it {_describe_misfit(description, error)}"
 
     def declared_values(self, entry: Entry) -> dict[str, Any]:
-        """Return a declaration's values, with the unit of each number that the class would take for another."""
+        """Return a declaration's values, in a form that this version of the class reads as they were meant.
+
+        A plain number means the unit that its attribute had when the cluster first recorded it. If the class has
+        another unit now, the number is returned with the recorded unit attached.
+        """
         assert self.description is not None
         return with_units(self.description, entry.declaration.values, self.units)
 
@@ -136,7 +151,10 @@ class DeclaredClass:
         return {path for entry in self.entries.values() for path in entry.watched_files}
 
     def applied_digests(self) -> dict[str, str]:
-        """Return what must outlast this run: the applied declarations whose drift is only reported."""
+        """Return the digest of each applied declaration that has `drift: report`, by name.
+
+        With `drift: report`, values are set only once. The next run needs these digests to know that this has happened.
+        """
         return {
             name: entry.declaration.digest
             for name, entry in self.entries.items()
@@ -144,19 +162,22 @@ class DeclaredClass:
         }
 
     def follow(self, entry: Entry, wait: Wait | None, changed_at: float) -> None:
-        """Note what a declaration waits for, and when a predecessor of another class was last changed."""
+        """Note what a declaration waits for, and require a new discovery once its predecessors have finished.
+
+        `wait` is None if nothing holds it up. `changed_at` is when a predecessor of another class was last changed.
+        """
         if wait != entry.wait:
             entry.wait = wait
             self.needs_plan = True
         if wait is None and changed_at > entry.declared_at:
             # The predecessor may have created or altered this resource, so the last discovery is too old.
             entry.declared_at = changed_at
-            entry.grace_until = None
+            entry.grace_until = None  # Its class gets time to appear again, as for a new declaration.
             entry.standing = "busy"
             self.needs_plan = True
 
     def start_over(self, now: float, names: Collection[str]) -> None:
-        """Ask for a new discovery, and retry some declarations at once, except for those that were given up."""
+        """Require a new discovery for the declarations `names`, and end their back-off. A given-up one stays so."""
         self.needs_plan = True
         for name, entry in self.entries.items():
             if name in names:
@@ -175,7 +196,7 @@ class DeclaredClass:
             if record.name not in names:
                 continue
             if record.error:
-                record.handle(now, ErrorNoted(""))
+                record.handle(now, ErrorNoted(""))  # An empty message clears the error.
             # After a restart, the node resumes the turn that has failed, and must not try it a second time.
             if record.has_failed and record.failed_turn != turn_id:
                 record.handle(now, RetryAllowed())
@@ -189,7 +210,11 @@ class DeclaredClass:
         return self.records.get(entry.id, _NO_RECORD)
 
     def values_to_give_back(self, entry: Entry) -> dict[str, Any]:
-        """Return the earlier values of the attributes that a rollback has dropped, until they have been set."""
+        """Return the earlier values of the attributes that a rollback has dropped, until they have been set.
+
+        These are the values from before the attributes were first declared, converted to the present units of the
+        class. `record.given_back` has the version of the declaration for which they have been set.
+        """
         record = self.record_of(entry)
         if not entry.declaration.gives_back or record.given_back == entry.version:
             return {}
@@ -217,7 +242,10 @@ class DeclaredClass:
         return record
 
     def open(self, now: float, entry: Entry) -> Record:
-        """Begin to apply a declaration, or continue with a further change, and return the record."""
+        """Begin to apply a declaration, or continue with a further change, and return the record.
+
+        The record gets the actions and the check of the declaration, and an undo if the change is guarded.
+        """
         record = self.keep_record(entry)
         if isinstance(record.state, Settled):
             self.records[entry.id] = self.records.pop(entry.id)  # A new change goes to the end of the undo log.
@@ -227,7 +255,10 @@ class DeclaredClass:
         return record
 
     def is_guarded(self, entry: Entry) -> bool:
-        """Return whether a change for a declaration would be undone if it failed."""
+        """Return whether a change for a declaration would be undone if it failed.
+
+        That takes `rollout:` or a guarded turn. A removal also needs a controller that can restore the resource.
+        """
         if entry.declaration.tombstone and not (self.is_restorable and is_reversible(entry.declaration)):
             return False
         return entry.declaration.rollout is not None or self.names_by_id[entry.id] in self.guarded
@@ -236,6 +267,7 @@ class DeclaredClass:
         """Note that a step has failed. A guarded change is then undone, and anything else is retried later."""
         if isinstance(record.state, Applying) and record.undo is not None:
             entry = self.entries.get(record.name)
+            # The failure of an earlier version is not that of the present turn. An empty id means no turn.
             is_current = entry is not None and entry.version == record.state.change.version
             turn_id = self.guarded.get(record.name, "") if is_current else ""
             self.fail(now, record, Failure(message, turn_id))
@@ -258,7 +290,11 @@ class DeclaredClass:
             del self.records[resource_id]
 
     def note_replaced_by_hand(self, now: float, resource_id: str) -> None:
-        """Note that somebody has removed or defined a resource, which is then not the one that a tombstone means."""
+        """Note that somebody has removed or defined a resource by hand, in case it has a pending tombstone.
+
+        The resource that the tombstone means is gone either way, so the tombstone counts as carried out. Only its
+        actions still run.
+        """
         entry = self.entry_of(resource_id)
         if entry is None or not entry.declaration.tombstone or self.record_of(entry).removed == entry.version:
             return
@@ -266,14 +302,19 @@ class DeclaredClass:
         entry.error = None
 
     def forget_secrets(self, resource_id: str) -> None:
-        """Note that somebody else may have replaced the sensitive values of a resource."""
+        """Have the secrets of a resource sent again, since somebody else may have replaced its sensitive values."""
+        # None would mean that this run has sent nothing yet. An empty mapping differs from every file's contents.
         self.entries[self.names_by_id[resource_id]].sent_secrets = {}
 
 
 def _describe_misfit(description: ClassDescription, error: BadAttribute) -> str:
+    """Say why a declaration is invalid for this version of its class. The caller supplies the subject."""
     return f"does not fit this node's class, version {description.version}: {error.message}"
 
 
 def dropped_attributes(entry: Entry) -> list[str]:
-    """Return the attributes that a rollback has dropped on this node. With `per_node`, it may still have some."""
+    """Return the attributes that a rollback has dropped from the declaration on this node.
+
+    `gives_back` lists them for the whole cluster, but `per_node` may still declare some of them for this node.
+    """
     return [name for name in entry.declaration.gives_back if name not in entry.declaration.values]

@@ -1,4 +1,9 @@
-"""All that this node enforces: its own declarations, and those of each controller for which it is the actor."""
+"""All that this node enforces: its own declarations, and those of each controller for which it is the actor.
+
+The resources of a cluster-scoped class exist once for the whole cluster. One node at a time, the *actor*, changes them.
+A *term* is the time for which a node holds the controller's lock and so is its actor. Rollouts treat an actor as one
+more node, with a name of its own and a negative number.
+"""
 
 from __future__ import annotations
 
@@ -55,19 +60,26 @@ class Enforcement:
 
     @property
     def _all(self) -> list[DeclaredResources]:
+        """The node's own declarations, and those of each actor that it plays now."""
         return [self.own, *self._as_actor.values()]
 
     def _announce_classes(self) -> None:
+        """Tell the Resource Manager which classes have declarations or records here, so that it reports on them."""
         self._runner.feed(ClassesDeclared(frozenset(cls for each in self._all for cls in each.classes_in_use())))
 
     def _on_class_observed(self, cls: str) -> None:
+        """Pass on that a class was discovered, or that its resources or its controller's state have changed."""
         for each in self._all:
             each.on_class_observed(cls)
 
     # --- terms ---
 
     async def prepare_term(self, term: Term) -> None:
-        """Take the declarations of a term's classes from the real nodes, if they have them. Raises CoveyError."""
+        """Move the declarations of a term's classes from the real nodes to the actor. Raises CoveyError.
+
+        A class may have been node-scoped so far. This drops the pending removals that real nodes have for it, and
+        stores its controller in the registry, from which every node learns that the actor is responsible.
+        """
         bus = self._context.bus
 
         def is_of_real_node(removal: Removal, node: int) -> bool:
@@ -99,43 +111,56 @@ class Enforcement:
         return self._as_actor[controller]
 
     def _for_class(self, cls: str) -> DeclaredResources:
+        """Return the actor's declarations if this node is the actor for a class, and otherwise the node's own."""
         return self._as_actor.get(self._machine.versions.controller_with_actor(cls), self.own)
 
     async def status(self, fresh: bool, wait: float) -> DeclaredStatus:
-        """Compare the resources with their declarations. Raises CoveyError if these are not known to be current."""
+        """Compare the resources with their declarations. Raises CoveyError if these are not known to be current.
+
+        With `fresh`, new discoveries are made first. `wait` limits the waiting, in seconds.
+        """
         parts = await asyncio.gather(*(each.status(fresh, wait) for each in self._all))
         items = [item for part in parts for item in part.items] + await self._list_without_actor()
         corrected = [correction for part in parts for correction in part.corrected]
         return DeclaredStatus(sum(part.count for part in parts), items, corrected)
 
     async def _list_without_actor(self) -> list[DeclaredDifference]:
-        """Return what nobody compares. The online node with the lowest number reports that for the cluster."""
+        """Return an item for each declaration that cannot be checked, because no node is the actor for its class.
+
+        Only the online node with the lowest number returns them, so that the cluster reports each once.
+        """
         number = self._context.local.node
         if number != min(self._machine.versions.nodes, default=number):
             return []
         items: list[DeclaredDifference] = []
         for controller in sorted(set(self.own.mirror.actors.values())):
-            if self._wanted_by(controller) and (actor := await self._directory.describe(controller)).node is None:
+            if not self._wanted_by(controller):
+                continue
+            actor = await self._directory.describe(controller)
+            if actor.node is None:
                 items += self._describe_unchecked(controller, actor.reason)
         return items
 
     def _wanted_by(self, controller: str) -> dict[str, str]:
-        """Return the class of each declaration and pending removal of an actor."""
+        """Return the class of each declaration and pending removal of a controller's actor, by name."""
         wanted = self.own.mirror.rollout.wanted
         return {name: each.cls for name, each in wanted.items() if actor_name(controller) in each.nodes}
 
     def _describe_unchecked(self, controller: str, reason: str) -> Iterator[DeclaredDifference]:
+        """Yield a status item for each declaration of a controller that has no actor, for this `reason`."""
         hint = NO_ACTOR_HINT.format(controller)
         for name, cls in self._wanted_by(controller).items():
             message = f"the declared {cls} cannot be checked: no node acts for it, because {reason}"
-            yield DeclaredDifference(source_name(name), cls, "", "unknown", [], message, hint)
+            yield DeclaredDifference(
+                source_name(name), cls, key="", state="unknown", attributes=[], message=message, hint=hint
+            )
 
     async def describe(self, cls: str, resource_id: str) -> DeclaredValues | None:
         """Return the declaration that this node enforces for a resource, if there is one."""
         return await self._for_class(cls).describe(cls, resource_id)
 
     async def list_for_controller(self, description: ClassDescription, known: str) -> AssignedResources:
-        """Return what a controller is told is declared. Raises CoveyError."""
+        """Return the declared resources of a class for its controller, which has version `known`. Raises CoveyError."""
         return await self._for_class(description.name).view.listing(description, known)
 
     def start_over(self) -> None:

@@ -31,9 +31,15 @@ CLOCK_TICK_SECONDS = 1e-6
 """Moves a virtual clock on, so that a discovery that began before a request has an earlier time than the request."""
 
 Standing = Literal["busy", "ok", "skipped", "absent", "unknown", "failed", "postponed"]
-"""How far the values of a declaration are. A *skipped* one must be left alone, and an *absent* one has no class.
+"""How far the values of a declaration are.
 
-Only a `Wait` is *postponed*: that of a removal, until the node's other changes are known to work.
+- *busy*: a change or a discovery is still to come.
+- *ok*: the resource has them.
+- *skipped*: the resource differs, but an obstacle says to leave it alone.
+- *absent*: this node does not have the class, and need not.
+- *unknown*: the resource cannot be checked, or keeps changing.
+- *failed*: a change has failed, or the declaration cannot be applied.
+- *postponed*: only a `Wait` has this. A removal waits until the node's other changes are known to work.
 """
 
 
@@ -127,6 +133,7 @@ class Entry:
     standing: Standing = "busy"
     reason: str = ""
     wait: Wait | None = None
+    """The predecessor that holds the declaration up, if there is one."""
     had_obstacle: bool = False
     awaits_turn: bool = False
     """Whether a secret file has changed, and the resource must wait for a turn to get it."""
@@ -143,6 +150,7 @@ class Entry:
     used_secrets: Secrets | None = None
     """The contents of the `watched_files` with which the resource was last set or found to match."""
     changed_at: float = -math.inf
+    """When a change of the resource has last succeeded."""
 
     # The attempts to change the resource.
     attempts: int = 0
@@ -157,14 +165,23 @@ class Entry:
     """Until when those corrections count as a failure."""
 
     _version: tuple[Declaration, str] | None = None
+    """Caches `version`, together with the declaration for which it was computed."""
 
     @property
     def version(self) -> str:
-        """Identifies the whole declaration, but not a tombstone's order, which changes as others are carried out."""
-        if self._version is None or self._version[0] is not self.declaration:
-            tombstone = self.declaration.tombstone
-            self._version = self.declaration, digest(released_part(tombstone) if tombstone else self.declaration)
-        return self._version[1]
+        """A digest of the whole declaration, by which a record says what it is about.
+
+        For a removal, it covers only the `Tombstone`, because the order changes as other removals are carried out.
+        `released_part` leaves out the fields that a node of an older release drops, so that their loss is no change.
+        """
+        if self._version is not None:
+            cached_for, version = self._version
+            if cached_for is self.declaration:
+                return version
+        tombstone = self.declaration.tombstone
+        version = digest(released_part(tombstone) if tombstone else self.declaration)
+        self._version = self.declaration, version
+        return version
 
     @property
     def is_postponed(self) -> bool:
@@ -189,13 +206,17 @@ class Entry:
 
     @property
     def watched_files(self) -> list[str]:
-        """The `secret_files`, and with `rollout:` also those that the controller reads itself, as for a template."""
+        """The files on this node whose changes the declaration must notice.
+
+        These are the `secret_files`. With `rollout:`, they also include each `{file: PATH}` with an absolute path that
+        the controller reads itself, as for a template, because a change of it must wait for a turn too.
+        """
         if self.declaration.rollout is None or self.target is None:
             return self.secret_files
         return self.secret_files + [path for path in list_references(self.target.values) if path.startswith("/")]
 
     def stamp(self, observation: Observation) -> str:
-        """Return a text that changes whenever one of the watched files does."""
+        """Return a text that changes whenever a watched file does. It has no secrets, so the journal can store it."""
         return " ".join(f"{path}:{observation.stamps.get(path, '')}" for path in self.watched_files)
 
     def read_secrets(self, observation: Observation) -> Secrets:
@@ -215,7 +236,11 @@ class Entry:
         self.standing = "busy"
 
     def count_attempt(self, now: float, error: CoveyError | None, backoff: Callable[[int], float]) -> None:
-        """Note the outcome of a change. Retries fall on whole seconds, so that many share one discovery."""
+        """Note the outcome of a change, and set the earliest time of the next one.
+
+        The retry time is set after a success too: see `ATTEMPT_MEMORY_SECONDS`. It falls on a whole second, so that
+        many retries share one discovery.
+        """
         if now - self.attempted_at >= ATTEMPT_MEMORY_SECONDS:
             self.attempts = 0
         self.attempts += 1
@@ -225,7 +250,11 @@ class Entry:
         self.was_interrupted = False
 
     def count_correction(self, now: float) -> None:
-        """Count a correction of drift. Many of them mean that another program or declaration undoes them."""
+        """Count a correction of drift.
+
+        `PATIENT_ATTEMPTS` recent ones mean that another program or declaration undoes them. The declaration is then
+        reported as failing until `fights_until`.
+        """
         recent = [at for at in self.corrected_at if at > now - ATTEMPT_MEMORY_SECONDS]
         self.corrected_at = [*recent, now][-PATIENT_ATTEMPTS:]
         if len(self.corrected_at) == PATIENT_ATTEMPTS:

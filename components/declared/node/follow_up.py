@@ -32,13 +32,16 @@ MAX_CHECK_OUTPUT_BYTES = 1024 * 1024
 MAX_QUOTED_CHARACTERS = 300
 """The end of a failed check's output that its message has."""
 
+_NO_UID = -1
+"""The user id in the audit log for what covey does by itself."""
+
 
 class Postponed(Exception):
     """An action has no result, because its controller is starting or stopping."""
 
 
 async def run_job(job: Job, surroundings: Surroundings, node: Node) -> str:
-    """Carry out a job, and return why it has failed, or "". Raises Postponed."""
+    """Run the action or the check of a job. Return why it has failed, without secrets, or "". Raises Postponed."""
     try:
         if job.trigger is None:
             await _run_check(job, node)
@@ -54,7 +57,10 @@ async def run_job(job: Job, surroundings: Surroundings, node: Node) -> str:
 
 
 def _excuse_interruption(job: Job) -> bool:
-    """Return whether the controller has exited during a job for the first time. A second exit is the job's fault."""
+    """Note that the controller has exited during a job, and return whether that was the first time.
+
+    The first exit may have any cause, so the job is tried again. A second one counts as the job's failure.
+    """
     if any(attempts.was_interrupted for _, attempts in job.records):
         return False
     for _, attempts in job.records:
@@ -96,22 +102,27 @@ async def _run_action(job: Job, trigger: Trigger, surroundings: Surroundings) ->
     observation = surroundings.observe(trigger.cls)
     request = _action_request(trigger, resource_id, observation)
     _refuse_if_paused(trigger, observation)
+    # Failover manages resources of this class, so the action must pass the same check as a manual one.
     if observation.managed and surroundings.runner.check_change:
         await surroundings.runner.check_change(request)
     details = {"class": trigger.cls, "id": resource_id, "action": trigger.action, "declarations": names}
     try:
         await surroundings.runner.request(request)
     except CoveyError as error:
-        if was_unavailable(error):
+        if was_unavailable(error):  # The controller was stopping or not running, so the action has not begun.
             raise Postponed from None
         if not is_retry:  # Endless retries must not flush the log.
-            await audit(surroundings.bus, SERVICE, -1, "declared_on_change", error.code, details)
+            await audit(surroundings.bus, SERVICE, _NO_UID, "declared_on_change", error.code, details)
         raise
-    await audit(surroundings.bus, SERVICE, -1, "declared_on_change", "done", details)
+    await audit(surroundings.bus, SERVICE, _NO_UID, "declared_on_change", "done", details)
 
 
 def _action_request(trigger: Trigger, resource_id: str, observation: Observation) -> ChangeRequest:
-    """Return the request for an action. It has the role of an operator if one has declared it."""
+    """Return the request for an action.
+
+    If an operator has declared the action, it runs with that role. Otherwise it has none, like all of the node's own
+    changes, and nothing restricts it. The arguments are as written in the cluster file, so they are sent as text.
+    """
     arguments = dict(trigger.arguments)
     action = observation.description.action(trigger.action) if observation.description else None
     if action and action.argument(UNLESS_STOPPED):
@@ -121,14 +132,18 @@ def _action_request(trigger: Trigger, resource_id: str, observation: Observation
 
 
 def _refuse_if_paused(trigger: Trigger, observation: Observation) -> None:
-    """Raise Refused if the resource of an action belongs to a failover service that is paused."""
+    """Raise Refused if the resource of an action belongs to a failover service that an operator has paused."""
     for resource in observation.managed:
         if resource.key == to_key_text(trigger.cls, trigger.key) and resource.state.get("paused"):
             raise Refused(f"the failover service {resource.service} is paused")
 
 
 async def _find_target(trigger: Trigger, surroundings: Surroundings) -> str:
-    """Return the id of an action's resource, which a change may just have created. Raises CoveyError or Postponed."""
+    """Return the id of an action's resource, and wait for a discovery if necessary. Raises CoveyError or Postponed.
+
+    A change may just have created the resource. So it counts as missing only if a discovery that began after this call
+    does not show it. The action is postponed while its controller is starting.
+    """
     started_at = now()
     while True:
         observation = surroundings.observe(trigger.cls)
@@ -138,7 +153,8 @@ async def _find_target(trigger: Trigger, surroundings: Surroundings) -> str:
         supervisor = surroundings.supervisor_of(trigger.cls)
         # Until a restarted controller has discovered, the resources are those of its previous settings.
         if found and supervisor and supervisor.has_discovered:
-            return found[0]
+            resource_id, _ = found
+            return resource_id
         is_listing_current = observation.listed_at >= started_at
         if is_listing_current and not observation.problem:
             raise ResourceNotFound("this node has no such resource")

@@ -43,6 +43,7 @@ class Job(NamedTuple):
     command: tuple[str, ...]
     timeout: float
     records: list[tuple[Record, Attempts]]
+    """Each record with the `Attempts` that it had when the job began. A record gets new ones when it moves on."""
 
     @property
     def text(self) -> str:
@@ -72,7 +73,7 @@ class JobScheduler:
         self._running: list[Job] = []
 
     def start_due(self, now: float, turn: LocalTurn | None) -> tuple[list[Job], float]:
-        """Return the jobs to start now, and when another may become due."""
+        """Return the jobs to start now, which then count as running, and when another may become due."""
         taken = {id(record) for job in self._running for record in job.current}
         waiting = [record for record in self._workload.active_records() if _needs_job(record)]
         waiting = [record for record in waiting if id(record) not in taken]
@@ -82,12 +83,13 @@ class JobScheduler:
         acting = self._describe_unfinished(self._acting_names(), turn)
         ready, next_at = [], math.inf
         for record in waiting:
+            # An action waits for changes. A check, which is next if no action is left, also waits for actions.
             earlier_steps = [changing] if record.actions else [changing, acting]
             not_before = self._earliest_start(record, earlier_steps, turn)
             if not_before > now:
                 next_at = min(next_at, not_before)
             elif self._skip_stopped(now, record, turn):
-                next_at = now
+                next_at = now  # The record has moved on, so its next step may be due at once.
             else:
                 ready.append(record)
         started = []
@@ -103,12 +105,13 @@ class JobScheduler:
         """Return the declarations whose resources are about to be changed, or to have a change undone."""
         names = {name for name, entry in self._workload.entries.items() if entry.is_busy}
         for record in self._workload.active_records():
+            # An undo that has an error may never succeed, so no job waits for it.
             if isinstance(record.state, Failed | Reverting) and not record.error:
                 names.add(record.name)
         return names | self._workload.list_settling_undos()
 
     def _acting_names(self) -> set[str]:
-        """Return the declarations whose actions are about to run, and have not failed."""
+        """Return the declarations that are past step 1, and have actions left whose last try has not failed."""
         records = (record for record in self._workload.active_records() if record.actions and not record.error)
         return {record.name for record in records if not isinstance(record.state, Changing)}
 
@@ -123,16 +126,23 @@ class JobScheduler:
         return _Unfinished(names, triggers, resources, includes_turn=bool(turn and names & turn.names))
 
     def _earliest_start(self, record: Record, earlier_steps: list[_Unfinished], turn: LocalTurn | None) -> float:
-        """Return when a record's next job may start. That is infinite while it waits for something other than time."""
+        """Return when a record's next job may start. That is infinite while it waits for something other than time.
+
+        `earlier_steps` is the work that should precede the job. Related work is awaited however long it takes, and
+        other work for `UNRELATED_WAIT_SECONDS`.
+        """
         unfinished = [step for step in earlier_steps if step.names]
         is_in_turn = turn is not None and record.name in turn.names
-        # In a turn, an action fails while its service is paused, so that the rollout does not hang.
+        # A job waits while its failover service is paused. In a turn it starts all the same, and the action then
+        # fails, so that the rollout does not hang.
         if not is_in_turn and self._acts_on_paused_service(record):
             return math.inf
+        # The controller of the next action may have asked not to be called for a while.
         if record.actions and self._workload.observe(record.actions[0].cls).is_paused:
             return math.inf
         if any(_is_related(record, is_in_turn, step) for step in unfinished):
             return math.inf
+        # The actions after an undo bring a service back, so they do not wait for unrelated work.
         if unfinished and not record.has_failed:
             return max(record.attempts.retry_at, record.attempts.since + UNRELATED_WAIT_SECONDS)
         return record.attempts.retry_at
@@ -142,20 +152,25 @@ class JobScheduler:
         assert record.change is not None
         for trigger in record.change.on_change:
             for resource in self._workload.observe(trigger.cls).managed:
+                # Where the service does not run, the action is skipped anyway, so a pause is no reason to wait.
                 is_paused_here = resource.state.get("paused") and not resource.is_stopped_on(self._workload.node_name)
                 if is_paused_here and resource.key == to_key_text(trigger.cls, trigger.key):
                     return True
         return False
 
     def _skip_stopped(self, now: float, record: Record, turn: LocalTurn | None) -> bool:
-        """Drop the actions and the check that concern something stopped. Return whether there were any."""
+        """Drop the actions and the check that cannot run on this node. Return whether there were any.
+
+        A resource is *stopped* if failover or a declaration means it not to run on this node. An action might start it,
+        and a check would fail. The turn is told, since it then proves nothing about the declaration.
+        """
         before = record.state
         if record.check and self._workload.proves_nothing(record.name):
             record.handle(now, CheckOver())
         actions = tuple(each for each in record.actions if not self._workload.is_stopped(each.cls, each.key))
         if actions != record.actions:
             if not actions:
-                record.handle(now, ErrorNoted(""))
+                record.handle(now, ErrorNoted(""))  # No action is left to retry, so clear the last error.
             record.handle(now, ActionsLeft(actions))
         has_skipped = record.state is not before
         if has_skipped and turn:
@@ -163,7 +178,11 @@ class JobScheduler:
         return has_skipped
 
     def _start(self, now: float, ready: list[Record], waiting: list[Record]) -> list[Job]:
-        """Start the next job of each ready record, within the limits. An action also serves the other waiting ones."""
+        """Start the next job of each ready record, within the limits on running jobs, and return the new jobs.
+
+        `waiting` has all records that need a job, ready or not. An action runs once for all of them that have it due.
+        A check runs once for the ready records that have the same one.
+        """
         started = []
         served: set[int] = set()
         # The longest list goes first, since a shorter one may begin with an action that the longer one has last.
@@ -172,7 +191,8 @@ class JobScheduler:
                 continue
             if record.actions:
                 trigger = record.actions[0]
-                job = Job(trigger, (), 0.0, [(each, each.attempts) for each in waiting if trigger in each.actions])
+                sharing = [(each, each.attempts) for each in waiting if trigger in each.actions]
+                job = Job(trigger, command=(), timeout=0.0, records=sharing)
             else:
                 job = _check_job(now, [each for each in ready if not each.actions and each.check == record.check])
             served.update(map(id, job.current))
@@ -204,7 +224,7 @@ class JobScheduler:
             if id(record) not in current:
                 continue
             if record.has_failed:
-                declared.needs_plan = True
+                declared.needs_plan = True  # This job follows an undo, and the planner reports how that stands.
             if job.trigger is None and isinstance(record.state, Checking):
                 _finish_check(now, declared, record, error)
             elif job.trigger is not None and job.trigger in record.actions:
@@ -219,7 +239,11 @@ class JobScheduler:
 
 
 def _count_run(job: Job) -> bool:
-    """Note in the journal that a job is about to run, unless it has too often had no result. Return whether it may."""
+    """Count a start of a job in its records, and return whether it may run.
+
+    The count is in the journal, and a result clears it. So it only grows if covey ends while the job runs. The job is
+    refused once all its records have reached `MAX_UNFINISHED_RUNS`.
+    """
     if all(record.unfinished_jobs.get(job.text, 0) >= MAX_UNFINISHED_RUNS for record in job.current):
         return False
     for record in job.current:
@@ -228,13 +252,13 @@ def _count_run(job: Job) -> bool:
 
 
 def _forget_runs(job: Job) -> None:
-    """Note that covey has outlived a job."""
+    """Clear the count of a job's unfinished runs, since this run has ended without ending covey."""
     for record, _ in job.records:
         record.unfinished_jobs = {text: count for text, count in record.unfinished_jobs.items() if text != job.text}
 
 
 def _needs_job(record: Record) -> bool:
-    """Return whether a record's present step is an action or a check."""
+    """Return whether a record's present step is an action or a check. A given-up one has actions after its undo."""
     if isinstance(record.state, GivenUp):
         return bool(record.state.actions)
     return isinstance(record.state, RunningActions | Checking)
@@ -243,7 +267,9 @@ def _needs_job(record: Record) -> bool:
 def _is_related(record: Record, is_in_turn: bool, unfinished: _Unfinished) -> bool:
     """Return whether some unfinished work must precede a record's job, however long it takes.
 
-    The actions after an undo bring a service back, so they wait only for work that would run them again anyway.
+    It must if it is for the same declaration, triggers one of the same actions, belongs to the same turn, or concerns
+    a resource on which the actions run. The actions after an undo bring a service back, so they wait only in the first
+    two cases, in which the work would run them again anyway.
     """
     assert record.change is not None
     on_change = record.change.on_change
@@ -260,13 +286,14 @@ def _is_related(record: Record, is_in_turn: bool, unfinished: _Unfinished) -> bo
 
 def _check_job(now: float, records: list[Record]) -> Job:
     """Return one try of the check that these records share. The first try starts the timeout of each."""
-    policy = records[0].check
+    policy = records[0].check  # It is the same for all of them.
     assert policy is not None
     for record in records:
         record.attempts.deadline = min(record.attempts.deadline, now + policy.timeout_seconds)
     remaining = min(record.attempts.deadline for record in records) - now
-    timeout = max(remaining, CHECK_INTERVAL_SECONDS)
-    return Job(None, policy.check, timeout, [(record, record.attempts) for record in records])
+    timeout = max(remaining, CHECK_INTERVAL_SECONDS)  # A try near or past the deadline still gets a chance.
+    sharing = [(record, record.attempts) for record in records]
+    return Job(trigger=None, command=policy.check, timeout=timeout, records=sharing)
 
 
 def _finish_action(now: float, declared: DeclaredClass, record: Record, trigger: Trigger, error: str) -> None:
@@ -274,9 +301,9 @@ def _finish_action(now: float, declared: DeclaredClass, record: Record, trigger:
     if error:
         declared.note_error(now, record, f"on_change failed: {trigger}: {error}")
         return
-    record.handle(now, ErrorNoted(""))
+    record.handle(now, ErrorNoted(""))  # An empty message clears the error of an earlier try.
     record.handle(now, ActionsLeft(tuple(each for each in record.actions if each != trigger)))
-    record.attempts = Attempts(record.attempts.since)
+    record.attempts = Attempts(since=record.attempts.since)  # The next job starts without failures or back-off.
 
 
 def _finish_check(now: float, declared: DeclaredClass, record: Record, error: str) -> None:

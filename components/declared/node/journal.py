@@ -35,20 +35,26 @@ MAX_STORED_BYTES = 960 * 1024
 """The compressed size of an actor's journal, which must fit in one value."""
 
 RETRY_SECONDS = (0.1, 1.0)
+"""The first and the longest delay between attempts while the registry is unavailable."""
 
 
 class _Header(msgspec.Struct):
+    """The part of a journal that all formats have."""
+
     format: int
 
 
 class _File(msgspec.Struct):
+    """A journal in the present format. Earlier releases wrote the formats 1 and 2."""
+
     format: Literal[3]
     records: Records
 
 
 def encode_records(records: Records) -> bytes:
     """Return the content of a journal."""
-    return msgspec.msgpack.encode(_File(3, {cls: by_id for cls, by_id in records.items() if by_id}))
+    non_empty = {cls: by_id for cls, by_id in records.items() if by_id}
+    return msgspec.msgpack.encode(_File(format=3, records=non_empty))
 
 
 def decode_records(data: bytes) -> Records:
@@ -62,10 +68,13 @@ class Journal(ABC):
     """One value for all records, so that any number of changes can share a write."""
 
     def __init__(self, place: str) -> None:
+        """`place` says in messages where the journal is stored."""
         self.records: Records = {}
         self._place = place
         self._saved = encode_records({})
+        """The records as they were last read or written, so that unchanged ones are not written again."""
         self._problem = ""
+        """Why the last write has failed, so that a repeated failure is logged only once."""
         self._lock = asyncio.Lock()
 
     @abstractmethod
@@ -77,7 +86,7 @@ class Journal(ABC):
         """Replace the content durably. Return why that has failed, or ""."""
 
     async def load(self) -> None:
-        """Read the records."""
+        """Read the records. If the journal is unreadable, log that and start without any."""
         try:
             if (data := await self._read()) is not None:
                 self.records.update(decode_records(data))
@@ -126,6 +135,7 @@ class FileJournal(Journal):
 class RegistryJournal(Journal):
     """The journal of an actor, which passes from one term to the next.
 
+    A *term* is the time for which one node holds the controller's lock, and so is its actor.
     While the registry is unavailable, a call waits. The lock is then lost before long, and that cancels the caller.
     """
 
@@ -134,14 +144,17 @@ class RegistryJournal(Journal):
         self._term = term
         self._key = JOURNALS_PREFIX + term.controller
         self._revision = 0
+        """The last known revision of the key. It is 0 while the key does not exist."""
         super().__init__(f"the registry key {self._key}")
 
     async def _read(self) -> bytes | None:
+        # The key is read as a prefix. The results are named by what follows the prefix, so the key itself is "".
         stored = await self._retry(partial(read_stored, self._bus, self._key))
         self._revision = stored.revisions.get("", 0)
         return zlib.decompress(base64.b64decode(stored.values[""])) if self._revision else None
 
     async def _write(self, data: bytes) -> str:
+        """Store the content compressed and as text. Only its size can make this fail, since the rest is retried."""
         value = base64.b64encode(zlib.compress(data)).decode()
         if len(value) > MAX_STORED_BYTES:
             return f"it would take {len(value)} bytes, and the limit is {MAX_STORED_BYTES}"
@@ -149,7 +162,11 @@ class RegistryJournal(Journal):
         return ""
 
     async def _put(self, value: str) -> None:
-        """Compare the key's revision too, so that a delayed earlier write cannot replace this one."""
+        """Write the value once, provided that this node still holds the term's lock. Raises CoveyError.
+
+        The key's revision is compared too, so that a delayed earlier write cannot replace this one. After a mismatch,
+        the revision is read again for the next attempt.
+        """
         compare = (Comparison(*self._term.guard), Comparison(self._key, self._revision))
         written = await call_registry(self._bus).txn(compare=compare, then=(Operation("put", self._key, value),))
         if not written.succeeded:
@@ -158,5 +175,6 @@ class RegistryJournal(Journal):
         self._revision = written.revision
 
     async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a call to the registry until it succeeds, and return its result."""
         report = partial(log.info, "cannot use %s yet: %s", self._place)
         return await RetryDelay(*RETRY_SECONDS).until_success(attempt, report)
