@@ -74,7 +74,12 @@ class Identity(NamedTuple):
 
 
 class DeclaredResources:
-    """The declared resources of this node, or of an actor that it plays."""
+    """The declared resources of this node, or of an actor that it plays.
+
+    The *mirror* is the node's copy of the declarations and the rollout in the registry. It is *held* after a restore of
+    the registry, and nothing may be changed until `covey cluster resume`. The *convergence* makes the decisions, and
+    one *reconciler* per class carries the changes out.
+    """
 
     def __init__(
         self,
@@ -96,6 +101,7 @@ class DeclaredResources:
         self._mirror = DeclarationMirror(bus, identity.number, identity.definition_id)
         self._journal = journal
         self._progressed = asyncio.Event()
+        """Wakes `_follow_up`."""
         units = UnitRecord(bus, variants)
         self._surroundings = Surroundings(
             bus, machine, runner, self._mirror, self._journal, units, contents, self._progressed, identity.controller
@@ -106,11 +112,15 @@ class DeclaredResources:
         self._reconcilers: dict[str, ClassReconciler] = {}
         self._corrected: deque[DeclaredCorrection] = deque(maxlen=MAX_REMEMBERED_CORRECTIONS)
         self._checks: list[tuple[Job, asyncio.Task[None]]] = []
+        """The checks that are running, so that they can be cancelled."""
         self._removal_finished = asyncio.Event()
+        """Wakes `_drop_finished_removals`."""
         self._secret_changed = asyncio.Event()
+        """Wakes `_ask_for_turns`."""
         self._tasks = asyncio.TaskGroup()
         self.rollouts = RolloutDriver(bus, identity.number, machine.versions, self._mirror)
         self.view = ControllerView(lambda cls: self._surroundings.discover(cls, now()), units)
+        """Tells the controllers which of their resources are declared."""
 
     @property
     def mirror(self) -> DeclarationMirror:
@@ -139,8 +149,14 @@ class DeclaredResources:
     # --- requests ---
 
     async def status(self, fresh: bool, wait: float) -> DeclaredStatus:
-        """Compare the resources with their declarations. Raises CoveyError if these are not known to be current."""
+        """Compare the resources with their declarations. Raises CoveyError if these are not known to be current.
+
+        With `fresh`, only a discovery that begins after this call counts. `wait` limits the seconds spent on catching
+        up with the registry and on that discovery. The result also lists the pending removals, the changes that the
+        rollout has not brought here yet, and the last corrections of drift.
+        """
         if fresh:
+            # On a virtual clock, a discovery that has already begun could otherwise have the time `asked_at`.
             await asyncio.sleep(CLOCK_TICK_SECONDS)
         asked_at = now()
         try:
@@ -149,7 +165,7 @@ class DeclaredResources:
         except TimeoutError:
             raise Timeout("this node has not received the current declarations yet") from None
         if self._mirror.declarations and await self._refresh_node_name():
-            self._distribute()
+            self._distribute()  # Declarations select nodes by name, so a renamed node may have another assignment.
         items = await self._status.list_unenforced()
         status = await self._status.compare(asked_at if fresh else None, wait)
         items += status.items
@@ -159,14 +175,18 @@ class DeclaredResources:
         return DeclaredStatus(status.count, items, [*status.corrected, *self._corrected])
 
     def find_misfits(self, cls: str, description: ClassDescription | None) -> list[str]:
-        """Return why this node cannot enforce declarations with this version of a class, or without the class."""
+        """Return why this node could not enforce its declarations with another version of a class.
+
+        A `description` of None stands for the loss of the class.
+        """
         declared = self._workload.classes.get(cls)
-        if cls in self._mirror.actors:  # This node may become the actor at any time.
+        if cls in self._mirror.actors:
             if description is None:
-                return []
+                return []  # The class is cluster-scoped, so another node can be its actor.
+            # This node may become the actor at any time, so all declarations of the class must fit.
             declared = self._new_class()
             of_class = {name: each for name, each in self._mirror.declarations.items() if each.cls == cls}
-            declared.declare(0.0, of_class, {})
+            declared.declare(0.0, of_class, applied={})  # Nothing is planned for this copy, so any time will do.
         if declared is None:
             return []
         if description is not None:
@@ -179,13 +199,16 @@ class DeclaredResources:
         return {resource.cls for resource in self._surroundings.machine.writer.resources(controller)}
 
     async def describe(self, cls: str, resource_id: str) -> DeclaredValues | None:
-        """Return the declaration that this node enforces for a resource, if there is one."""
+        """Return the values that this node enforces for a resource, and how it differs from them.
+
+        Return None unless the resource has a valid declaration. A pending removal does not count as one.
+        """
         declared = self._workload.classes.get(cls)
         entry = declared.entry_of(resource_id) if declared else None
         if declared is None or entry is None or entry.target is None or entry.declaration.tombstone:
             return None
         name, values = declared.names_by_id[resource_id], entry.target.values
-        items = (await self.status(False, DESCRIBE_WAIT_SECONDS)).items
+        items = (await self.status(fresh=False, wait=DESCRIBE_WAIT_SECONDS)).items
         difference = next((item for item in items if item.name == name), None)
         rollout = await self.rollouts.status()
         for row in rollout.nodes:  # After a failed turn, the node enforces the previous values, which match.
@@ -196,6 +219,8 @@ class DeclaredResources:
 
     async def preview(self, before: dict[str, Declaration], after: dict[str, Declaration]) -> list[DeclaredChange]:
         """Return what this node would do if `after` were all declarations, and `before` the replaced ones."""
+        # A renamed node may have another assignment. Unless the mirror is `settled`, it is still loading or handling a
+        # change, and `_on_registry_change` distributes the assignment.
         if await self._refresh_node_name() and self._mirror.settled:
             self._distribute()
         preview = NodePreview(self._surroundings, self._workload, self._new_class, self._node_name)
@@ -207,7 +232,11 @@ class DeclaredResources:
         self._progressed.set()
 
     def note_manual_change(self, change: ChangeRequest, outcome: Row | ActionOutcome) -> list[str]:
-        """Take account of an operator's completed change, and return the warnings about it."""
+        """Take account of an operator's completed change, and return the warnings about it.
+
+        A resource that was defined or removed by hand ends its pending removal. A change that conflicts with a
+        declaration gets a warning, and the reconciler is woken to correct it.
+        """
         reconciler = self._reconcilers.get(change.cls)
         if reconciler is None:
             return []
@@ -215,11 +244,12 @@ class DeclaredResources:
         if change.what in ("define", "undefine"):
             declared.note_replaced_by_hand(now(), outcome.id)
             reconciler.wake.set()
-        self._surroundings.observe_for(change.cls, declared)
+        self._surroundings.observe_for(change.cls, declared)  # This updates the class's description in `declared`.
         warning = reports.manual_change_warning(declared, change, outcome)
         if not warning:
             return []
         if change.what != "undefine":
+            # The operator may have replaced a secret, which no discovery would show, so it is sent again.
             declared.forget_secrets(outcome.id)
             reconciler.wake.set()
         return [warning]
@@ -234,18 +264,23 @@ class DeclaredResources:
         self._distribute(is_first)
 
     async def _refresh_node_name(self) -> bool:
-        """Return whether this node was renamed, which does not restart its components."""
+        """Fetch this node's name, since a rename does not restart its components. Return whether it has changed."""
         if self._identity.controller:
-            return False
+            return False  # An actor is named after its controller.
         previous = self._node_name
         self._node_name = (await self._context.refresh()).node_name
         return self._node_name != previous
 
     def _distribute(self, is_first: bool = False) -> None:
-        """Pass this node's present assignment to the controllers and to the reconcilers."""
+        """Pass this node's present assignment to the controllers and to the reconcilers.
+
+        `is_first` marks the first assignment after the start.
+        """
+        # A changed declaration is compared only with a discovery that begins at `since` or later.
         since = now() + CLOCK_TICK_SECONDS
         if is_first and not self.view.too_early:
-            since = -math.inf  # The discoveries of a join are recent enough for the declarations that exist then.
+            # The discoveries of a join are recent enough, since no controller had to make one without the declarations.
+            since = -math.inf
         assignment = self._mirror.assignment(self._node_name)
         if not self._identity.controller:
             self._forget_cluster_classes()
@@ -253,14 +288,19 @@ class DeclaredResources:
             assignment = assignment._replace(turn=None)
         self.view.update(assignment.declarations | self._mirror.tombstones)
         if self._mirror.has_lost_removals:
+            # A restore has deleted the pending removals. Their loss must not bring removed resources back.
             self._convergence.settle_removals(now())
+        # The registry remembers what an earlier run has applied, which `drift: report` must not set again.
         applied = self._mirror.applied.digests if is_first else {}
         self._convergence.assign(now(), self._node_name, assignment, since, applied)
         self._wake_reconcilers()
         self._progressed.set()
 
     def _forget_cluster_classes(self) -> None:
-        """Drop this node's records from before a class was cluster-scoped. Its actor decides from now on."""
+        """Drop this node's records from before a class was cluster-scoped. Its actor decides from now on.
+
+        `mirror.actors` has an entry for each cluster-scoped class.
+        """
         for cls in self._mirror.actors.keys() & self._journal.records.keys():
             self._journal.records[cls].clear()
 
@@ -273,7 +313,7 @@ class DeclaredResources:
                 self._reconcilers[cls] = ClassReconciler(cls, self._convergence, self._surroundings, sender, on_idle)
                 self._tasks.create_task(self._reconcilers[cls].run())
             self._reconcilers[cls].wake.set()
-        if self._reconcilers:
+        if self._reconcilers:  # A node that has never had a class in use has nothing to announce.
             self._on_new_classes()
 
     def on_class_observed(self, cls: str) -> None:
@@ -285,7 +325,11 @@ class DeclaredResources:
     # --- actions, checks and outcomes ---
 
     async def _follow_up(self) -> None:
-        """Start the actions and checks that are due, and report how a turn went, until cancelled."""
+        """Start the actions and checks that are due, and report how a turn went, until cancelled.
+
+        Each round also wakes the reconcilers and the other tasks that have work. It saves the journal before it starts
+        or reports anything. While the cluster is held, it starts and reports nothing.
+        """
         while True:
             self._progressed.clear()
             step = Step() if self._mirror.held else self._convergence.step(now())
@@ -301,7 +345,8 @@ class DeclaredResources:
                 self._mirror.report(*step.report)
             for job in step.jobs:
                 task = self._tasks.create_task(self._run_job(job))
-                if job.trigger is None:
+                is_check = job.trigger is None
+                if is_check:
                     self._checks.append((job, task))
             self._cancel_outdated_checks()
             await wait_for_event(self._progressed, until=step.next_at if step.next_at < math.inf else None)
@@ -310,9 +355,9 @@ class DeclaredResources:
         """End the checks whose results no record needs any more. An action is never interrupted."""
         self._checks = [(job, task) for job, task in self._checks if not task.done()]
         for job, task in self._checks:
-            if not job.current:
+            if not job.current:  # All its records have moved on to another step.
                 task.cancel()
-                self._convergence.jobs.finish(now(), job, "")
+                self._convergence.jobs.finish(now(), job, error="")  # This frees its slot, and passes no record.
 
     async def _run_job(self, job: Job) -> None:
         """Run an action or one try of a check, and note its result."""
@@ -320,10 +365,11 @@ class DeclaredResources:
         node = Node(local.node, local.node_name, local.cluster_name, local.state_dir)
         try:
             error = await run_job(job, self._surroundings, node)
-        except Postponed:
+        except Postponed:  # The action's controller is starting or stopping, which is no failure.
             self._convergence.jobs.postpone(now(), job)
         else:
             for record in job.current:
+                # Only the first failure of a step is logged, so that retries do not flood the log.
                 if error and not record.attempts.failures:
                     log.warning("resources/%s: %s failed: %s", record.name, job.trigger or "a try of the check", error)
             self._convergence.jobs.finish(now(), job, error)
@@ -339,7 +385,7 @@ class DeclaredResources:
             await RetryDelay(*RETRY_SECONDS).until_success(self._store_finished_removals, report)
 
     async def _store_finished_removals(self) -> None:
-        """Make one attempt at `_drop_finished_removals`. Raises CoveyError."""
+        """Take this node out of the stored removals that it has carried out for good. Raises CoveyError."""
         finished = set(self._convergence.finished_removals())
 
         def is_over(removal: Removal, node: int) -> bool:
@@ -348,7 +394,11 @@ class DeclaredResources:
         await drop_removals(self._context.bus, is_over)
 
     async def _ask_for_turns(self) -> None:
-        """Have a rollout started whenever a changed secret waits for a turn, until cancelled."""
+        """Have a rollout started whenever a changed secret waits for a turn, until cancelled.
+
+        A declaration with `rollout:` gets the new contents of its secret files only in a turn, so that a bad secret
+        does not reach all nodes at once.
+        """
         while await self._secret_changed.wait():
             self._secret_changed.clear()
             while self._convergence.awaiting_turn():
@@ -368,15 +418,20 @@ class DeclaredResources:
             reconciler.wake.set()
 
     def _applied(self) -> Applied:
-        """Return what the cluster must know about this node's work outside its turns."""
+        """Return what the cluster must know about this node's work outside its turns.
+
+        That is what it has applied with `drift: report`, has given up, keeps retrying, or needs a turn for.
+        """
         digests: dict[str, str] = {}
         for declared in self._workload.classes.values():
             digests |= declared.applied_digests()
         reasons = self._convergence.given_up()
         entries = self._workload.entries
+        # Every given-up declaration is listed, but the registry keeps the reasons of only the first few.
+        given_up = dict.fromkeys(reasons, "see `covey cluster drift`") | _shorten(reasons)
         return Applied(
             digests=digests,
-            given_up=dict.fromkeys(reasons, "see `covey cluster drift`") | _shorten(reasons),
+            given_up=given_up,
             given_up_digests={name: entries[name].declaration.digest for name in reasons.keys() & entries.keys()},
             failing=_shorten(self._convergence.failing(now())),
             awaiting=self._convergence.awaiting_turn(),

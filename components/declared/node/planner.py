@@ -2,6 +2,11 @@
 
 The planner acts only on a complete discovery that began after the declaration changed and after the back-off from the
 previous attempt, because an older one may not show what exists now. Only a tombstone makes it remove a resource.
+
+The *standing* of a declaration tells its turn and its successors how far it is: "ok", "busy" (a change or a discovery
+is to come), "failed", "unknown", "skipped" (it must be left alone) or "absent" (the node lacks the class). An
+*assessment* compares a resource with its declaration. Its `action` is the change that may be made, and its `obstacle`
+says why a difference must be left alone.
 """
 
 from __future__ import annotations
@@ -57,7 +62,8 @@ class _Planner:
         assessment = assess(self._declared, entry, self._observation)
         if self._is_settling(entry):
             return ("failed", record.error) if record.error else ("busy", "")
-        if isinstance(record.state, Applying) and not isinstance(record.state, Changing):
+        is_past_step_1 = isinstance(record.state, Applying) and not isinstance(record.state, Changing)
+        if is_past_step_1:
             assessment = self._verify(entry, record, assessment)
             if record.has_failed:
                 return "failed", record.describe_failure()
@@ -67,7 +73,7 @@ class _Planner:
         self._schedule(name, entry, assessment)
         standing, reason = self._standing(entry, assessment)
         if standing == "ok":
-            entry.applied = True
+            entry.applied = True  # From now on, a difference is drift.
             entry.error = None
             if isinstance(record.state, Changing):  # Nothing is left to set of a change that was interrupted.
                 record.handle(self._now, ResourceChanged())
@@ -78,11 +84,18 @@ class _Planner:
         return standing, reason
 
     def _is_settling(self, entry: Entry) -> bool:
-        """Return whether it is too early to judge or to repeat a change. The Resource Manager keeps discovering."""
+        """Return whether the last change of a resource is not visible yet, and its class's `settle` time is running.
+
+        It is then too early to judge or to repeat the change. The Resource Manager keeps discovering meanwhile.
+        """
         return not self._observation.problem and self._observation.is_settling(entry.id)
 
     def _note_attributes(self, entry: Entry, record: Record) -> None:
-        """Note which attributes of a matching resource are covey's, and forget those that have been given back."""
+        """Note that covey manages the declared attributes of a matching resource. Only a restorable class needs that.
+
+        A rollback (`gives_back`) returns the attributes that it drops to their earlier values. Once that change has
+        settled, they are no longer managed.
+        """
         assert entry.target is not None
         if not self._declared.is_restorable:
             return
@@ -93,16 +106,24 @@ class _Planner:
             self._declared.keep_record(entry).forget_attributes_except(entry.target.values)
 
     def _note_adoption(self, entry: Entry) -> None:
-        """Note the values with which a resource matches that covey has not created."""
+        """Note the declared values of a matching resource that covey has adopted, which means found and not created.
+
+        If covey removes the resource, and a rollback defines it with the same values, the digest shows that its saved
+        original is still the right one.
+        """
         if not self._declared.is_restorable:
             return
         record = self._declared.keep_record(entry)
-        record.removed_digest = ""
+        record.removed_digest = ""  # The resource exists, so no removal is left to take back.
         if not record.is_created and not record.is_new:
             record.adopted_digest = entry.declaration.digest
 
     def _note_secrets(self, entry: Entry) -> None:
-        """Note the secret files with which a resource matches. A controller may be slow to notice other contents."""
+        """Note the secret files with which a resource matches, so that a later change of them waits for a turn.
+
+        Only a declaration with `rollout:` takes turns for its secrets. Contents other than those last used are not
+        noted: the resource may only seem to match, because its controller has not noticed them yet.
+        """
         if entry.declaration.rollout is None or not entry.watched_files:
             return
         present = entry.read_secrets(self._observation)
@@ -111,7 +132,10 @@ class _Planner:
             self._declared.keep_record(entry).secrets = entry.stamp(self._observation)
 
     def _leave_failed(self, entry: Entry, record: Record) -> tuple[Standing, str]:
-        """Return the standing of a declaration whose resource has a failed change. A retry will start afresh."""
+        """Return the standing of a declaration whose guarded change has failed, and schedule nothing for it.
+
+        The entry forgets what it has achieved and its back-off, so that a retry starts afresh.
+        """
         entry.applied = False
         entry.awaits_turn = False
         entry.used_secrets = None  # The record says which secrets the undo has left.
@@ -123,13 +147,16 @@ class _Planner:
 
     def _verify(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
         """Judge a change by the discovery that follows its actions. Return the assessment to act on meanwhile."""
-        if is_unverified(record.state) and self._observation.listed_at < record.attempts.observe_at:
+        is_discovery_too_old = self._observation.listed_at < record.attempts.observe_at
+        if is_unverified(record.state) and is_discovery_too_old:
             return self._await_discovery(entry, record, assessment)
         if assessment.state == "ok":
             entry.was_seen = True
             self._accept_values(record)
             return assessment
         if assessment.differs and isinstance(record.state, Verifying):
+            # `drift: report` only forbids corrections, so it does not excuse a change that has had no effect. Any other
+            # obstacle does, and so does a difference with another cause.
             may_be_set = bool(assessment.action) or assessment.obstacle == DRIFT_IS_REPORTED
             if may_be_set and not self._has_other_cause(entry, assessment):
                 return self._reject_values(entry, record, assessment)
@@ -139,18 +166,26 @@ class _Planner:
         return assessment
 
     def _await_discovery(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
-        """Schedule the discovery that verifies a change. Until then, a value may be waiting for the actions."""
+        """Schedule the discovery that verifies a change, and return the assessment to act on until then.
+
+        A new value may show only after the actions, such as a reload. So a difference counts as a match for now, and
+        the change is not repeated, unless a step is failing or the difference has another cause.
+        """
         observe_at = record.attempts.observe_at
         if observe_at <= self._now:
             self._work.discover(observe_at)
-        elif observe_at < math.inf:
+        elif observe_at < math.inf:  # It is infinite while actions or checks must still go first.
             self._work.plan_at(observe_at)
         if assessment.differs and not record.error and not self._has_other_cause(entry, assessment):
             return MATCHES
         return assessment
 
     def _has_other_cause(self, entry: Entry, assessment: Assessment) -> bool:
-        """Return whether a difference comes from drift or from new inputs, and not from an ineffective change."""
+        """Return whether a difference comes from drift or from new inputs, and not from an ineffective change.
+
+        It is drift if a discovery has already shown the declared values (`was_seen`). New inputs are those from which
+        the controller derives a content (`is_refresh`), or changed secret files.
+        """
         if entry.was_seen or assessment.is_refresh:
             return True
         return bool(unsent_secrets(self._declared, entry, self._observation.secrets))
@@ -164,7 +199,10 @@ class _Planner:
             record.handle(self._now, ValuesSeen())
 
     def _reject_values(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
-        """Count a change as failed because it has had no effect, and return the assessment for its retry."""
+        """Count a change as failed because it has had no effect, and return the assessment for its retry.
+
+        An unguarded change becomes `Ineffective` and is made again. A guarded one is undone.
+        """
         message = f"a discovery after the change shows that it {assessment.message}"
         if assessment.state == "different":
             message += f"; {NORMAL_FORM_HINT}"
@@ -178,12 +216,15 @@ class _Planner:
 
     def _schedule(self, name: str, entry: Entry, assessment: Assessment) -> None:
         """Make a change due, or ask for the time or the discovery that it needs first."""
+        # Frequent corrections of drift count as a failure until `fights_until`, so plan again when that ends.
         if entry.fights_until > self._now:
             self._work.plan_at(entry.fights_until)
-        if entry.had_obstacle and assessment.action:  # Failover may have started the resource since the last discovery.
+        if entry.had_obstacle and assessment.action:
+            # The obstacle has just gone. Failover may have started the resource meanwhile, so require a new discovery.
             entry.retry_at = max(entry.retry_at, self._now)
         entry.had_obstacle = bool(assessment.obstacle)
         entry.awaits_turn = assessment.obstacle == AWAITS_TURN
+        # The deciding discovery must begin after the declaration has arrived, and for a change after the back-off.
         not_before = entry.declared_at
         if assessment.action:
             not_before = max(not_before, entry.retry_at)
@@ -195,11 +236,11 @@ class _Planner:
             self._work.due.append(name)
 
     def _standing(self, entry: Entry, assessment: Assessment) -> tuple[Standing, str]:
-        """Return how far the values of a declaration are, and why."""
+        """Return the standing of a declaration, and the reason unless it is "ok" or "busy"."""
         observation = self._observation
         if observation.expects_controller:
             return "busy", ""
-        if entry.grace_until is None:
+        if entry.grace_until is None:  # This is its first plan.
             entry.grace_until = self._now + CLASS_GRACE_SECONDS
         if assessment.state == "invalid":
             return "failed", f"it {assessment.message}"
@@ -212,11 +253,13 @@ class _Planner:
             return "absent" if is_absent else "unknown", f"it {assessment.message}"
         if assessment.action and entry.error:
             return "failed", f"{assessment.action} failed: {entry.error.message}"
+        # It differs again after several changes. As "busy", it would hold others up for the whole back-off.
         if assessment.action and entry.attempts >= PATIENT_ATTEMPTS and entry.retry_at > self._now:
             return "unknown", f"it keeps changing, and {assessment.message}"
         if assessment.action or observation.listed_at < entry.declared_at:
             return "busy", ""
         if assessment.obstacle:
+            # A failing obstacle lasts until the declaration changes. Any other, such as being a standby, is intended.
             standing: Standing = "failed" if assessment.obstacle in FAILING_OBSTACLES else "skipped"
             return standing, f"it {assessment.message}, but {assessment.obstacle}"
         if assessment.state == "unknown":

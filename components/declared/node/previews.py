@@ -1,4 +1,8 @@
-"""Tells a plan what this node would do under declarations that are not stored yet."""
+"""Tells a plan what this node would do under declarations that are not stored yet.
+
+A resource is *released* if it is no longer declared. It then stays as it is, unless the apply has `--undefine`. A class
+is *previewable* if its controller can look at declarations before they are applied, and warn about them.
+"""
 
 from __future__ import annotations
 
@@ -74,17 +78,19 @@ class NodePreview:
     ) -> list[DeclaredChange]:
         """Return the rows of one class, with its controller's warnings."""
         old = self._new_class()
-        old.declare(0.0, before, {})
+        old.declare(0.0, before, applied={})  # Nothing is planned for these copies, so any time will do.
         new = self._copy_class(cls)
-        new.declare(0.0, after, {})
+        new.declare(0.0, after, applied={})
         observation = await self._with_unlisted(new, await self._surroundings.observe_with_secrets(cls, new))
         old.describe(observation.description)
+        # A declaration without `nodes` does not concern a node that lacks its class.
         exempt = find_exempt(self._surroundings, cls, old) | find_exempt(self._surroundings, cls, new)
         changes = [row for row in reports.preview_changes(new, observation) if row.name not in exempt]
         releases = [row for row in reports.preview_releases(old, new, observation) if row.name not in exempt]
-        changes = await self._with_warnings(changes, new, new)
-        releases = await self._with_warnings(releases, old, new)
+        changes = await self._with_warnings(changes, new, new, is_removal=False)
+        releases = await self._with_warnings(releases, old, new, is_removal=True)
         if releases and await self._is_unremovable(observation.description):
+            # The note tells the user that `--undefine` cannot remove these resources.
             return changes + [replace(row, note=NOT_REMOVABLE) if row.action == "release" else row for row in releases]
         return changes + releases
 
@@ -98,7 +104,11 @@ class NodePreview:
         return declared
 
     async def _with_unlisted(self, declared: DeclaredClass, observation: Observation) -> Observation:
-        """Add the resources that exist, but that their controller discovers only once they are declared."""
+        """Return the observation with the resources added that exist, but that no discovery has listed.
+
+        Some controllers, such as that of files, discover only what is declared. Without asking them, a plan would take
+        each newly declared resource for missing.
+        """
         description = observation.description
         if description is None or not description.is_previewable or observation.problem:
             return observation
@@ -109,30 +119,31 @@ class NodePreview:
         return replace_fields(observation, attributes=lambda each: found.get(each, observation.attributes(each)))
 
     async def _with_warnings(
-        self, rows: list[DeclaredChange], source: DeclaredClass, new: DeclaredClass
+        self, rows: list[DeclaredChange], source: DeclaredClass, new: DeclaredClass, *, is_removal: bool
     ) -> list[DeclaredChange]:
         """Add the controller's warnings to rows about the declarations of `source`.
 
-        Unless that is `new`, which has the declarations after the apply, they are about removing the resources.
+        With `is_removal`, the warnings are about removing those resources. `new` has all declarations after the apply,
+        which the controller gets as context.
         """
         if new.description is None or not new.description.is_previewable:
             return rows
         names = [row.name for row in rows if _may_be_shown(source.entries[row.name])]
         items = _as_items(source.entries[name] for name in names)
         declared = _as_items(filter(_may_be_shown, new.entries.values()))
-        previews = await _ask(self._bus, new.description, items, declared, is_removal=source is not new)
+        previews = await _ask(self._bus, new.description, items, declared, is_removal=is_removal)
         warnings = {name: _warnings_of(preview) for name, preview in zip(names, previews, strict=True)}
         return [replace(row, warnings=warnings.get(row.name) or UNSET) for row in rows]
 
     async def _is_unremovable(self, description: ClassDescription | None) -> bool:
         """Return whether `--undefine` would try to remove a resource of a class, and could never succeed."""
         if description is None or is_never_undefined(description.name):
-            return False
+            return False  # `--undefine` does not even try.
         service = f"controller.{description.controller}"
         controller = call_controller(self._bus, service=service, timeout=PREVIEW_TIMEOUT_SECONDS)
         with suppress(CoveyError):
             return not await controller.can_undefine(cls=description.name)
-        return False
+        return False  # Without a response, nothing is known against the removal.
 
     async def _find_missing_targets(self, cls: str, declarations: Iterable[Declaration]) -> list[DeclaredChange]:
         """Return a row for each resource of a previewable class that `on_change` names, and that will not exist."""
@@ -140,21 +151,25 @@ class NodePreview:
         if observation.description is None or not observation.description.is_previewable:
             return []
         keys, admin_keys = _action_targets(observation.description, list(declarations))
-        # What only an operator names does not become a resource, so it counts as missing unless it is one already.
+        # The controller is asked about a target that an admin names, or that it has already discovered. A target that
+        # only an operator names does not become a resource, so it counts as missing.
         reachable = [text for text in keys if text in admin_keys or observation.find(text)]
         items = [AssignedResource(keys[text], {}) for text in reachable]
         previews = await _ask(self._bus, observation.description, items, wants_attributes=True)
         existing = {text for text, preview in zip(reachable, previews, strict=True) if preview.attributes is not None}
-        return [DeclaredChange("", cls, text, "missing", "") for text in sorted(keys.keys() - existing)]
+        missing = sorted(keys.keys() - existing)
+        # These rows belong to no single declaration, so their name is empty.
+        return [DeclaredChange("", cls, text, action="missing", note="") for text in missing]
 
 
 def _action_targets(
     description: ClassDescription, declarations: Sequence[Declaration]
 ) -> tuple[dict[str, dict[str, object]], set[str]]:
-    """Return the keys that `on_change` names in a class, by their texts, and those of the texts that an admin names.
+    """Return the resources of a class that `on_change` names: the key for each text, and the texts from an admin.
 
-    A key is left out if it is a declared path or the last part of one, since that declaration may create the resource,
-    as a unit's file does.
+    A target is left out if it equals a declared path or that path's last part, because the declaration may create it.
+    For example, the file `/etc/systemd/system/a.service` creates the unit `a.service`. A text that cannot be parsed as
+    a key is left out too.
     """
     paths = {value for each in declarations for value in each.values.values() if str(value).startswith("/")}
     provided = paths | {path.rpartition("/")[2] for path in paths}
@@ -166,7 +181,7 @@ def _action_targets(
             with suppress(CoveyError, ValueError):
                 key = parse_key(description, trigger.key)
                 keys[key_text(key)] = key
-                if declaration.approval:
+                if declaration.approval:  # An admin has applied it.
                     admin_keys.add(key_text(key))
     return {text: key for text, key in keys.items() if text not in provided}, admin_keys
 
@@ -194,7 +209,11 @@ async def _ask(
     wants_attributes: bool = False,
     wants_diffs: bool = False,
 ) -> list[ReportedPreview]:
-    """Return the controller's preview of each item. One for which it has no response says so, and nothing else."""
+    """Return the controller's preview of each item. `declared` has all declarations of the class, as context.
+
+    If the class is not previewable or the call fails, each preview has only `UNCHECKED_WARNING`. Its `attributes`
+    are then empty and not None, so the resource is not taken for missing.
+    """
     previews: list[ReportedPreview] = []
     if items and description.is_previewable:
         timeout = DIFF_TIMEOUT_SECONDS if wants_diffs else PREVIEW_TIMEOUT_SECONDS

@@ -33,7 +33,11 @@ SETTINGS_TIMEOUT_SECONDS = 30.0
 
 
 class ClassReconciler:
-    """Plans for one class, and carries the plans out. Each class has its own, so a slow controller delays no other."""
+    """Plans for one class, and carries the plans out. Each class has its own, so a slow controller delays no other.
+
+    Each assignment replaces the dictionary `declared.entries`, so a plan is outdated once that is another object. After
+    a restore of the registry, the cluster is *held*: nothing may be changed until `covey cluster resume`.
+    """
 
     def __init__(
         self,
@@ -46,13 +50,17 @@ class ClassReconciler:
         """`on_idle` is awaited after each plan that finds nothing to change."""
         self.declared = convergence.workload.classes[cls]
         self.wake = asyncio.Event()
+        """Set to have the class planned again."""
         self._cls = cls
         self._convergence = convergence
         self._surroundings = surroundings
         self._sender = sender
         self._on_idle = on_idle
         self._interrupted = [each for each, record in self.declared.records.items() if record.is_new]
-        """The resources that were being defined before a restart or a takeover."""
+        """The ids of the resources whose creation an earlier run or actor has begun, and has not seen through.
+
+        The journal may have them in any step. Their `define` may have been sent without being visible yet.
+        """
 
     async def run(self) -> None:
         """Plan after each relevant event, until cancelled."""
@@ -63,15 +71,18 @@ class ClassReconciler:
             await wait_for_event(self.wake, until=next_at)
 
     async def _reconcile(self) -> float | None:
-        """Do what is due, and return when to plan again. Raises CoveyError."""
+        """Plan once, and carry out the due undos, or else the due changes. Raises CoveyError.
+
+        Return when to plan again, or None if only `wake` calls for that.
+        """
         self.wake.clear()
         surroundings = self._surroundings
         observation = await self._observe()
         work = self._convergence.plan(now(), self._cls, observation)
-        surroundings.progressed.set()
+        surroundings.progressed.set()  # The plan may have made an action, a check or an outcome due.
         if work.discover_since is not None:
             surroundings.discover(self._cls, work.discover_since)
-        if surroundings.mirror.held:
+        if surroundings.mirror.held:  # After a restore, nothing may change until `covey cluster resume`.
             return work.next_at
         if work.undos:
             await self._undo(work.undos)
@@ -84,8 +95,12 @@ class ClassReconciler:
         return work.next_at
 
     async def _observe(self) -> Observation:
-        """Observe the class. If a new declaration cannot use it, first wait for the settings of the same apply."""
-        observe = partial(self._surroundings.observe_with_secrets, self._cls, self.declared, record_units=True)
+        """Return the present state of the class, with the declared secrets. Raises CoveyError.
+
+        One apply can change both a controller's settings and the declarations, and the declarations may arrive first.
+        So if a new declaration cannot use the class, this waits for the newest settings and observes again.
+        """
+        observe = partial(self._surroundings.observe_with_secrets, self._cls, self.declared, store_units=True)
         observation = await observe()
         if observation.description is not None:
             self._expect_interrupted()
@@ -96,17 +111,22 @@ class ClassReconciler:
         return await observe()
 
     def _expect_interrupted(self) -> None:
-        """Give each interrupted definition its `settle` time again, since a repetition could create a second copy."""
+        """Tell the Resource Manager that the resources in `_interrupted` may be about to appear.
+
+        It then waits for each as long as the class's `settle` allows a change to become visible. Repeating the
+        definition any earlier could create a second copy.
+        """
         while self._interrupted:
             self._surroundings.runner.feed(DefinitionExpected(self._cls, self._interrupted.pop()))
 
     def _may_need_new_settings(self, observation: Observation) -> bool:
         """Return whether a declaration that has not been planned yet lacks a working class that fits it."""
         if observation.expects_controller:
-            return False
+            return False  # The controller is starting, and the plan waits for it anyway.
         for entry in self.declared.entries.values():
             is_unusable = bool(observation.problem or entry.invalid)
-            if is_unusable and entry.grace_until is None and not self.declared.record_of(entry).has_failed:
+            is_unplanned = entry.grace_until is None
+            if is_unusable and is_unplanned and not self.declared.record_of(entry).has_failed:
                 return True
         return False
 
@@ -124,17 +144,25 @@ class ClassReconciler:
             await asyncio.gather(*map(self._sender.undo, resource_ids[start : start + size]))
 
     async def _fetch_and_change(self, names: list[str], observation: Observation) -> None:
-        """Transfer the new contents first, since on a slow line that takes longer than a controller may."""
+        """Fetch the contents that the declarations `names` need, and then make their changes. Raises CoveyError.
+
+        A declaration has only a reference to a content, such as that of a file. The transfer comes first, because on a
+        slow link it takes longer than a controller's call may.
+        """
         planned = self.declared.entries
         references = {each for name in names for each in _new_contents(planned[name], observation)}
-        self.declared.awaits_contents = True
+        self.declared.awaits_contents = True  # This stops the clock of a turn.
         async with self._surroundings.contents.prefetched(sorted(references)):
             self.declared.awaits_contents = False
-            if self.declared.entries is planned:
+            if self.declared.entries is planned:  # No new assignment has arrived meanwhile.
                 await self._change_all(names, observation)
 
     async def _change_all(self, names: list[str], planned_with: Observation) -> None:
-        """Record all changes with one write of the journal, and then make them in batches. Raises CoveyError."""
+        """Record all changes with one write of the journal, and then make them in batches. Raises CoveyError.
+
+        It stops early after a new assignment, a hold, or a failure that must be undone. The changes that were recorded
+        but not sent are then withdrawn, and the next plan decides about them.
+        """
         planned = self.declared.entries
 
         def may_continue() -> bool:
@@ -145,9 +173,11 @@ class ClassReconciler:
         if not may_continue():
             return
         changes = self._prepare(names, self._observe_again(planned_with))
+        # The controller saves the copies that an undo or a rollback needs, and a change without its copy fails.
         changes = await self._sender.save(changes, self._observe_again(planned_with))
         if not may_continue():
             return
+        # Meanwhile, a change may have come to wait for another, or its turn may have failed.
         unsent = [change for change in changes if change.may_be_made]
         observation = self._observe_again(planned_with)
         for change in unsent:
@@ -178,7 +208,11 @@ class ClassReconciler:
         return replace(present, secrets=earlier.secrets, stamps=earlier.stamps)
 
     def _prepare(self, names: list[str], observation: Observation) -> list[PlannedChange]:
-        """Return the changes that are still needed. One whose secret file cannot be used fails at once."""
+        """Return the changes that are still needed. One whose secret file cannot be used fails at once.
+
+        A change is also left out if it waits for another declaration, or if an earlier change of its resource has
+        failed.
+        """
         changes = []
         for name in names:
             entry = self.declared.entries[name]
@@ -196,7 +230,11 @@ class ClassReconciler:
         return any(isinstance(record.state, Failed) for record in self.declared.records.values())
 
     async def _wait_for_discovery(self) -> None:
-        """Let a running discovery finish. One that overlaps a change is repeated, so it would never stop otherwise."""
+        """Let a running discovery finish before the next batch of changes.
+
+        A discovery that overlaps a change is repeated, so it would not end while batches follow each other. There is no
+        wait if the class's resources cannot be listed anyway, or if it has no declarations left.
+        """
         while (supervisor := self._surroundings.supervisor_of(self._cls)) and supervisor.state == "discovering":
             if supervisor.listing_problem(self._cls) or not self.declared.entries:
                 return
@@ -205,7 +243,10 @@ class ClassReconciler:
 
 
 def _new_contents(entry: Entry, observation: Observation) -> list[str]:
-    """Return the references of the declared contents that the resource does not have."""
+    """Return the references of the declared contents that the resource does not have.
+
+    The value of an attribute of the type `content` is a reference to bytes that the registry stores separately.
+    """
     if entry.target is None or observation.description is None:
         return []
     names = [field.name for field in observation.description.attributes if field.type == "content"]

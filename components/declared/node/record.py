@@ -96,7 +96,11 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         return Attempts()
 
     def handle(self, now: float, event: Event) -> None:
-        """Move on to the state that follows an event, and update what depends on that."""
+        """Move on to the state that follows an event, and update the fields that depend on the state.
+
+        An event that begins a new step replaces the `attempts`. That ends the back-off, and makes the result of a
+        running action or check outdated.
+        """
         self.state = transitions.transition(self.state, event)
         if isinstance(event, ChangeBegun | Closed):
             self.unfinished_jobs = {}
@@ -107,7 +111,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
                 self.attempts = Attempts(now)
             case ChangeFailed():
                 self.attempts = Attempts(now)
-                self.given_back = ""
+                self.given_back = ""  # The undo also takes back the `earlier` values that the change has set.
             case ChangeWithdrawn():
                 self.attempts = Attempts()
             case RemovedByHand(version):
@@ -118,14 +122,19 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
                 if isinstance(self.undo, Undefine):
                     self._forget_origin()
                 elif self.replaced_secrets and not self.unknown_attributes:
+                    # The undo has set every attribute back, so the resource has its previous secrets again.
                     self.secrets = self.replaced_secrets
             case Released():
-                self.removed = ""
-            case Closed() if self.removed:
+                self.removed = ""  # If the failed change was a removal, it must be carried out again.
+            case Closed() if self.removed:  # The removal can no longer be undone.
                 self._forget_origin()
 
     def _forget_origin(self) -> None:
-        """Note that the resource is no longer covey's. The next change finds a new original, or takes this back."""
+        """Forget whether covey has created or adopted the resource, because covey has now removed it.
+
+        Only `removed_digest` is kept, and only if the controller has an original. A later definition with those values
+        reuses that original, and any other change saves a new one.
+        """
         self.removed_digest = self.adopted_digest if self.is_original_saved else ""
         self.adopted_digest = ""
         self.is_created = False
@@ -133,7 +142,10 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         self.forget_attributes_except(())
 
     def note_secrets_sent(self, stamp: str) -> None:
-        """Note the secret files that a change has used, and remember those to which its undo would return."""
+        """Note the secret files that a change has used. `stamp` identifies them by their modification times.
+
+        The first stamp that the change replaces is kept, because an undo returns to that one.
+        """
         if stamp != self.secrets and not self.replaced_secrets:
             self.replaced_secrets = self.secrets
         self.secrets = stamp
@@ -203,22 +215,25 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
 
     @property
     def only_keeps_original(self) -> bool:
-        """Whether the resource is removed for good, and the record stays for the sake of its original."""
+        """Whether the resource is removed for good, and the record stays only so that a rollback finds its original."""
         return isinstance(self.state, Settled) and bool(self.removed_digest)
 
     @property
     def is_blank(self) -> bool:
-        """Whether there is nothing to remember."""
+        """Whether the journal can drop the record. The name, `normal_at` and `note` alone are not worth keeping."""
         return self == Record(name=self.name, normal_at=self.normal_at, note=self.note)
 
     def describe_failure(self) -> str:
-        """Return why the change has failed, and what has become of the resource."""
+        """Return why the change has failed, and what has become of the resource.
+
+        The text also says why the undo or its actions are failing, if they are. Users know the undo as the *return*.
+        """
         assert isinstance(self.state, Undoing)
         parts = [self.state.failure.message]
         if not isinstance(self.state, GivenUp):
             parts.append("the previous values are not back yet")
         elif self.is_new:
-            parts.append(NEW_AND_STAYING)
+            parts.append(NEW_AND_STAYING)  # This says that the undo has not removed the new resource.
         elif self.has_something_to_undo:
             parts.append("the previous values are back")
         if self.unknown_attributes:

@@ -1,4 +1,8 @@
-"""Describes declared resources for `cluster drift`, for a plan, and for manual changes. Pure: no I/O."""
+"""Describes declared resources for `cluster drift`, for a plan, and for manual changes. Pure: no I/O.
+
+An `Assessment` compares a resource with its declaration. Its `action` is the change that may be made, and its
+`obstacle` says why a difference must be left alone. An entry's `wait` names the declaration that must go first.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +41,7 @@ HINTS = {
     "invalid": "change the declaration, or install the same plugin version on all nodes",
     "unknown": "see `covey plugin ls` on that node",
 }
+"""The hints for the states in which a resource cannot be compared, and so is not corrected."""
 
 CORRECTING_HINT = "covey is correcting it"
 GIVEN_UP_HINT = "it is tried again when the declaration or the resource changes, or after `covey cluster apply`"
@@ -61,7 +66,7 @@ def differences(now: float, declared: DeclaredClass, observation: Observation) -
     """Yield an item for each resource that is not known to match its declaration."""
     for name, entry in declared.entries.items():
         if entry.declaration.tombstone:
-            continue
+            continue  # `removal_item` describes it.
         found = assess(declared, entry, observation)
         record = declared.record_of(entry)
         explanation = _explain_record(record, found)
@@ -69,7 +74,10 @@ def differences(now: float, declared: DeclaredClass, observation: Observation) -
             continue
         state, message, hint = explanation or _explain_difference(now, entry, record, found)
         item = status_item(name, entry, state, message, hint, found.attributes)
-        is_meant_to_differ = state != "failed" and found.obstacle not in ("", *FAILING_OBSTACLES, AWAITS_TURN)
+        # An obstacle such as `drift: report` or being a standby is intended. One that needs another declaration is
+        # a failure, and the wait for a turn ends by itself.
+        is_obstacle_intended = bool(found.obstacle) and found.obstacle not in (*FAILING_OBSTACLES, AWAITS_TURN)
+        is_meant_to_differ = state != "failed" and is_obstacle_intended
         yield replace(item, is_left=True) if is_meant_to_differ else item
 
 
@@ -80,7 +88,7 @@ def _explain_record(record: Record, found: Assessment) -> tuple[str, str, str] |
     if isinstance(record.state, RunningActions) and record.error:
         return "failed", f"was changed, but {record.error}", "it will be retried"
     if found.state != "ok":
-        return None
+        return None  # The difference itself says more than the steps that are left.
     if record.actions:
         return "unknown", "awaits its on_change", CORRECTING_HINT
     if record.check:
@@ -96,6 +104,7 @@ def _explain_difference(now: float, entry: Entry, record: Record, found: Assessm
     if found.action and entry.wait:
         return found.state, found.message, f"it {entry.wait}"
     if found.obstacle:
+        # With `KEY_CHANGES`, a `define` has already failed by creating the resource under another key.
         state = "failed" if found.obstacle == KEY_CHANGES else found.state
         return state, found.message, f"it is not corrected, because {found.obstacle}"
     if found.action and entry.error is not None:
@@ -103,13 +112,16 @@ def _explain_difference(now: float, entry: Entry, record: Record, found: Assessm
         return "failed", f"{found.message}; {found.action} failed: {entry.error.message}", "; ".join(hints)
     if isinstance(record.state, Changing) and record.error:
         return "failed", f"{found.message}; {record.error}", hint
-    if entry.fights_until > now:
+    if entry.fights_until > now:  # It has needed too many corrections lately.
         return "failed", f"{found.message}; {KEEPS_CHANGING}", hint
     return found.state, found.message, hint
 
 
 def with_hold_hint(items: Iterable[DeclaredDifference]) -> list[DeclaredDifference]:
-    """Replace the hints that promise a correction, since a held cluster makes none."""
+    """Replace the hints that promise a correction by one that says that the cluster is held.
+
+    After a restore, nothing is corrected until `covey cluster resume`. The states in `HINTS` keep their hints.
+    """
     return [item if item.state in HINTS else replace(item, hint=HELD) for item in items]
 
 
@@ -123,7 +135,10 @@ def adjustments(declared: DeclaredClass) -> Iterator[DeclaredCorrection]:
 
 
 def _describe_adjustments(entry: Entry, record: Record) -> Iterator[str]:
-    """Yield a message for each value of the present declaration that the controller has returned in another form."""
+    """Yield a message for each value of the present declaration that the controller has returned in another form.
+
+    `record.normal` may still have the forms of an earlier declaration's values, and those are left out.
+    """
     for attribute, (wanted, normal) in record.normal.items():
         if entry.target and entry.target.values.get(attribute) == wanted:
             text = f"{attribute} is {format_value(normal)}, not the declared {format_value(wanted)}"
@@ -131,7 +146,10 @@ def _describe_adjustments(entry: Entry, record: Record) -> Iterator[str]:
 
 
 def turn_warnings(name: str, entry: Entry, record: Record) -> list[str]:
-    """Return how a resource that has passed its turn is not quite as declared."""
+    """Return how a resource that has passed its turn is not quite as declared.
+
+    Either a removal has left it in place, for the reason in `record.note`, or its controller has adjusted a value.
+    """
     messages = [record.note] if entry.declaration.tombstone else list(_describe_adjustments(entry, record))
     return [f"resources/{source_name(name)} {message}" for message in messages if message]
 
@@ -154,11 +172,15 @@ def removal_item(
 
 
 def _describe_removal_failure(entry: Entry, record: Record, default: str) -> str:
-    """Return why a node's removal has not succeeded, "" while its undo is running, or else `default`."""
+    """Return why a removal that is assigned to this node has not succeeded, or `default` if the node knows no reason.
+
+    While a failed removal is being undone without errors, return "", so that it still counts as in progress.
+    """
     if record.has_failed:
         is_undone = isinstance(record.state, GivenUp) and not record.actions
         return f"is not removed yet: {record.describe_failure()}" if is_undone or record.error else ""
-    if record.removed == entry.version and record.error:
+    is_carried_out = record.removed == entry.version
+    if is_carried_out and record.error:
         return f"is removed, but on_change failed: {record.error.removeprefix('on_change failed: ')}"
     if entry.wait and entry.wait.standing in ("failed", "unknown"):
         return f"is not removed yet: it {entry.wait}"
@@ -171,7 +193,7 @@ def _describe_removal_failure(entry: Entry, record: Record, default: str) -> str
 
 
 def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterator[DeclaredChange]:
-    """Yield a row for each declaration whose resource does not match it."""
+    """Yield a row for each resource that does not match, and for each attribute that a rollback cannot give back."""
     for name, entry in declared.entries.items():
         found = assess(declared, entry, observation)
         for attribute in _without_earlier_value(declared, entry, observation):
@@ -191,6 +213,7 @@ def _without_earlier_value(declared: DeclaredClass, entry: Entry, observation: O
     record = declared.record_of(entry)
     managed = [name for name in dropped_attributes(entry) if name in record.managed]
     unknown = [name for name in managed if name not in record.earlier.values]
+    # An attribute that has no value now is not worth a note.
     return [name for name in unknown if (observation.attributes(entry.id) or {}).get(name) is not None]
 
 
@@ -202,12 +225,15 @@ def _describe_action(found: Assessment) -> tuple[str, str]:
         return found.action, found.message.removeprefix("differs: ")
     if found.obstacle:
         return "skip", f"it {found.message}, but {found.obstacle}"
-    return "unknown" if found.state == "unknown" else "skip", f"it {found.message}"
+    action = "unknown" if found.state == "unknown" else "skip"  # An invalid declaration is skipped.
+    return action, f"it {found.message}"
 
 
 def preview_releases(before: DeclaredClass, after: DeclaredClass, observation: Observation) -> Iterator[DeclaredChange]:
     """Yield a row for each resource that `before` declares and `after` does not, if it exists or cannot be checked."""
     for name, entry in before.entries.items():
+        # Without a target, the key is not known, because the class is missing or the declaration is invalid. Only the
+        # names of the declarations can be compared then.
         is_identified = entry.target is not None
         is_still_declared = entry.id in after.names_by_id if is_identified else name in after.entries
         if is_still_declared:
@@ -217,13 +243,18 @@ def preview_releases(before: DeclaredClass, after: DeclaredClass, observation: O
             yield DeclaredChange(name, cls, entry.key, "unknown", f"it cannot be checked: {observation.problem}")
         elif is_identified and observation.attributes(entry.id) is not None:
             record = after.records.get(entry.id, Record(name=name))
-            is_failed = record.is_new and record.has_failed
-            is_adopted = not (record.is_created or record.is_new)
-            yield DeclaredChange(name, cls, entry.key, "release", "", UNSET, is_failed or UNSET, is_adopted or UNSET)
+            is_failed = record.is_new and record.has_failed  # A failed change has defined it, and it has stayed.
+            is_adopted = not (record.is_created or record.is_new)  # covey has found it, and has not created it.
+            yield DeclaredChange(
+                name, cls, entry.key, "release", note="", is_failed=is_failed or UNSET, is_adopted=is_adopted or UNSET
+            )
 
 
 def _text_diffs(entry: Entry, observation: Observation) -> dict[str, list[str]]:
-    """Return a diff for each long text that differs. A content is only a reference here, so it has none."""
+    """Return a diff for each long string attribute that differs, without private keys or known secrets.
+
+    An attribute of the type `content` has none, because its value here is only a reference to the bytes.
+    """
     if entry.target is None or observation.description is None:
         return {}
     actual = observation.attributes(entry.id) or {}
@@ -263,10 +294,12 @@ def _touched_attributes(
 ) -> list[str]:
     """Return the declared attributes that a manual `set`, `define` or action has or may have changed."""
     if isinstance(outcome, ActionOutcome):
+        # An action returns no attributes, but its class says which ones it may change: its `effects`.
         action = description.action(change.action)
         touched = set(action.effects if action else ())
     else:
+        # An attribute that the outcome lacks is taken to be unchanged.
         touched = {name for name, value in target.values.items() if outcome.attributes.get(name, value) != value}
-        # A sensitive value cannot be compared, so it counts as changed whenever it was set.
+        # A sensitive value, which is one in `target.files`, cannot be compared. It counts as changed if it was set.
         touched |= target.files.keys() & set(map(description.current_name, change.values))
     return [name for name in target.values | target.files if name in touched]

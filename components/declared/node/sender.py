@@ -1,4 +1,7 @@
-"""Sends the changes and undos of one class to its controller, and logs how they went."""
+"""Sends the changes and undos of one class to its controller, and logs how they went.
+
+The *outcome* of a change, as the audit log has it, is "done" or the code of its error.
+"""
 
 from __future__ import annotations
 
@@ -57,9 +60,11 @@ class ChangeSender:
         self._on_correction = on_correction
 
     async def save(self, changes: list[PlannedChange], observation: Observation) -> list[PlannedChange]:
-        """Have the controller make the copies that some changes need. Return the changes for which it has.
+        """Have the controller save the resources that an undo or a rollback may restore. Return the changes to make.
 
-        The others count as failed. Raises CoveyError if the controller is unavailable.
+        A resource is saved at up to two points: as the `original` before covey's first change, and before its
+        `removal`. A change whose copy cannot be made counts as failed. Raises CoveyError if the controller is
+        unavailable.
         """
         for point in get_args(SavePoint):
             needing = [change for change in changes if point in change.save_points()]
@@ -88,7 +93,11 @@ class ChangeSender:
         return failed
 
     async def send(self, batch: Sequence[PlannedChange], observation: Observation, journal_problem: str) -> None:
-        """Make some changes at once, and audit those with the same outcome together. Raises Busy to have a new plan."""
+        """Make some changes at once, and audit those with the same action and outcome together.
+
+        `journal_problem` says why the journal could not be written, or is "". Raises Busy if a change was postponed, so
+        that the caller plans again after a delay.
+        """
         outcomes = await asyncio.gather(*(self._send(change, observation, journal_problem) for change in batch))
         names_by_result: dict[tuple[str, str], list[str]] = {}
         for change, outcome in zip(batch, outcomes, strict=True):
@@ -102,23 +111,25 @@ class ChangeSender:
     async def _send(self, change: PlannedChange, observation: Observation, journal_problem: str) -> str:
         """Make one change if it is still needed and allowed. Return its outcome, or "" if there is nothing to audit."""
         entry = change.entry
-        if assess(self._declared, entry, observation).action != change.assessment.action or not change.may_be_made:
+        is_still_needed = assess(self._declared, entry, observation).action == change.assessment.action
+        if not is_still_needed or not change.may_be_made:
             change.withdraw(now())
             return ""
-        if journal_problem and change.needs_journal:
+        if journal_problem and change.needs_journal:  # A crash would lose its undo or its actions.
             change.withdraw(now())
             return self.finish(change, observation, Failed(journal_problem))
         try:
             await self._call_controller(change, observation)
         except CoveyError as error:
             self._surroundings.progressed.set()
-            if was_unavailable(error):
+            if was_unavailable(error):  # The controller is stopping or not running, so the change has not begun.
                 change.withdraw(now())
                 return _POSTPONED
             # A guarded change would be undone for a failure, so it waits out the pause within its turn's timeout.
             if requested_pause(error) and self._declared.is_guarded(entry):
                 return _POSTPONED
-            # The record stays in step 1, as after a crash of the node. A second exit is the change's fault.
+            # The controller has exited during the call. The first time, the record stays in step 1 and the change is
+            # repeated, as after a crash of the node. A second exit is the change's fault.
             if isinstance(error, ServiceDied) and not entry.was_interrupted:
                 entry.was_interrupted = True
                 return _POSTPONED
@@ -130,14 +141,18 @@ class ChangeSender:
         request = change.request(observation.secrets)
         if change.entry.declaration.tombstone:
             await self._require_same_settings(change, observation)
-            if request is not None:
+            if request is not None:  # A resource that is already gone needs no request.
                 await self._remove(change, request)
         elif request is not None:
             row = await self._surroundings.runner.request(request)
+            # The controller may return a value in another form than was declared, which must not count as drift.
             change.learn_normal_forms(request.values, row.attributes, current_timestamp())
 
     async def _require_same_settings(self, change: PlannedChange, observation: Observation) -> None:
-        """Raise Refused if the controller has other settings than when a removal was confirmed."""
+        """Raise Refused if the controller has other settings than when a user confirmed the removal.
+
+        `tombstone.settings` is the registry revision that those settings had then.
+        """
         tombstone = change.entry.declaration.tombstone
         assert tombstone is not None and observation.description is not None
         settings = await revision_of(self._surroundings.bus, CONTROLLERS_PREFIX + observation.description.controller)
@@ -148,11 +163,11 @@ class ChangeSender:
         """Carry out a tombstone, unless its resource is in use. Raises CoveyError."""
         runner = self._surroundings.runner
         self._refuse_if_used_by_failover(change)
-        if runner.check_change:
+        if runner.check_change:  # Failover's rules for a manual change apply here too.
             await runner.check_change(request)
         try:
             await runner.request(request)
-        except ResourceStays as error:
+        except ResourceStays as error:  # The controller declines, and that ends the removal without a failure.
             change.note_staying(error.message)
             # The resource is not covey's to remove, but what covey has changed about it still goes back.
             if request.what == "undefine" and (fallback := change.original_request()):
@@ -161,6 +176,7 @@ class ChangeSender:
 
     def _refuse_if_used_by_failover(self, change: PlannedChange) -> None:
         """Raise Refused if a failover service starts, checks or requires the resource of a change."""
+        # The items are registry entries whose keys end with a service's name. Only its definition has these parts.
         for item in self._surroundings.mirror.failover_items:
             for part in ("resources", "checks", "requires"):
                 for used in item.value.get(part, ()):
@@ -168,7 +184,11 @@ class ChangeSender:
                         raise Refused(f"it belongs to the failover service {item.key.rpartition('/')[2]}")
 
     def finish(self, change: PlannedChange, observation: Observation, error: CoveyError | None) -> str:
-        """Note and log how a change went. Return the outcome to audit, or "" for the repetition of a failure."""
+        """Note and log how a change went. Return the outcome to audit, or "" for the repetition of a failure.
+
+        A successful change of a declaration that was applied before is a correction of drift. That excludes an update
+        from new inputs (`is_refresh`), sending the same secrets again (`is_resend`), and a removal.
+        """
         entry, assessment = change.entry, change.assessment
         was_applied = entry.applied
         previous_error = entry.error
@@ -194,10 +214,13 @@ class ChangeSender:
         self._on_correction(DeclaredCorrection(change.name, item.cls, item.key, item.message, current_timestamp()))
 
     async def undo(self, resource_id: str) -> None:
-        """Take the change of a reverting record back. Of repeated failures, only the first is logged."""
+        """Take the change of a reverting record back, and log and audit the result.
+
+        An undo that keeps failing is reported only once. Its success is reported only if it has failed at most once.
+        """
         record = self._declared.records[resource_id]
         if not isinstance(record.state, Reverting):
-            return
+            return  # Its state has changed since the plan, as after a removal by hand.
         failure = None
         try:
             await self._surroundings.runner.request(undo_request(self._cls, resource_id, record))
@@ -211,4 +234,5 @@ class ChangeSender:
     async def _audit(self, action: str, outcome: str, names: list[str]) -> None:
         """Add a record about some declarations to the audit log."""
         details = {"class": self._cls, "declarations": names}
-        await audit(self._surroundings.bus, SERVICE, -1, action, outcome, details)
+        unknown_uid = -1  # The Resource Manager makes the change, and no user.
+        await audit(self._surroundings.bus, SERVICE, unknown_uid, action, outcome, details)

@@ -2,19 +2,27 @@
 
     Settled -> Changing -> RunningActions -> Checking -> Verifying -> Passed -> Settled
 
-A step with nothing to do is left out. A guarded change that fails, in any of these steps or because its turn does, is
-undone:
+A step with nothing to do is left out, but each change of the resource is followed by `Verifying`, unless it fails or
+its declaration is replaced first. Only a guarded change has a check.
+
+A guarded change that fails, in any of these steps or because its turn does, is undone:
 
     Failed -> Reverting -> GivenUp
 
 Any other change stays in the step that has failed, with an `error`, and that step is retried. If its verification
-fails, it is `Ineffective` until it is made again.
+fails, it is `Ineffective` until it is made again. That repetition leaves the actions out. Once a discovery shows the
+values, the record passes through `Passed` at once, and the actions and another verification follow:
 
-There are three more ways between the states:
+    Verifying -> Ineffective -> Changing -> Verifying -> Passed -> RunningActions -> Verifying
+
+These are the other ways between the states:
 
 - A further change leads from each `Applying` state, also from `Ineffective` and `Passed`, back to `Changing`. If its
   request is never sent, the earlier state returns.
 - A change opens in `Passed`, or in `Checking` if it has a check, and then moves back to the first step that is due.
+- A turn or a further change makes the check due again. That leads from `Verifying`, `Ineffective` or `Passed` back to
+  `Checking`. A turn that repeats the actions leads back to `RunningActions`.
+- If the declaration of an unguarded change is replaced, `Verifying` and `Ineffective` lead to `Passed`.
 - A removal by hand leads from any state to `RunningActions`, or without actions to `Verifying`.
 """
 
@@ -67,7 +75,7 @@ class Change(_Stored, frozen=True):
     undo: Undo | None = None
     """How to take the change back, or None if it is not guarded."""
     is_new: bool = False
-    """Whether the change has created the resource."""
+    """Whether the change creates the resource, or has created it."""
 
 
 class Failure(_Stored, frozen=True):
@@ -97,7 +105,10 @@ class Changing(_Stored, frozen=True, tag="changing"):
 
 
 class RunningActions(_Stored, frozen=True, tag="running_actions"):
-    """Step 2: these `actions` of `on_change` have not succeeded yet. Next: `Checking`, or `Failed`."""
+    """Step 2: these `actions` of `on_change` have not succeeded yet. Next: `Checking`, or `Failed`.
+
+    `must_verify` means that step 4 is still to come.
+    """
 
     change: Change
     actions: tuple[Trigger, ...]
@@ -107,7 +118,10 @@ class RunningActions(_Stored, frozen=True, tag="running_actions"):
 
 
 class Checking(_Stored, frozen=True, tag="checking"):
-    """Step 3: the command of this policy has not passed yet. Next: `Verifying`, or `Failed`."""
+    """Step 3: the command of this policy has not passed yet. Next: `Verifying` if `must_verify`, else `Passed`.
+
+    There is no `error`: only a guarded change has a check, so a failed check leads to `Failed`.
+    """
 
     change: Change
     check: RolloutPolicy
@@ -117,7 +131,8 @@ class Checking(_Stored, frozen=True, tag="checking"):
 class Verifying(_Stored, frozen=True, tag="verifying"):
     """Step 4: a discovery has yet to show the new values. Next: `Passed`, or else `Failed` or `Ineffective`.
 
-    If an earlier attempt was `missed`, the actions were left out, and `RunningActions` follows once the values appear.
+    Other values make a guarded change `Failed`, and any other `Ineffective`. `missed` is set if this change repeats an
+    ineffective one. Its actions were then left out, and `RunningActions` follows once the values appear.
     """
 
     change: Change
@@ -127,7 +142,8 @@ class Verifying(_Stored, frozen=True, tag="verifying"):
 class Ineffective(_Stored, frozen=True, tag="ineffective"):
     """An unguarded change has succeeded, but a discovery has shown what `missed` describes instead.
 
-    Next: `Changing` again, without repeating the actions, or `Passed` if the values appear by themselves.
+    Next: `Changing` again, without repeating the actions, or `Passed` if the values appear by themselves or the
+    resource must be left alone. It never leads straight to `Failed`, since there is no undo.
     """
 
     change: Change
@@ -169,8 +185,9 @@ class Reverting(_Stored, frozen=True, tag="reverting"):
 class GivenUp(_Stored, frozen=True, tag="given_up"):
     """The undo is over. The `actions` run once more, and otherwise the resource is left alone.
 
-    `left` identifies the values and the secret files that the undo has left behind. Next, once those or the declaration
-    change or a new turn comes: `RunningActions` if any actions remain and otherwise `Passed`, and then a new change.
+    `left` identifies the values and the secret files that the undo has left behind. The resource is released once those
+    or the declaration change, or a new turn comes. Next: `RunningActions` if any actions remain, and otherwise
+    `Passed`. A new change can begin from there.
     """
 
     change: Change

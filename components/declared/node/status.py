@@ -25,7 +25,11 @@ MAX_LISTED_ADJUSTMENTS = 100
 
 
 class NodeStatus:
-    """Describes what on this node is not as declared."""
+    """Describes what on this node is not as declared.
+
+    The *mirror* is the node's copy of the registry's declarations and rollout. Its `rollout.wanted` has the
+    declarations and tombstones of the whole cluster, and its `tombstones` are the pending removals of this node.
+    """
 
     def __init__(self, surroundings: Surroundings, workload: Workload, node: int, definition_id: str) -> None:
         self._surroundings = surroundings
@@ -38,10 +42,14 @@ class NodeStatus:
     def note_observation(self) -> None:
         """Wake the requests that wait for a discovery."""
         self._observed.set()
-        self._observed = asyncio.Event()
+        self._observed = asyncio.Event()  # A new event is not set, so each waiter sleeps until the next observation.
 
     async def compare(self, fresh_since: float | None, wait: float) -> DeclaredStatus:
-        """Compare the enforced declarations with the last discoveries, or with ones that begin after `fresh_since`."""
+        """Compare the enforced declarations with the last discoveries, or with ones that begin after `fresh_since`.
+
+        A class whose discovery has not finished `wait` seconds after that is reported as unknown. The result also has
+        the number of declarations that concern this node, and the values that controllers have adjusted.
+        """
         if fresh_since is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(fresh_since + wait):
@@ -64,19 +72,28 @@ class NodeStatus:
         classes = self._workload.classes_in_use()
         for cls in classes:
             self._surroundings.discover(cls, since)
-        while any(not each.problem and each.listed_at < since for each in map(self._surroundings.observe, classes)):
+
+        def is_pending(cls: str) -> bool:
+            observation = self._surroundings.observe(cls)
+            return not observation.problem and observation.listed_at < since
+
+        while any(map(is_pending, classes)):
             await self._observed.wait()
 
     async def list_unenforced(self) -> list[DeclaredDifference]:
         """Return the pending removals, and the declarations that no comparison on any node would report."""
         items = await self._list_orphans()
         items += self._describe_removals()
+        # This node cannot decode these declarations, probably because a newer release has written them.
         for name, problem in self._mirror.undecodable.items():
             items.append(DeclaredDifference(name, "", "", "invalid", [], problem, "upgrade this node"))
         return items
 
     async def _list_orphans(self) -> list[DeclaredDifference]:
-        """Return what concerns no online node. The online node with the lowest number reports that for the cluster."""
+        """Return what no online node would report: the removals of offline nodes, and declarations without a class.
+
+        Only the online node with the lowest number returns them, so that the cluster lists each once.
+        """
         online = self._surroundings.machine.versions.nodes
         if not self._mirror.rollout.wanted or self._node != min(online, default=self._node):
             return []
@@ -90,25 +107,33 @@ class NodeStatus:
         for name, declaration in self._mirror.rollout.wanted.items():
             if not declaration.tombstone:
                 continue
+            # The `nodes` of a tombstone are the definition ids of those that have yet to carry it out.
             for node_id in filter(offline.__contains__, declaration.nodes):
                 key = key_text(declaration.for_node(node_id).values)
                 message = f"{declaration.cls} '{key}' is still on {offline[node_id]}"
-                yield DeclaredDifference(source_name(name), declaration.cls, "", "different", [], message, hint, True)
+                # Nothing can be done about it while the node is offline, so it is marked as left on purpose.
+                yield DeclaredDifference(
+                    source_name(name), declaration.cls, "", "different", [], message, hint, is_left=True
+                )
 
     def _describe_classless(self) -> Iterator[DeclaredDifference]:
-        """Yield the declarations without `nodes` whose class no online node has."""
+        """Yield the declarations without `nodes` whose class no online node has.
+
+        Nothing is yielded while some node has not reported its classes, since that node may have the class.
+        """
         versions = self._surroundings.machine.versions
         classes = versions.variants()
         for name, declaration in self._mirror.declarations.items():
             if not declaration.nodes and declaration.cls not in classes and not versions.unreported_nodes:
                 message = "cannot be checked: no online node has the class"
-                yield reports.status_item(name, Entry(declaration, 0.0), "unknown", message, "see `covey plugin ls`")
+                entry = Entry(declaration, declared_at=0.0)  # The item needs only the declaration.
+                yield reports.status_item(name, entry, "unknown", message, "see `covey plugin ls`")
 
     def _describe_removals(self) -> Iterator[DeclaredDifference]:
         """Yield the removals that this node has not finished."""
         for name, tombstone in self._mirror.tombstones.items():
             entry = self._workload.entries.get(name)
-            if entry is None:
+            if entry is None:  # The rollout has not assigned it to this node yet.
                 yield reports.removal_item(name, tombstone, self._rollout_obstacle(name))
             elif not self._is_removed(name, entry):
                 obstacle = self._rollout_obstacle(name)
@@ -116,21 +141,25 @@ class NodeStatus:
 
     @property
     def _is_in_turn(self) -> bool:
+        """Whether this node is taking its turn in a rollout."""
         return bool(self._mirror.rollout.progress.active_turn(self._definition_id))
 
     def _is_removed(self, name: str, entry: Entry) -> bool:
         """Return whether a removal has passed all its steps, and no failure of the present turn could undo it."""
         record = self._workload.record_of(name)
-        if record.removed != entry.version or not isinstance(record.state, Settled | Passed):
+        is_carried_out = record.removed == entry.version
+        if not is_carried_out or not isinstance(record.state, Settled | Passed):
             return False
         return record.undo is None or not self._is_in_turn
 
     def _rollout_obstacle(self, name: str) -> str:
         """Return why the rollout keeps this node from carrying out a removal, or ""."""
         if self._mirror.held:
-            return HELD
+            return HELD  # After a restore, nothing may change until `covey cluster resume`.
         rollout = self._mirror.rollout
+        # A parked removal has failed, and no turn includes it, whatever the state of the present rollout is.
         state = "halted" if name in rollout.parked else rollout.progress.state
+        # Once a removal is assigned and no turn is running, the node carries it out by itself.
         depends_on_rollout = self._is_in_turn or name not in self._workload.entries
         if depends_on_rollout and state in (*FAILED_STATES, "waiting"):
             return f"the rollout is {state}"

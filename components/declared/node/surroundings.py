@@ -60,7 +60,11 @@ class Surroundings:
         self.runner.feed(DiscoverClass(cls, since))
 
     def observe(self, cls: str) -> Observation:
-        """Return the present state of a class, without secrets."""
+        """Return the present state of a class, without secrets.
+
+        The observation has no description, and a `problem` instead, if no local controller has the class or if the
+        class is not this enforcer's to change.
+        """
         supervisor = self.supervisor_of(cls)
         managed = managed_resources(cls, self.mirror.failover_items)
         is_expected = self.machine.expects_controller(cls)
@@ -69,7 +73,10 @@ class Surroundings:
             is_absent = not self.machine.may_have_class(cls)
             return Observation(None, problem, managed=managed, is_absent=is_absent, expects_controller=is_expected)
         description = supervisor.classes[cls].description
-        if self.actor != (supervisor.name if description.cluster_scoped else ""):
+        # A cluster-scoped class belongs to the actor of its controller, and any other to the node itself.
+        responsible_actor = supervisor.name if description.cluster_scoped else ""
+        if self.actor != responsible_actor:
+            # If the nodes disagree about the class's scope or controller, that is the better explanation.
             problem = self.machine.versions.disputes.get(cls, f"the scope of {cls} leaves it to another node")
             return Observation(None, problem, managed=managed)
         resources = _LocalResources(supervisor, description)
@@ -92,11 +99,16 @@ class Surroundings:
         declared.describe(observation.description)
         return observation
 
-    async def observe_with_secrets(self, cls: str, declared: DeclaredClass, record_units: bool = False) -> Observation:
-        """Like `observe_for`, but first read the units of the declared numbers and the secret files."""
+    async def observe_with_secrets(self, cls: str, declared: DeclaredClass, store_units: bool = False) -> Observation:
+        """Like `observe_for`, but first read the units of the declared numbers and the secret files. Raises CoveyError.
+
+        The registry keeps the unit that each plain number had when it was first declared, since a plugin may change it.
+        An older release has stored none. With `store_units`, the missing ones are written to the registry now; a status
+        or a preview only reads.
+        """
         if description := self.observe_for(cls, declared).description:
             all_values = [entry.declaration.values for entry in declared.entries.values()]
-            declared.describe(description, await self.units.fetch(description, all_values, record_units))
+            declared.describe(description, await self.units.fetch(description, all_values, complete=store_units))
         if paths := declared.secret_files():
             secrets, stamps = await asyncio.to_thread(_read_secrets, paths)
             return replace(self.observe_for(cls, declared), secrets=secrets, stamps=stamps)
@@ -110,19 +122,22 @@ class _LocalResources:
         self._poller = supervisor.poller
         self._cls = description.name
         self._nulls = {field.name: None for field in description.attributes if field.kind == "persistent"}
+        """A persistent attribute that a resource lacks is known to be unset, so it is reported as None."""
 
     def attributes(self, resource_id: str) -> Mapping[str, Any] | None:
         """Return a resource's attributes, or None if it does not exist. Unknown ones are left out."""
         polled = self._poller.resources.get(resource_path(self._cls, resource_id))
         if polled is None:
             return None
+        # If the dynamic attributes cannot be read, only the stored, persistent ones are known.
         attributes = self._nulls | (polled.resource.attributes if polled.unreadable else polled.attributes)
+        # A value that does not match the class was discarded, so it is unknown and not unset.
         for name in polled.resource.discarded:
             attributes.pop(name, None)
         return attributes
 
     def discarded(self, resource_id: str) -> Mapping[str, str]:
-        """Return why the values of some attributes of a resource were discarded."""
+        """Return the attributes of a resource whose reported values do not match the class, each with the reason."""
         polled = self._poller.resources.get(resource_path(self._cls, resource_id))
         return polled.resource.discarded if polled else {}
 
@@ -136,7 +151,10 @@ class _LocalResources:
 
 
 def _read_secrets(paths: Collection[str]) -> tuple[Secrets, dict[str, str]]:
-    """Return the contents of secret files, and for each a stamp that shows a change without revealing it. Blocks."""
+    """Return the contents of secret files, and for each a stamp that shows a change without revealing it. Blocks.
+
+    A file that cannot be used has an error in place of its contents.
+    """
     from ....config.fields.field_types import read_secret_file
 
     secrets: dict[str, str | CoveyError] = {}

@@ -181,6 +181,7 @@ def transition(state: State, event: Event) -> State:
         change = Change(event.version, event.on_change)
         following = _after_change(change, _Steps(actions=actions_of(state)))
     elif isinstance(state, Settled):
+        # A settled record opens like one with no step left, whose empty version matches no declaration.
         following = _open(Passed(Change("")), event) if isinstance(event, Opened) else None
     elif isinstance(state, Applying):
         following = _while_applying(state, event)
@@ -202,6 +203,7 @@ def _while_applying(state: Applying, event: Event) -> State | None:
         case ResourceChanged():
             return _after_change(change, steps)
         case DeclarationReplaced():
+            # `Passed` has no step to drop, and must keep its `is_reported`.
             return state if isinstance(state, Passed) else _first_step(change, steps.without_verification())
         case UndoReplaced(undo):
             return replace(state, change=replace(change, undo=undo))
@@ -245,6 +247,7 @@ def _while_undoing(state: Undoing, event: Event) -> State | None:
     change = state.change
     match state, event:
         case Failed(), NeverCreated():
+            # There is nothing to remove. An empty `SetBack` undoes nothing, but keeps the change guarded.
             undo = SetBack() if isinstance(change.undo, Undefine) else change.undo
             return replace(state, change=replace(change, undo=undo, is_new=False))
         case Failed(), UndoBegun(attributes):
@@ -252,6 +255,7 @@ def _while_undoing(state: Undoing, event: Event) -> State | None:
         case Failed() | Reverting(), UndoEnded(has_changed=False):
             return GivenUp(change, state.failure, state.actions, error=error_of(state))
         case Failed() | Reverting(), UndoEnded(has_changed=True):
+            # An `Undefine` has removed the new resource. After any other undo, that resource stays.
             is_new = change.is_new and not isinstance(change.undo, Undefine)
             return GivenUp(replace(change, is_new=is_new), state.failure, _with_on_change(state.actions, change))
         case Reverting() | GivenUp() as retrying, ErrorNoted(message):
@@ -263,7 +267,9 @@ def _while_undoing(state: Undoing, event: Event) -> State | None:
         case GivenUp(), Released():
             return _first_step(replace(change, undo=None), _Steps(actions=state.actions))
         case _, RetryAllowed():
+            # The empty version matches no declaration, so the present one counts as not yet tried.
             return replace(state, change=replace(change, version=""))
+        # A failed change needs its undo, which can therefore be converted but not dropped.
         case _, UndoReplaced(SetBack() | Undefine() | Restore() as undo):
             return replace(state, change=replace(change, undo=undo))
     return None
@@ -278,6 +284,7 @@ class _Steps(NamedTuple):
     check: RolloutPolicy | None = None
     must_verify: bool = False
     missed: str = ""
+    """What the last verification has shown instead of the declared values, or ""."""
     error: str = ""
 
     def without_verification(self) -> _Steps:
@@ -321,15 +328,19 @@ def _open(state: Applying, event: Opened) -> Applying:
     """Continue a change for the declaration of an event. A guarded change stays so, and keeps its undo."""
     undo = state.change.undo
     if undo is None and event.is_guarded:
-        undo = SetBack()
+        undo = SetBack()  # An empty undo marks the change as guarded. `ChangeBegun` adds what to take back.
     steps = _remaining_steps(state)._replace(check=event.check)
     if event.version != state.change.version:
-        steps = steps._replace(missed="")
+        steps = steps._replace(missed="")  # That the previous declaration had no effect says nothing about this one.
     return _first_step(Change(event.version, event.on_change, undo, state.change.is_new), steps)
 
 
 def _after_change(change: Change, steps: _Steps) -> Applying:
-    """Return the state after step 1. The actions are not repeated for a change that has had no effect before."""
+    """Return the state after step 1, with the actions of `on_change` and the verification due.
+
+    If the previous attempt had no effect (`missed`), the actions are not added again, so that each retry does not
+    restart a service in vain.
+    """
     actions = steps.actions if steps.missed else _with_on_change(steps.actions, change)
     return _first_step(change, _Steps(actions=actions, check=steps.check, must_verify=True, missed=steps.missed))
 

@@ -8,6 +8,9 @@ A turn has these steps, in this order:
 
 A turn is *guarded* as a whole if one of its declarations has `rollout:`, because that check judges all its changes. The
 first failure in steps 1 and 2 then undoes all of them, and is final. Any other failure is reported and retried.
+
+The `standing` of a declaration's entry is the result of its last plan: "ok" if the values are in place, "busy" while a
+change or a discovery is to come, "failed", or "unknown" if the resource cannot be checked or keeps changing.
 """
 
 from __future__ import annotations
@@ -63,8 +66,10 @@ class LocalTurn:
         self._wants_guard = bool(policies) or is_rename(declarations)
         self._started_at = now
         self._waited = 0.0
+        """The seconds that do not count towards the timeout. See `_count_waiting`."""
         self._waiting_since: float | None = None
         self._scheduled: set[str] = set()
+        """The declarations that `_schedule_actions_and_checks` has dealt with, which it does once per turn."""
         self._reported: Outcome | None = None
 
     @property
@@ -84,7 +89,7 @@ class LocalTurn:
     # --- advancing ---
 
     def advance(self, now: float) -> None:
-        """Schedule the checks of the turn, or have all its changes undone."""
+        """Look for a failure of a guarded turn. Have all its changes undone after one, and else schedule its checks."""
         self._count_waiting(now)
         if self.is_guarded and self.failure is None:
             self.failure = self._find_failure(now)
@@ -94,14 +99,21 @@ class LocalTurn:
             self._undo_changes(now, self.failure)
 
     def _count_waiting(self, now: float) -> None:
-        """Stop the turn's clock while it waits for a controller, contents or `settle`. Those have own limits."""
+        """Add up the time that does not count towards the turn's timeout, and note whether the turn is waiting now.
+
+        The turn's clock stops while it waits for a controller, for the transfer of contents, or for a change to become
+        visible. Each of those has a time limit of its own.
+        """
         if self._waiting_since is not None:
             self._waited += now - self._waiting_since
         is_waiting = any(map(self._is_unavailable, self._needed_classes())) or self._has_settling_change()
         self._waiting_since = now if is_waiting else None
 
     def _has_settling_change(self) -> bool:
-        """Return whether a change of the turn has succeeded, and a discovery has yet to show it."""
+        """Return whether a change of the turn has succeeded, and a discovery has yet to show it.
+
+        This concerns only a class with `settle`, which is the time that its changes may take to become visible.
+        """
         for declared, resource_id, record in self._workload.active():
             description = declared.description
             if description is None or not description.settle:
@@ -136,13 +148,15 @@ class LocalTurn:
         if failed:
             # After a restart, the records that were only undone along with the culprit have failed too.
             blames = {blame(problem.name) for problem in failed}
-            return min(failed, key=lambda problem: problem.message in blames)
+            culprits = [problem for problem in failed if problem.message not in blames]
+            return culprits[0] if culprits else failed[0]
         entries = self._workload.entries
         for name in sorted(self._due_names() & entries.keys()):
             if entries[name].standing == "failed":
                 return Problem(name, entries[name].reason)
         if now < self._started_at + self._timeout + self._waited:
             return None
+        # The turn has timed out. A known problem explains that better than the step that is unfinished.
         return self._find_problem() or self._find_unfinished_step()
 
     def _failed_records(self) -> list[Record]:
@@ -150,7 +164,7 @@ class LocalTurn:
         return [record for record in self._workload.active_records() if record.failed_turn == self.turn.id]
 
     def _undo_changes(self, now: float, failure: Problem) -> None:
-        """Make every guarded change of the turn fail."""
+        """Make every guarded change of the turn fail. The culprit gets the failure's message, and the rest name it."""
         for declared, _, record in self._workload.active():
             if record.name in self.names and isinstance(record.state, Applying) and record.undo is not None:
                 message = failure.message if record.name == failure.name else blame(failure.name)
@@ -159,7 +173,8 @@ class LocalTurn:
     def _schedule_actions_and_checks(self, now: float) -> None:
         """Give each declaration whose values are in place its check, even if the turn has not had to change it.
 
-        One that is `repeated` gets its `on_change` too, since the node has tried another version meanwhile.
+        The rollout lists a declaration as `repeated` if the node has tried another version meanwhile, which a service
+        may still have loaded. Its `on_change` is then due too, unless a change in this turn has already made it so.
         """
         workload = self._workload
         for name in sorted((self.names - self._scheduled) & workload.entries.keys()):
@@ -170,6 +185,7 @@ class LocalTurn:
             policy = entry.declaration.rollout
             is_unchanged = entry.changed_at < self._started_at
             if name in self.turn.repeated and is_unchanged and entry.declaration.on_change:
+                # Opening the record makes the check due, and `ResourceChanged` adds the actions.
                 workload.class_of(name).open(now, entry).handle(now, ResourceChanged())
             elif policy and policy.check and not workload.record_of(name).check:
                 workload.class_of(name).open(now, entry)
@@ -191,7 +207,8 @@ class LocalTurn:
             if record.error:
                 return Problem(record.name, record.error)
         for name, entry in entries:
-            if entry.standing == "busy" and not entry.is_busy:
+            has_stuck_predecessor = entry.standing == "busy" and not entry.is_busy
+            if has_stuck_predecessor:
                 return Problem(name, f"it {entry.wait}")
         return None
 
@@ -212,7 +229,10 @@ class LocalTurn:
         return None
 
     def conclude(self, now: float) -> Outcome | None:
-        """Return the outcome of the turn if it is news. A success or a final failure ends the turn."""
+        """Return the outcome of the turn, or None if there is none yet or the same one was returned before.
+
+        A success or a final failure ends the turn. After any other failure, the node retries and may report again.
+        """
         outcome = self._find_outcome(now)
         if outcome is None:
             return None
@@ -238,16 +258,20 @@ class LocalTurn:
             # The timeout of a guarded turn is a failure, which `advance` finds.
             return Outcome(*unfinished) if not self.is_guarded and self._has_stalled(now) else None
         if any(is_unverified(self._workload.record_of(name).state) for name in self._assigned_names()):
-            return None
+            return None  # A discovery has yet to confirm some change.
         return self._success_outcome(now)
 
     def _has_stalled(self, now: float) -> bool:
-        """Return whether nothing has been changed for as long as the timeout."""
+        """Return whether the timeout has passed since the turn's start or its last change, not counting its waits."""
         changed_at = (self._workload.entries[name].changed_at for name in self._assigned_names())
         return now >= max([self._started_at, *changed_at]) + self._timeout + self._waited
 
     def _failure_outcome(self, failure: Problem) -> Outcome | None:
-        """Describe a failed turn, once each undo and its actions have finished or have failed themselves."""
+        """Describe a failed turn, or return None until each undo and its actions have finished or failed themselves.
+
+        The message begins with the culprit. It adds the other resources that are not as they were: a new one that
+        stays, one whose undo or actions are failing, and one whose previous values are not known.
+        """
         records = self._failed_records()
         settling = self._workload.list_settling_undos()
         for record in records:
@@ -261,13 +285,18 @@ class LocalTurn:
         return Outcome(failure.name, "; ".join(parts), is_final=True)
 
     def _success_outcome(self, now: float) -> Outcome | None:
-        """Describe a turn whose due steps have all passed, or return None and go on to its postponed removals."""
+        """Describe a turn whose due steps have all passed, or return None and go on to its postponed removals.
+
+        The removals cannot be undone, so they begin only if this node has really tested all other declarations of the
+        turn. The outcome's `absent` tells the rollout which declarations this turn has not proved.
+        """
         workload = self._workload
         postponed = self.names - self._due_names()
         unchecked = frozenset(name for name in self.names if name in self.skipped or workload.proves_nothing(name))
-        if postponed and unchecked <= postponed:
+        are_others_checked = unchecked <= postponed
+        if postponed and are_others_checked:
             self.has_passed = True
-            self._started_at = now
+            self._started_at = now  # The removals get a timeout of their own.
             return None
         # Without a check here, the postponed removals follow once another node has proved the changes.
         warnings = []
@@ -276,22 +305,31 @@ class LocalTurn:
         return Outcome(message=format_some(warnings, MAX_WARNINGS), absent=unchecked | postponed)
 
     def _mark_passed(self, now: float, outcome: Outcome) -> None:
-        """Note which changes need no undo once the rollout has stored the outcome. An unchecked one still does."""
+        """Note which changes need no undo once the rollout has stored the outcome of this successful turn.
+
+        A change that no node has checked may still be taken back, so it keeps its undo. The rollout lists such changes
+        as `reserved`. This turn adds those that it could not test (`absent`) and no other node has proved.
+        """
         assignment = self._workload.assignment
-        passed = self.names - assignment.reserved - (outcome.absent & assignment.unproved)
+        still_unproved = outcome.absent & assignment.unproved
+        passed = self.names - assignment.reserved - still_unproved
         for record in self._workload.active_records(passed):
             if isinstance(record.state, Passed):
                 record.handle(now, TurnPassed())
         for name in passed & self._workload.entries.keys():
             entry = self._workload.entries[name]
             record = self._workload.record_of(name)
-            # An edit has dropped the attributes for good. Those of a rollback are kept until its undo is.
+            # An attribute that an edit has dropped is no longer managed, so its earlier value is forgotten. A rollback
+            # (`gives_back`) needs those values as long as it can be undone and tried again.
             if record.managed and entry.target and not entry.declaration.gives_back:
                 record.forget_attributes_except(entry.target.values)
 
 
 def is_rename(declarations: Iterable[Declaration]) -> bool:
-    """Return whether some declarations both change and reversibly remove resources of one class."""
+    """Return whether some declarations both change and reversibly remove resources of one class.
+
+    The changed resource may then be the successor of the removed one, under another key.
+    """
     declarations = list(declarations)
     removing = {each.cls for each in declarations if is_reversible(each)}
     return any(each.cls in removing for each in declarations if not each.tombstone)
@@ -303,6 +341,7 @@ def blame(name: str) -> str:
 
 
 def _failure_message(record: Record) -> str:
+    """Return why the change of a failed record is undone."""
     assert isinstance(record.state, Undoing)
     return record.state.failure.message
 

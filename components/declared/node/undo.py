@@ -1,4 +1,9 @@
-"""Works through the undo log of a class, and ends the changes whose declarations are gone. Pure: no I/O."""
+"""Works through the undo log of a class, and ends the changes whose declarations are gone. Pure: no I/O.
+
+A record is *outdated* if its change is not about the present declaration of its resource: that declaration was replaced
+or dropped, or a failed change may be tried again. `states.py` explains the states, and the three kinds of undo:
+`SetBack` sets previous values, `Undefine` removes a new resource, and `Restore` brings a removed one back.
+"""
 
 from __future__ import annotations
 
@@ -34,29 +39,34 @@ MAX_KEPT_ORIGINALS = 500
 
 
 def review_records(now: float, declared: DeclaredClass, observation: Observation, work: Work) -> None:
-    """Take each record through the states that need no call to the controller, and add the due undos to `work`."""
+    """Take each record through the states that need no call to the controller, and add the due undos to `work`.
+
+    This also drops the settled records that are no longer needed.
+    """
     if declared.description is None:
-        return
+        return  # Without the class, it is not known which declaration belongs to which record.
     kept_originals = 0
     for resource_id, record in reversed(list(declared.records.items())):  # The last change is undone first.
         if record.only_keeps_original and kept_originals < MAX_KEPT_ORIGINALS:
-            kept_originals += 1
+            kept_originals += 1  # The resource is removed, but a rollback may still need its saved original.
         elif isinstance(record.state, Settled):
             _forget_if_undeclared(declared, resource_id)
-        elif not (record.has_failed and observation.expects_controller):
+        elif record.has_failed and observation.expects_controller:
+            continue  # The undo waits for the controller, which is starting.
+        else:
             _convert_units(now, declared.description, record)
             _Review(now, declared, resource_id, observation, work).run()
 
 
 def _forget_if_undeclared(declared: DeclaredClass, resource_id: str) -> None:
-    """Drop the record of a resource that is no longer covey's concern."""
+    """Drop the record of a resource that has no declaration here, unless a later turn brings or removes one."""
     is_awaited = source_name(declared.records[resource_id].name) in declared.awaited
     if resource_id not in declared.names_by_id and not is_awaited:
         del declared.records[resource_id]
 
 
 def _convert_units(now: float, description: ClassDescription, record: Record) -> None:
-    """Give the numbers of an undo the units that the class has now."""
+    """Convert the numbers that an undo would set to the class's present units, which an upgrade may have changed."""
     undo = record.undo
     if isinstance(undo, SetBack) and undo.units:
         values = parse_quantities(description, with_units(description, undo.values, undo.units))
@@ -72,16 +82,20 @@ def undo_request(cls: str, resource_id: str, record: Record) -> ChangeRequest:
         case Undefine():
             return ChangeRequest("undefine", cls, resource_id)
         case Restore(key):
+            # "removal" selects the copy that the controller has saved just before it removed the resource.
             return ChangeRequest("restore", cls, resource_id, key, "removal")
 
 
 def note_undo(now: float, declared: DeclaredClass, record: Record, error: CoveyError | None) -> None:
-    """Note the outcome of an `undo_request`."""
+    """Note the outcome of an `undo_request`.
+
+    After an ordinary error, the record stays `Reverting`, and the undo is retried after a back-off.
+    """
     if not isinstance(record.state, Reverting):
         return  # Somebody has carried out the record's tombstone by hand meanwhile.
     if error is None:
         record.handle(now, UndoEnded(has_changed=True))
-    elif isinstance(error, ResourceStays):
+    elif isinstance(error, ResourceStays):  # The controller leaves the resource as it is, so no retry can help.
         record.handle(now, ErrorNoted(error.message))
         record.handle(now, UndoEnded(has_changed=False))
     else:
@@ -104,6 +118,7 @@ class _Review:
 
     @property
     def _is_outdated(self) -> bool:
+        """Whether the record's change is about something other than the present declaration of its resource."""
         return self._declared.is_outdated(self._id)
 
     def run(self) -> None:
@@ -126,14 +141,19 @@ class _Review:
         record = self._record
         if record.undo is not None:
             record.handle(self._now, ChangeFailed(Failure(REPLACED)))
-            record.handle(self._now, RetryAllowed())
+            record.handle(self._now, RetryAllowed())  # The declaration is not at fault, and is tried if it returns.
             return
-        if self._entry is None and isinstance(record.state, Changing):
+        is_dropped = self._entry is None
+        if is_dropped and isinstance(record.state, Changing):
             record.handle(self._now, ChangeAbandoned())
         record.handle(self._now, DeclarationReplaced())
 
     def _choose_undo(self, state: Failed) -> None:
-        """Begin the undo of a failed change, or give up at once if the resource is as it was before."""
+        """Begin the undo of a failed change, or give up at once if the resource is as it was before.
+
+        A change that has failed during the controller's call may have done anything or nothing. Its undo waits for a
+        discovery that began after the failure, unless the class cannot be discovered.
+        """
         record, observation = self._record, self._observation
         is_effect_unknown = state.was_changing and (record.has_something_to_undo or record.is_new)
         if is_effect_unknown and not observation.problem:
@@ -148,7 +168,8 @@ class _Review:
             record.handle(self._now, UndoBegun(attributes))
         else:
             # If the change had succeeded, somebody else has set the values back, and the actions are due for that.
-            record.handle(self._now, UndoEnded(has_changed=record.has_something_to_undo and not state.was_changing))
+            was_set_back = record.has_something_to_undo and not state.was_changing
+            record.handle(self._now, UndoEnded(has_changed=was_set_back))
 
     def _attributes_to_set_back(self) -> tuple[str, ...]:
         """Return the attributes that are not known to have their previous values."""
@@ -161,7 +182,11 @@ class _Review:
         return tuple(name for name, value in undo.values.items() if name not in actual or actual[name] != value)
 
     def _schedule_undo(self) -> None:
-        """Make an undo due after its back-off, unless it has become pointless."""
+        """Make an undo due after its back-off, and not while the controller asks for a pause.
+
+        It ends without a request if the resource to remove or to set back is gone, or if it has failed repeatedly and
+        its declaration is no longer the present one.
+        """
         record = self._record
         is_gone = self._observation.is_gone(self._id)
         is_hopeless = self._is_outdated and record.attempts.failures >= PATIENT_ATTEMPTS
@@ -175,14 +200,18 @@ class _Review:
             self._work.undos.append(self._id)
 
     def _may_try_again(self, state: GivenUp) -> bool:
-        """Return whether the declaration, its secret files or the resource have changed since the undo."""
+        """Return whether a resource that was given up may be changed again.
+
+        It may if the declaration, its secret files or the resource have changed since the undo. To notice that, the
+        first call after a new discovery stores a digest of what the undo has left behind.
+        """
         if self._entry is None:
             # A new resource that has stayed is remembered. If it is declared again, it matches but needs its actions.
             return not state.change.is_new or self._observation.is_gone(self._id)
         if self._is_outdated:
             return True
         if self._entry.declaration.tombstone:
-            return False
+            return False  # A removal has no values to watch, so only another declaration or a new turn retries it.
         present = self._digest_resource(self._entry)
         if present is None:
             return False
@@ -200,8 +229,9 @@ class _Review:
         if observation.problem or is_partly_unreadable:
             return None
         if observation.listed_at < self._record.attempts.since:
-            self._work.discover(self._record.attempts.since)
+            self._work.discover(self._record.attempts.since)  # The last discovery is older than the undo.
             return None
+        # For a resource that does not exist, `actual` is None, and the digest identifies that.
         values = [actual[name] for name in sorted(entry.target.values)] if actual else actual
         return digest([values, entry.stamp(observation)])
 
@@ -211,10 +241,15 @@ class _Review:
         record.handle(self._now, Released())
         if record.is_new and entry is not None and not entry.declaration.tombstone:
             self._declared.open(self._now, entry)
+            # In step 1, these attributes count as different until they have been set, so the next plan sets them.
             record.handle(self._now, ChangeBegun(self._declared.writable_attributes(entry), record.undo, is_new=True))
 
     def _replace_failing_actions(self) -> None:
-        """Stop retrying the actions of a replaced declaration, since they may be the mistake."""
+        """Stop retrying the actions of a replaced declaration, since they may be the mistake.
+
+        The actions of the new declaration take their place. If there is no new declaration, they are dropped after
+        `PATIENT_ATTEMPTS` failures.
+        """
         record, entry = self._record, self._entry
         if entry is not None:
             record.handle(self._now, ErrorNoted(""))

@@ -2,6 +2,9 @@
 
 A declaration waits for those in its `after`, for the classes that its class depends on, and for the removals of its own
 class. A removal waits until the other changes are known to work, unless it can be undone.
+
+A `Wait` names what is waited for, with its standing. It is *stuck* unless that is "busy", which means about to finish.
+A *group* is a class, or the removals of a class.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from .workload import Workload
 
 def update_waits(workload: Workload, turn: LocalTurn | None) -> None:
     """Visit the declarations in their order, and set the `wait` of each."""
+    # Usually only the `linked` declarations matter: those that may wait for another, or be waited for.
     # After a failure, every declaration of the turn must stop, whether it has a predecessor or not.
     names = workload.ordered if turn and turn.failure else workload.linked
     if not names:
@@ -28,7 +32,11 @@ def update_waits(workload: Workload, turn: LocalTurn | None) -> None:
 
 
 def find_unsettled_change(workload: Workload) -> Wait | None:
-    """Return a change with `rollout:` that has failed, or else one that still may."""
+    """Return a change with `rollout:` that has failed, or else one that still may.
+
+    A removal outside a turn waits for that change, which may be what replaces the removed resource. The wait is
+    "failed" in the first case and "postponed" in the second. None means that all such changes are finished.
+    """
     first_unfinished = None
     for name, entry in workload.entries.items():
         if entry.declaration.rollout is None or entry.declaration.tombstone:
@@ -49,21 +57,28 @@ class _Walk:
         self._workload = workload
         self._turn = turn
         self._wait_by_name: dict[str, Wait | None] = {}
+        """For each visited declaration, what those that have it in `after` must wait for."""
         self._wait_by_group: dict[str, Wait] = {}
+        """For each group, what the groups that depend on it must wait for."""
         self._changed_at_by_group: dict[str, float] = {}
         self._removal_by_class: dict[str, Wait] = {}
+        """For each class, a removal that is about to happen."""
         self._unsettled = find_unsettled_change(workload) if workload.removals else None
         self._awaits_rename = bool(workload.removals) and is_rename(workload.assignment.lacking.values())
+        """Whether the declarations that a later turn brings both remove and change resources of one class."""
 
     def visit(self, name: str) -> None:
-        """Set the wait of a declaration whose predecessors have been visited."""
+        """Set the wait of a declaration whose predecessors have been visited, and note what its successors wait for."""
         entry = self._workload.entries[name]
         wait = _worst(self._waits_of(name, entry))
         self._workload.class_of(name).follow(entry, wait, self._predecessors_changed_at(entry))
         self._pass_on(name, entry)
 
     def _waits_of(self, name: str, entry: Entry) -> list[Wait | None]:
-        """Return what each reason to wait has to say about a declaration."""
+        """Return what a declaration waits for, with None for each reason that does not apply.
+
+        The reasons are its `after`, the groups that its own depends on, the order of removals, and a failed turn.
+        """
         declaration, turn = entry.declaration, self._turn
         waits = [self._wait_by_name.get(other) for other in declaration.after]
         waits += [self._wait_by_group.get(group) for group in self._workload.depends.get(declaration.group, ())]
@@ -76,10 +91,14 @@ class _Walk:
         return waits
 
     def _postponement(self, name: str, entry: Entry) -> Wait | None:
-        """Return what a removal waits for, apart from its predecessors."""
+        """Return what a removal waits for, apart from its predecessors, or None if it may go ahead.
+
+        In a turn, a removal that can be undone goes first, and any other waits until the rest of the turn has passed.
+        Outside a turn, it normally waits until the node's changes with `rollout:` are known to work.
+        """
         turn = self._turn
         if entry.standing == "ok":
-            return None
+            return None  # It has been carried out.
         description = self._workload.observe(entry.declaration.cls).description
         can_be_undone = description is not None and description.is_restorable and is_reversible(entry.declaration)
         if turn and name in turn.names:
@@ -97,11 +116,17 @@ class _Walk:
         return self._unsettled
 
     def _predecessors_changed_at(self, entry: Entry) -> float:
-        """Return when a predecessor of another class was last changed."""
+        """Return when a predecessor of another class was last changed, or -inf if none was.
+
+        Such a change may have created or altered this resource, as a package brings its service. So the declaration
+        needs a discovery that began after that time. Predecessors of the same class do not count, because the Resource
+        Manager learns the result of their changes from this class's own controller.
+        """
         declaration = entry.declaration
         times = [-math.inf]
         for name in declaration.after:
-            if name in self._wait_by_name and self._workload.entries[name].declaration.cls != declaration.cls:
+            is_visited = name in self._wait_by_name  # A predecessor that is not assigned to this node never is.
+            if is_visited and self._workload.entries[name].declaration.cls != declaration.cls:
                 times.append(self._workload.entries[name].changed_at)
         for group in self._workload.depends.get(declaration.group, ()):
             times.append(self._changed_at_by_group.get(group, -math.inf))
@@ -112,6 +137,7 @@ class _Walk:
         group = entry.declaration.group
         own = Wait(name, entry.standing) if entry.standing in ("busy", "unknown", "failed") else None
         wait = self._wait_by_name[name] = _worst([own, entry.wait])
+        # A group keeps its first wait, unless a later one is stuck.
         if wait and (wait.is_stuck or group not in self._wait_by_group):
             self._wait_by_group[group] = wait
         self._changed_at_by_group[group] = max(self._changed_at_by_group.get(group, -math.inf), entry.changed_at)
@@ -120,5 +146,5 @@ class _Walk:
 
 
 def _worst(waits: Iterable[Wait | None]) -> Wait | None:
-    """Return the first wait that is stuck, or else the first one."""
+    """Return the first wait that is stuck, or else the first one, or None if there is none."""
     return max(filter(None, waits), key=lambda wait: wait.is_stuck, default=None)

@@ -57,18 +57,22 @@ class Workload:
             self.classes[cls].records = self.records.setdefault(cls, {})
 
     def assign(self, node_name: str, assignment: Assignment, since: float, applied: Mapping[str, str]) -> None:
-        """Replace the declarations. A changed one needs a discovery that began at `since` or later."""
+        """Replace the declarations. A changed one needs a discovery that began at `since` or later.
+
+        `applied` has, by name, the digests of the declarations that an earlier run has applied.
+        """
         self.assignment = assignment
         self.node_name = node_name
         by_class: dict[str, dict[str, Declaration]] = {}
         for name, declaration in assignment.declarations.items():
             by_class.setdefault(declaration.cls, {})[name] = declaration
+        # A later turn brings these declarations or their removals, so their records must be kept until then.
         awaited = {source_name(name) for name in assignment.lacking}
         self.entries = {}
         for cls, declared in self.classes.items():
             declared.node_name = node_name
             declared.awaited = awaited
-            declared.secrets_take_turns = True
+            declared.secrets_take_turns = True  # An older node may have prevented that, and may be upgraded by now.
             declared.declare(since, by_class.get(cls, {}), applied)
             self.entries |= declared.entries
         self._sort()
@@ -88,13 +92,17 @@ class Workload:
         self.removals = [name for name, declaration in declarations.items() if declaration.tombstone]
         linked = self._find_linked()
         in_order = list(declarations)
-        if linked:
+        if linked:  # Otherwise any order will do.
             in_order = [name for stage in stages(declarations, self.depends) for name in stage]
         self.ordered = sorted(in_order, key=lambda name: not declarations[name].tombstone)
         self.linked = [name for name in self.ordered if name in linked]
 
     def _find_linked(self) -> set[str]:
-        """Return the declarations whose order matters. Usually few do, and a step need not visit the others."""
+        """Return the declarations whose order matters. Usually few do, and a step need not visit the others.
+
+        It matters in a class that has removals, in the classes on either side of a dependency, and on either side of an
+        `after`. A declaration that is still waiting is included, so that its wait can be cleared.
+        """
         classes = {self.entries[name].declaration.cls for name in self.removals}
         for cls, depends in self.depends.items():
             if depends:
@@ -145,11 +153,16 @@ class Workload:
         return names
 
     def proves_nothing(self, name: str) -> bool:
-        """Return whether this node cannot show that a declaration works, because its actions or check do not run."""
+        """Return whether this node cannot show that a declaration works, because its actions or check do not run.
+
+        That is so if the node lacks the declaration or its class ("absent"), or must leave the resource alone
+        ("skipped"). It is also so if the target of an action, or the resource to check, is meant to be stopped here.
+        """
         entry = self.entries.get(name)
         if entry is None or entry.standing == "absent":
             return True
-        if entry.standing == "skipped" and not entry.awaits_turn:  # Drift is still repaired while a secret waits.
+        # One that is skipped only because a changed secret waits for a turn still has its drift repaired and checked.
+        if entry.standing == "skipped" and not entry.awaits_turn:
             return True
         declaration = entry.declaration
         if any(self.is_stopped(trigger.cls, trigger.key) for trigger in declaration.on_change):
@@ -167,11 +180,18 @@ class Workload:
         text = to_key_text(cls, key)
         if text in stopped:
             return True
-        found = self.observe(cls).find(text)  # The two may name the same resource in different ways.
-        return found is not None and any(names_resource(each, *found) for each in stopped)
+        # Two texts may name the same resource in different ways, so compare with the discovered resource too.
+        found = self.observe(cls).find(text)
+        if found is None:
+            return False
+        resource_id, resource_key = found
+        return any(names_resource(each, resource_id, resource_key) for each in stopped)
 
     def _list_stopped(self, cls: str) -> list[str]:
-        """Return the keys of the resources of a class that are meant not to run on this node."""
+        """Return the keys of the resources of a class that are meant not to run on this node.
+
+        These are the resources that failover manages and keeps stopped here, and those declared not to run.
+        """
         keys = [each.key for each in self.observe(cls).managed if each.is_stopped_on(self.node_name)]
         if cls in self.classes:
             for entry in self.classes[cls].entries.values():
@@ -180,5 +200,5 @@ class Workload:
         return [to_key_text(cls, key) for key in keys]
 
     def forget_stopped(self) -> None:
-        """Empty the cache of `is_stopped`, which is valid for one step."""
+        """Empty the cache of `is_stopped`. Failover may move a service, so each `Convergence.step` begins with this."""
         self._stopped_keys = {}
