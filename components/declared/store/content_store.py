@@ -3,6 +3,9 @@
 A new content is first staged in the memory of the node that plans the file. The DCM has it written once the caller may
 make the changes, and before the apply's transaction, which would be too large with it. That transaction compares
 `COLLECTED_KEY`, so it fails if a content that it relies on may have been collected since it was planned.
+
+A *content* is the bytes of a value of `type: content`, and its *reference* is `sha256:HEX`. A `Place` is an attribute
+of an entry where one may appear. To *collect* a content is to delete it once nothing refers to it.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import copy
+import weakref
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -74,6 +78,7 @@ class ContentStore:
         self._staged: dict[str, bytes] = {}
         self._staged_bytes = 0
         self._reads: dict[str, asyncio.Task[bytes]] = {}
+        """The transfers that are in flight, or whose result no caller has taken yet, by reference."""
         self._prefetched: dict[str, bytes] = {}
         self._expiry: asyncio.TimerHandle | None = None
 
@@ -86,7 +91,7 @@ class ContentStore:
             self._unstage([reference])  # A content that is staged again becomes the newest.
             self._staged[reference] = data
             self._staged_bytes += max(len(data), MIN_STAGED_BYTES)
-            while self._staged_bytes > 2 * MAX_STAGED_BYTES:
+            while self._staged_bytes > 2 * MAX_STAGED_BYTES:  # There is room for two applies of the largest size.
                 oldest = next(iter(self._staged))
                 self._unstage([oldest])
         self._postpone_expiry()
@@ -106,7 +111,11 @@ class ContentStore:
     async def resolve(
         self, file: ClusterFile, entries: Mapping[str, Any], stored: Mapping[str, Any]
     ) -> tuple[Resolved, Plan]:
-        """Give a file's entries references, and return the part of the plan that makes their contents available."""
+        """Replace the contents in a file's entries by references, and stage the inline ones that are not stored.
+
+        Return the entries, and the part of the plan that has the new contents stored. `stored` has the cluster's
+        present entries. A content that is neither stored nor staged is added to the result's `problems`.
+        """
         changed_classes = {entry["class"] for name, entry in entries.items() if entry != stored.get(name)}
         classes = await self._describe_classes(file, changed_classes)
         resolved = await asyncio.to_thread(resolve_contents, entries, classes, file.sources, stored)
@@ -165,7 +174,11 @@ class ContentStore:
         yield batch
 
     async def show(self, changes: Sequence[Change]) -> list[Change]:
-        """Return changes in which each changed reference is replaced by its text, or followed by its size."""
+        """Return a copy of the changes for display, with each changed reference replaced by its content's text.
+
+        A content that is binary or unreadable, or that exceeds what is left of `MAX_SHOWN_BYTES`, appears as its
+        reference and size instead.
+        """
         sizes = await self._read_sizes() | {reference: len(data) for reference, data in self._staged.items()}
         shown = copy.deepcopy(list(changes))
         remaining = MAX_SHOWN_BYTES
@@ -218,14 +231,22 @@ class ContentStore:
         if read.cancelled() or read.exception():
             self._reads.pop(reference, None)
         else:
-            asyncio.get_running_loop().call_later(STAGING_SECONDS, self._reads.pop, reference, None)
+            # A weak reference keeps the timer from holding the content in memory after a caller has taken it.
+            asyncio.get_running_loop().call_later(STAGING_SECONDS, self._expire_read, reference, weakref.ref(read))
+
+    def _expire_read(self, reference: str, read: weakref.ref[asyncio.Task[bytes]]) -> None:
+        """Forget a finished read that no caller has taken. A later read of the same content is left alone."""
+        if reference in self._reads and self._reads[reference] is read():
+            del self._reads[reference]
 
     async def _read_text(self, reference: str) -> str | None:
+        """Return a content as text, or None if it is binary or cannot be read."""
         with suppress(CoveyError):
             return as_text(await self.read(reference))
         return None
 
     async def _write(self, reference: str) -> None:
+        """Store a staged content together with its size. Raises Busy if it has expired or been displaced."""
         if (data := self._staged.get(reference)) is None:
             raise Busy("this node no longer has the new contents; nothing was changed", "try again")
         operations = (
@@ -235,6 +256,7 @@ class ContentStore:
         await call_registry(self._bus, timeout=TRANSFER_TIMEOUT_SECONDS).txn(then=operations)
 
     async def _read_sizes(self) -> dict[str, int]:
+        """Return the size of each stored content by its reference, which also shows which ones are stored."""
         return (await read_stored(self._bus, SIZES_PREFIX)).values
 
     def _unstage(self, references: Collection[str]) -> None:
@@ -265,6 +287,7 @@ async def read_content(bus: Client, reference: str) -> bytes:
 
 
 async def _read_verified(bus: Client, reference: str, consistency: Consistency) -> bytes:
+    """Read a content from the registry. Raises Failed unless its digest is the one in its reference."""
     registry = call_registry(bus, timeout=TRANSFER_TIMEOUT_SECONDS)
     stored = await registry.get(key=DATA_PREFIX + reference, consistency=consistency)
     with suppress(TypeError, ValueError):
