@@ -46,7 +46,12 @@ from .store.removals import give_up_removal
 
 
 class DeclaredHandlers:
-    """The part of the service `resources` that deals with declarations, rollouts and contents."""
+    """The part of the service `resources` that deals with declarations, rollouts and contents.
+
+    `_declared` is all that this node enforces. `_declared.own` is the part for the node itself, as opposed to the
+    controllers whose actor it is. A *content* is the bytes of a value of `type: content`. It is *staged* in this node's
+    memory until an apply stores it. A *hold* follows a restore: nothing changes until `covey cluster resume`.
+    """
 
     _bus: Client
     _cluster: ClusterQueries
@@ -65,6 +70,7 @@ class DeclaredHandlers:
         """
         if actor:
             node = await self._cluster.actors.require(actor, MAX_POLL_SECONDS)
+            # The timeout leaves the other node ample time to wait for its discovery.
             return await call_resources(self._bus, node=node, timeout=2 * wait + 1).declared(fresh=fresh, wait=wait)
         return await self._declared.status(fresh, clamp_wait(wait, MAX_POLL_SECONDS))
 
@@ -75,7 +81,10 @@ class DeclaredHandlers:
 
     @verb(Role.COMPONENT)
     async def rollout_after_hold(self, *, names: list[str], nodes: list[str]) -> dict[str, Any]:
-        """Return the registry values with which the end of a hold rolls these declarations out, from one of `nodes`."""
+        """Return the registry values of the rollout that `covey cluster resume` starts. The caller stores them.
+
+        It has the declarations `names`, and one of the `nodes`, which have changes to make, goes first.
+        """
         return await self._declared.own.rollouts.plan_after_hold(names, nodes)
 
     @verb()
@@ -85,7 +94,10 @@ class DeclaredHandlers:
 
     @verb(Role.COMPONENT)
     async def rollout_findings(self) -> list[Finding]:
-        """Check only the rollout, which takes no request to the other nodes."""
+        """Return the health findings about the rollout, and about `nodes` in cluster-scoped declarations.
+
+        This takes no request to the other nodes.
+        """
         findings = await self._declared.own.rollouts.findings()
         mirror = self._declared.own.mirror
         for ignored in describe_ignored_nodes(mirror.written, mirror.actors):
@@ -125,7 +137,10 @@ class DeclaredHandlers:
 
     @verb(Role.COMPONENT)
     async def declared_local(self, *, cls: str, known: str = "") -> AssignedResources:
-        """Return this node's declared resources of a class as `{version, items}`. A `known` version has no items."""
+        """Return this node's declared resources of a class as `{version, items}`, for the class's controller.
+
+        `known` is the version that the caller has already. If that is still current, the items are left out.
+        """
         return await self._declared.list_for_controller(await self._runner.request(DescribeClass(cls)), known)
 
     @verb(Role.COMPONENT)
@@ -162,7 +177,11 @@ class DeclaredHandlers:
 
     @verb(Role.OPERATOR)
     async def keep(self, request: Request, *, cls: str, key: str, of_node: int | None = None) -> KeptResource:
-        """Give up the pending removal of a resource that is no longer declared: `{class, key, nodes}`."""
+        """Give up the pending removal of a resource that is no longer declared: `{class, key, nodes}`.
+
+        Without `of_node`, all nodes keep it. The caller needs the role that undefining it would need, in every version
+        of the class.
+        """
         for variant in await self._cluster.variants.fetch_variants(cls):
             require_role(ChangeRequest("undefine", cls, role=request.role), variant.description)
         kept = await give_up_removal(self._bus, cls, key, of_node)
@@ -171,6 +190,11 @@ class DeclaredHandlers:
 
     @verb(Role.COMPONENT)
     async def spell_out_units(self, *, entries: dict[str, Any]) -> dict[str, Any]:
-        """Return declarations with the unit of each number that its class would take for another by now."""
+        """Prepare stored declarations for a dump, so that applying the dump means the same.
+
+        A plain number gets its original unit written out if its class has another unit by now. The internal attribute
+        `KeyOrder` is dropped.
+        """
+        # No file is being applied, so the review gets an empty one.
         review = await Review.load(self._bus, self._cluster.variants, ClusterFile(""), entries)
         return {name: without_key_order(review.spell_out_units(entry)) for name, entry in entries.items()}

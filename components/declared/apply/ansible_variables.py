@@ -24,13 +24,17 @@ _JSON_EXPONENT = re.compile(r"-?\de[+-]\d\d+")
 
 
 def read_as_ansible(text: str, entries: dict[str, Any]) -> None:
-    """Complete the entries of a cluster file that have `Syntax: ansible`, in place."""
+    """Adjust the entries of a cluster file that have `Syntax: ansible`, in place. `text` is the whole file.
+
+    Their `Variables` are read again by the rules of YAML 1.1, and `KEY_ORDER` is computed anew.
+    """
     from ....config.loading.findings import Source
     from ....config.loading.yaml_tree import CLUSTER_FILE_LIMITS, parse, subtree
 
     names = [name for name, entry in entries.items() if has_syntax(entry)]
     if not names:
         return
+    # Unlike the entries, the syntax tree still shows how each scalar was written, and whether in quotes.
     root, *_ = parse(text.encode(), Source(""), None, CLUSTER_FILE_LIMITS)
     for name in names:
         for node, values in _values_by_node(entries[name]).items():
@@ -51,6 +55,7 @@ def _add_key_order(entry: dict[str, Any]) -> None:
     """Put a digest of the order of the keys beside each `Variables` that has a mapping with several keys."""
     declaration = msgspec.convert(entry, Declaration)
     for node, values in _values_by_node(entry).items():
+        # These are the common variables merged with those of the node. For "", they are only the common ones.
         variables = declaration.for_node(node).values.get("Variables")
         if "Variables" not in values or not isinstance(variables, dict):
             continue
@@ -65,7 +70,7 @@ def has_syntax(entry: Mapping[str, Any]) -> bool:
 
 
 def without_key_order(entry: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a declaration as its author has written it."""
+    """Return a copy of a declaration without the attribute `KEY_ORDER`, which its author has not written."""
     result: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(entry))
     if has_syntax(entry):
         for values in _values_by_node(result).values():
@@ -74,7 +79,10 @@ def without_key_order(entry: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _with_yaml_1_1_scalars(value: Any, written: Tree | None) -> Any:
-    """Ansible reads YAML 1.1, in which `no` is false and `0644` is 420, unless they are in quotes."""
+    """Return a value with its unquoted scalars as Ansible reads them. `written` is its node in the syntax tree.
+
+    Ansible reads YAML 1.1, in which `no` is false and `0644` is 420, while covey reads YAML 1.2.
+    """
     import yaml
 
     from ....config.loading.yaml_tree import Scalar, child_of
@@ -89,7 +97,7 @@ def _with_yaml_1_1_scalars(value: Any, written: Tree | None) -> Any:
         read = yaml.safe_load(written.written)
         if isinstance(read, int | float) and math.isfinite(read):  # This includes the booleans.
             return read
-        if isinstance(read, str):
+        if isinstance(read, str):  # Only YAML 1.2 may take it for a number, as with `0o17`.
             return written.written
     return value  # JSON has no dates and no infinity, so these stay as covey has read them.
 

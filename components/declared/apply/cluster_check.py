@@ -35,7 +35,11 @@ _Classes = Mapping[str, Sequence[ClassVersion]]
 
 
 class ClusterCheck:
-    """The check of one file. `entries` are all declarations after the apply, of which it has `changed` some."""
+    """The check of one file. `entries` are all declarations after the apply, of which it has `changed` some.
+
+    `actors` has the cluster-scoped classes. `file.classes` has the classes of the controllers whose settings the same
+    file changes. `variants` knows the classes that the online nodes have now, in all their versions.
+    """
 
     def __init__(
         self,
@@ -53,7 +57,8 @@ class ClusterCheck:
         self._declarations = as_declarations(entries)
         self._changed = changed
         self._actors = actors
-        if file.is_rollback:  # The version may be from before a class was cluster-scoped.
+        if file.is_rollback:
+            # The old settings may be from before a class was cluster-scoped. Naming nodes is an error for such a class.
             self._declarations |= {
                 name: msgspec.structs.replace(each, nodes=(), per_node={})
                 for name, each in self._declarations.items()
@@ -67,6 +72,7 @@ class ClusterCheck:
         classes = await self._fetch_classes(nodes)
         known = [*self._variants.table.variants(), *self._file.classes]
         found = find_problems(self._declarations, self._changed, classes, known, [*nodes, *former_nodes])
+        # `found` is a generator, so the checks run in the thread and do not block the event loop.
         problems = await self._explain_missing_classes(await asyncio.to_thread(list, found))
         deadline = asyncio.get_running_loop().time() + VALIDATION_SECONDS
         for cls in sorted(classes):
@@ -82,7 +88,7 @@ class ClusterCheck:
         return None
 
     async def _check_features(self) -> Problem | None:
-        """Refuse what a node of an older release would ignore."""
+        """Return an error if the file uses a feature that some node lacks, since that node would ignore it."""
         for feature, subject, path in self._needed_features():
             try:
                 await require_feature(self._bus, feature, subject)
@@ -115,7 +121,11 @@ class ClusterCheck:
         return classes
 
     async def _explain_missing_classes(self, problems: list[Problem]) -> list[Problem]:
-        """Add to each error about a missing class what may have caused it: failed or untried controllers."""
+        """Return the problems, with the possible causes added to each error about a missing class.
+
+        The hint names the controllers that have failed. The error also becomes a mere warning if the file changes
+        controller settings that the caller's role may not try out, since those settings may add the class.
+        """
         if not any(problem.message.startswith(NO_CLASS) for problem in problems):
             return problems
         failures = await self._variants.describe_failed_controllers()
@@ -129,15 +139,19 @@ class ClusterCheck:
         return explained
 
     async def _validate(self, cls: str, versions: Sequence[ClassVersion], deadline: float) -> list[Problem]:
-        """Have the changed declarations of a class checked by its controller's validator."""
+        """Have the changed declarations of a class checked by its controller's validator.
+
+        The validator of a cluster-scoped class runs on its actor's node. Otherwise this node is preferred. `deadline`
+        is a time of the event loop.
+        """
         changed = {name: self._declarations[name] for name in self._changed if self._declarations[name].cls == cls}
         if not changed or not versions:
             return []
         if cls in self._file.classes:
-            return []  # A running controller lacks the settings of this file. The rows of the nodes say so.
+            return []  # The running controller lacks this file's settings. The plan shows these changes as unknown.
         if self._file.role < Role.ADMIN and any(requires_admin(each.description) for each in versions):
             return []  # A validator runs as the daemon's user. The plan says that it needs an admin.
-        description = versions[0].description
+        description = versions[0].description  # This node's version comes first, if it has one.
         nodes = self._variants.nodes(cls)
         if description.cluster_scoped:
             try:

@@ -16,7 +16,11 @@ def declared_effects(
     rows: Sequence[NodeChange],
     removals: Collection[tuple[str, str, str]] = (),
 ) -> list[Effect]:
-    """Return the effects of the nodes' changes, each once. None is certain, since they depend on what runs."""
+    """Return the effects of the nodes' changes, each once. None is certain, since they depend on what runs.
+
+    `rows` say what each node would do to each resource. A `release` row is about a resource that is no longer declared,
+    and has effects only if its class, key and node are among the confirmed `removals`.
+    """
     effects: list[Effect] = []
     for row in rows:
         for node in row.nodes:
@@ -32,17 +36,18 @@ def action_effects(node: str, declaration: Declaration) -> Iterator[Effect]:
     for trigger in declaration.on_change:
         action = INTERRUPTING_ACTIONS.get(trigger.action, "run")
         note = f"{trigger.action} by `on_change`, unless it is meant to be stopped there"
-        yield Effect(f"{trigger.cls} {trigger.key}".strip(), node, action, False, note)
+        yield Effect(f"{trigger.cls} {trigger.key}".strip(), node, action, certain=False, note=note)
 
 
 def _effects_on(node: str, row: NodeChange, before: Declaration | None, after: Declaration) -> Iterator[Effect]:
-    """Yield the effects of changing one resource on one node."""
+    """Yield the effects of changing one resource on one node: its `on_change`, and the stop of a systemd unit."""
     yield from action_effects(node, after)
     was_kept_stopped = before is not None and _keeps_stopped(before, node)
     if _keeps_stopped(after, node) and not was_kept_stopped:
         unit = after.for_node(node).values.get("Name", row.key)
-        yield Effect(f"{after.cls} {unit}", node, "stop", False, "if it runs, since ShouldRun is false")
+        yield Effect(f"{after.cls} {unit}", node, "stop", certain=False, note="if it runs, since ShouldRun is false")
 
 
 def _keeps_stopped(declaration: Declaration, node: str) -> bool:
+    """Return whether a declaration says that a systemd unit must not run on a node."""
     return declaration.cls == "Service" and declaration.for_node(node).values.get("ShouldRun") is False

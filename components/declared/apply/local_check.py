@@ -28,7 +28,8 @@ def check_declarations(file: ClusterFile, contents: Mapping[str, bytes], validat
     """Validate the section with the classes in `file.classes`. The nodes that it names are taken to exist."""
     parsed, entries = parse_section(file)
     descriptions = {cls: from_wire(planned.description) for cls, planned in file.classes.items()}
-    resolved = resolve_contents(entries, descriptions, file.sources, {})
+    # Without a cluster, no entries are stored, so each one counts as changed.
+    resolved = resolve_contents(entries, descriptions, file.sources, stored={})
     declarations = as_declarations(resolved.entries)
     problems = [
         *resolved.problems,
@@ -50,8 +51,10 @@ def _check_against_classes(
     declarations: Mapping[str, Declaration], descriptions: Mapping[str, ClassDescription]
 ) -> Iterator[Problem]:
     """Check all declarations. A class that is not installed here is only a warning, since the cluster may have it."""
+    # "all" is not taken for a node, so that `nodes: [all]` is still reported as a mistake.
     nodes = {node for each in declarations.values() for node in (*each.nodes, *each.per_node)} - {"all"}
     classes = {cls: [ClassVersion(description, nodes)] for cls, description in descriptions.items()}
+    # These are the classes that are not installed, by the path at which `find_problems` reports each.
     unknown = {(SECTION, name, "class"): each.cls for name, each in declarations.items() if each.cls not in classes}
     names = list(declarations)
     for problem in find_problems(declarations, names, classes, list(classes), sorted(nodes), is_local=True):
@@ -62,6 +65,7 @@ def _check_against_classes(
 
 
 def _warn_about_octal_numbers(entries: Entries, descriptions: Mapping[str, ClassDescription]) -> Iterator[Problem]:
+    """Yield a warning for each integer that is written like 0644, since it is read as decimal and not as octal."""
     for place in list_places(entries):
         if description := descriptions.get(place.cls):
             field = description.attribute(description.current_name(place.attribute))

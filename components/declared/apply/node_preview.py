@@ -2,6 +2,10 @@
 
 A *row* is about one resource. Its action is `define`, `set`, `skip`, `release` or `unknown`, as in `NodeChange`, or
 `missing` for a resource that `on_change` names and that does not exist.
+
+To *release* a resource is to stop declaring it. It then stays as it is, unless the user has confirmed its removal,
+which `file.undefine` lists by class, key and node. An *adopted* resource is one that covey is not known to have
+created. `file.classes` has the classes of the controllers whose settings the same file changes.
 """
 
 from __future__ import annotations
@@ -83,7 +87,10 @@ class NodePreview:
         self._classes = classes
 
     async def run(self, nodes: Mapping[str, int], actors: Actors, online: Collection[int]) -> list[NodeChange]:
-        """Return the rows of all nodes and actors, with equal ones merged, and fill `warnings`."""
+        """Return the rows of all nodes and actors, with equal ones merged, and fill `warnings`.
+
+        `nodes` has the numbers by name, and `online` the numbers of the nodes and actors that can be asked.
+        """
         nodes = {each["name"]: each["number"] for each in actor_definitions(actors)} | dict(nodes)
         requests = [self._rows_of(node, number, number in online) for node, number in nodes.items()]
         rows_by_node = dict(zip(nodes, await asyncio.gather(*requests), strict=True))
@@ -103,14 +110,17 @@ class NodePreview:
         if not old and not new:
             return []
         if not is_online:
+            # The changed declarations have a row `unknown` already, so only the releases need correcting.
             return self._with_changed_controllers({}, self._offline_rows(node, old, new))
-        controller = controller_of(node)
-        if controller and all(each.cls in self._file.classes for each in new.values()) and not old:
+        controller = controller_of(node)  # This is empty unless the node stands for an actor.
+        has_only_planned_classes = not old and all(each.cls in self._file.classes for each in new.values())
+        if controller and has_only_planned_classes:
             return self._with_changed_controllers(new, [])  # The controller may not have an actor yet.
         try:
             if controller:
-                number = await self._directory.require(controller, ACTOR_WAIT_SECONDS)
+                number = await self._directory.require(controller, ACTOR_WAIT_SECONDS)  # The real node that acts.
             peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
+            # `actor` is left out for a real node, because an older release does not know that argument.
             rows = await peer.declared_preview(before=old, after=new, **({"actor": controller} if controller else {}))
             if self._file.role >= Role.ADMIN:  # Only an admin may see what is on a host.
                 rows = await self._with_diffs(node, number, new, rows)
@@ -131,12 +141,17 @@ class NodePreview:
             for cls, key in sorted(earlier.keys() - later.keys())
         ]
         rows += self._unknown_rows(new, NODE_IS_OFFLINE)
+        # Without its class, the key of a declaration is not known, and so neither is whether it is released.
         unidentified = old.keys() - {each.name for each in earlier.values()}
         rows += [_unknown_row(name, old[name], "no online node has its class") for name in sorted(unidentified)]
         return rows
 
     def _with_changed_controllers(self, new: _Declarations, rows: list[DeclaredChange]) -> list[DeclaredChange]:
-        """Correct a node's rows for the classes whose controllers this file changes. They describe the old settings."""
+        """Correct a node's rows for the classes whose controllers this file changes or removes.
+
+        The node has responded under the old settings. So each of the `new` declarations of such a class gets a row
+        `unknown` instead, and a release gets a note, which keeps it from being undefined.
+        """
         changed_classes = (*self._file.classes, *self._file.removed_classes)
         unpredictable = {name: each for name, each in new.items() if each.cls in self._file.classes}
         corrected = []
@@ -177,7 +192,8 @@ class NodePreview:
             contents = [await self._contents.read(reference) for reference in sorted(references)]
             peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
             rows = await peer.declared_diffs(after=templates, contents=contents)
-        except (NoVerb, BadAttribute, ResourceNotFound):  # An older node also takes any class for files.
+        except (NoVerb, BadAttribute, ResourceNotFound):
+            # An older node lacks the method, or treats the declarations of any class as files and so rejects them.
             self._warn_unrendered(node, list(templates), "that needs a newer release")
             return {}
         except Timeout:
@@ -190,10 +206,14 @@ class NodePreview:
             self._warn(node, f"the templates of {format_some(names)} were not tried: {reason}")
 
     def _warn(self, node: str, warning: str) -> None:
+        """Note a warning of one node. `_add_shared_warnings` merges it with the equal ones of other nodes."""
         self._nodes_by_warning.setdefault(warning, set()).add(node)
 
     def _collect_controller_warnings(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Note the warnings of a node's controllers. Those of a release are about a removal, if there is one."""
+        """Note the warnings that a node's controllers have attached to its rows.
+
+        The warnings of a release are about removing the resource, so they count only if that removal is confirmed.
+        """
         for row in rows:
             if row.action == "release" and (row.cls, row.key, node) not in self._file.undefine:
                 continue
@@ -222,6 +242,7 @@ class NodePreview:
     def _warn_about_adopted_files(self, rows: Sequence[NodeChange]) -> None:
         """Warn about each file that a rollback releases without giving its original back."""
         for row in rows:
+            # A removal in a rollback restores the original. The first node stands for all nodes of the row.
             is_given_back = (row.cls, row.key, row.nodes[0]) in self._file.undefine
             if row.is_adopted and any(map(is_restorable, self._classes.get(row.cls, ()))) and not is_given_back:
                 self.warnings.append(
@@ -234,6 +255,7 @@ def _merge_rows(rows_by_node: Mapping[str, Sequence[DeclaredChange]]) -> list[No
     merged: dict[tuple[str, ...], NodeChange] = {}
     for node, rows in rows_by_node.items():
         for row in rows:
+            # `repr` makes the diffs hashable, and lets a field that is unset be sorted with one that is set.
             identity = (row.name, row.action, row.cls, row.key, row.note, repr(row.diffs), repr(row.is_adopted))
             if identity not in merged:
                 merged[identity] = NodeChange(
@@ -265,7 +287,10 @@ def _with_possible_diffs(
 
 
 def _with_diff(row: DeclaredChange, rendered: DeclaredChange | None) -> DeclaredChange:
-    """Return a row with what the rendering of its template has shown."""
+    """Return a row with what the rendering of its template has shown: the diffs, or in `note` why it would fail.
+
+    `rendered` is None if the template was not rendered, or changes nothing.
+    """
     if rendered is None or row.action == "release":
         return row
     if row.action == "unknown":  # The node did not have the template yet.

@@ -1,4 +1,9 @@
-"""Adds the confirmed removals to the transaction of an apply."""
+"""Adds the confirmed removals to the transaction of an apply.
+
+A resource that is no longer declared stays on its nodes, unless the user confirms its removal with `--undefine`.
+`file.undefine` has the class, key and node of each. The removal is then *pending* until those nodes have carried it
+out. An *absence* is a declaration that a file must not exist.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +75,8 @@ async def plan_removals(
 ) -> RemovalUpdate:
     """Add the confirmed removals to a plan, and cancel those of resources that it declares again.
 
-    A rollback also cancels those that a rollout has left `unfinished`, if it takes their apply back.
+    A rollback also cancels a removal if it goes back to before the apply that confirmed it, and the removal's name is
+    among those that the rollout has left `unfinished`. `online` has the numbers of the online nodes and actors.
     """
     stored, revision = await read_removals(bus)
     ended_absences = {name: each for name, each in before.items() if _is_absence(each) and each != after.get(name)}
@@ -93,6 +99,7 @@ async def plan_removals(
     if added:
         await _require_support(bus, [*kept.items, *added])
         if not await has_feature(bus, RESTORE_FEATURE):
+            # Some node is too old to undo the removal of any restorable class.
             added = [msgspec.structs.replace(removal, is_reversible=False) for removal in added]
     elif kept == stored:
         return RemovalUpdate(stored, stored)
@@ -124,9 +131,14 @@ class _RemovalPlanner:
         """The resources of each node after the apply."""
 
     def drop_cancelled(self, stored: Removals, unfinished: Collection[str]) -> Removals:
-        """Return the stored removals that stay pending."""
+        """Return the stored removals that stay pending, and warn about the cancelled ones.
+
+        A removal ends on a node that is no longer defined, or that has the resource declared again. A rollback also
+        cancels the `unfinished` removals that were confirmed after the version to which it returns.
+        """
 
         def is_of_former_node(_: Removal, node: int) -> bool:
+            # A node's number can be reused, but the id of its definition cannot.
             return stored.definitions[str(node)] != self.definition_ids.get(str(node))
 
         current = stored.without(is_of_former_node)
@@ -168,24 +180,28 @@ class _RemovalPlanner:
     def _new_removal(self, resource: Resource, declared: DeclaredKey, settings: Mapping[str, int]) -> Removal:
         """Return the removal of a resource, as yet without nodes."""
         cls, key = resource
-        description = self._classes[cls][0]
+        description = self._classes[cls][0]  # Any version of the class will do.
         declaration = self._before[declared.name]
-        policy = declaration.rollout
+        # A removal keeps the pace of its declaration, but not the check. The check needs the resource. Also, a removal
+        # that cannot be undone is not guarded, and a record that is not guarded cannot fail a check.
+        policy = declaration.rollout and msgspec.structs.replace(declaration.rollout, check=())
+        # Until an absence's removal is carried out, the controller is still told that the file is to be absent.
+        replaces_absence = _is_absence(declaration) and not self._file.is_rollback
         return Removal(
             name=declared.name,
             cls=description.name,
             key=key,
             values=declared.key,
-            token=self._plan.compare[GUARD_KEY],
+            token=self._plan.compare[GUARD_KEY],  # The revision of the declarations differs for each apply.
             nodes=[],
             role=self._file.role,
-            settings=settings.get(description.controller, 0),
+            settings=settings.get(description.controller, 0),  # 0 if the controller has no stored settings.
             after=declaration.after,
             on_change=declaration.triggers,
-            rollout=policy and msgspec.structs.replace(policy, check=()),  # The check needs the resource.
+            rollout=policy,
             restores=self._file.is_rollback and is_restorable(description),
             is_reversible=is_restorable(description),
-            last_values={"Type": "absent"} if _is_absence(declaration) and not self._file.is_rollback else {},
+            last_values={"Type": "absent"} if replaces_absence else {},
             follows=self._file.version,
         )
 

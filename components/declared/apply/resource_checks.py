@@ -18,7 +18,10 @@ if TYPE_CHECKING:
     from ....config.loading.error_locator import Problem
 
 CONFIGURED_RESOURCES = {"exec": "`exec.resources` in its class", "ocf": "`controllers.ocf.options.agents`"}
-"""Where these controllers list their resources. Only their classes that require an admin have `define` or `set`."""
+"""The controllers whose resources are listed in their settings, and where.
+
+Such a class can define or set a resource only if its `change_role` is admin.
+"""
 
 NO_CLASS = "no online node has a class"
 
@@ -44,7 +47,8 @@ def find_problems(
 ) -> Iterator[Problem]:
     """Check the changed declarations against the nodes, their classes and the other declarations.
 
-    With `is_local` there is no cluster, which may have further classes and declarations.
+    `known_classes` serves only to suggest a name. With `is_local`, the check runs without a cluster. A reference to an
+    unknown class or declaration is then only a warning, since the cluster may have it.
     """
     descriptions = {cls: [each.description for each in versions] for cls, versions in classes.items()}
     actors = {
@@ -57,7 +61,7 @@ def find_problems(
         else:
             yield problem_at(mistake.path, mistake.message, mistake.hint)
 
-    # The unchanged declarations go first, so that a duplicate is reported at the changed one.
+    # The unchanged declarations only fill `owners`. They go first, so that a duplicate is reported at the changed one.
     owners: _Owners = {}
     changed_names = set(changed)
     for name, declaration in declarations.items():
@@ -73,7 +77,10 @@ def find_problems(
 
 
 def _warn_of_short_timeout(name: str, declaration: Declaration, versions: Sequence[ClassVersion]) -> Iterator[Problem]:
-    """Report a `settle` for which the rollout may not wait. A node stops its own clock, but the rollout does not."""
+    """Warn if a rollout's `timeout` is shorter than the class's `settle`, the time that a change may take to appear.
+
+    A node does not count that time against its own timeout, but the rollout does, and may give the turn up.
+    """
     settle = max((each.description.settle or 0 for each in versions), default=0)
     if declaration.rollout and settle > declaration.rollout.timeout_seconds:
         message = f"a change of {declaration.cls} may take {settle:g} s to appear; give `timeout` at least that"
@@ -96,9 +103,12 @@ def _check_class(
 def _check_resources(
     name: str, declaration: Declaration, versions: Sequence[ClassVersion], nodes: Sequence[str], owners: _Owners
 ) -> list[Problem]:
-    """Check a declaration's values on each node, and add its resources to `owners`."""
+    """Check a declaration's values on each node, and add its resources to `owners`.
+
+    It is also an error if another declaration in `owners` has the same resource on one of the same nodes.
+    """
     problems: dict[str, Problem] = {}  # The key is what the problem is about, so that equal ones are merged.
-    for node, part in split_by_node(declaration, nodes).items():
+    for node, part in split_by_node(declaration, nodes).items():  # "" stands for the nodes without overrides.
         overrides = declaration.per_node.get(node, {})
         place = (name, "per_node", node) if node else (name, "values")
         if declaration.cls == FILE_CLASS and "Syntax" in overrides:
@@ -134,7 +144,8 @@ def _check_values(declaration: Declaration, versions: Sequence[ClassVersion]) ->
             if nodes and (len(versions) > 1 or description.version > 1):
                 error.message += f" (in version {description.version} of the class, on {format_some(sorted(nodes))})"
             raise
-    return resource_id(0, targets[0].key) if targets else None
+    # Only the key matters here, so the id has the same node number everywhere, and the first version's key will do.
+    return resource_id(node=0, key=targets[0].key) if targets else None
 
 
 def _place_error(
@@ -150,6 +161,7 @@ def _place_error(
     if culprit not in part.values:
         return problem_at(place, error.message, hint)
     path = (*place, culprit) if culprit in overrides else (name, "values", culprit)
+    # `at_key` points at the name of a rejected attribute, instead of at its value.
     return problem_at(path, error.message, hint)._replace(at_key=wrong_value is None)
 
 
@@ -166,6 +178,7 @@ def _check_nodes(name: str, declaration: Declaration, nodes: Sequence[str]) -> I
 
 
 def _share_a_node(first: Declaration, second: Declaration) -> bool:
+    """Return whether two declarations apply to a common node. One without `nodes` applies to all."""
     return not first.nodes or any(map(second.concerns, first.nodes))
 
 

@@ -2,6 +2,9 @@
 
 A stored entry has an *approval* if an admin has applied it. The nodes act without a caller, so that is how they know
 that they may apply it. `model/units.py` explains why a plain number may need its unit spelled out.
+
+An entry is a declaration as plain data. Its `gives_back` lists the attributes that a rollback has dropped, and that the
+nodes set back to the values that they had found. Any other dropped attribute keeps its present value.
 """
 
 from __future__ import annotations
@@ -38,12 +41,16 @@ MAX_WARNINGS = 20
 
 
 def as_written(entry: Any) -> Any:
-    """Return a stored entry as a file has it. None stays None."""
+    """Return a stored entry without the keys that covey has added, and so as a file has it. None stays None."""
     return entry and {key: value for key, value in entry.items() if key not in ("approval", "gives_back")}
 
 
 class Review:
-    """The review of one file. `classes` has every known version of each class, including a planned one."""
+    """The review of one file.
+
+    `classes` has every known version of each class, and none for a class that is unknown. The first is that of this
+    node, if it has one. A version that the file's controller settings bring comes last.
+    """
 
     def __init__(self, file: ClusterFile, classes: dict[str, list[ClassDescription]], units: Stored) -> None:
         self.classes = classes
@@ -52,10 +59,11 @@ class Review:
         self._file = file
         self._stored_units = units
         self._units = dict(units.values)
+        """By class, the units that plain numbers have: the stored ones, and those that this file uses first."""
 
     @classmethod
     async def load(cls, bus: Client, variants: ClassVariants, file: ClusterFile, *sections: Entries) -> Review:
-        """Fetch what is known about the classes of these entries."""
+        """Return a review that knows the classes and units of these entries, and the classes of their `on_change`."""
         classes: dict[str, list[ClassDescription]] = {}
         all_entries = [entry for entries in sections for entry in entries.values()]
         for name in {each["class"] for entry in all_entries for each in (entry, *entry.get("on_change", ()))}:
@@ -66,18 +74,22 @@ class Review:
         for name, descriptions in classes.items():
             entries = [entry for entry in all_entries if entry["class"] == name]
             used = units_in_use(descriptions, [values for entry in entries for values in _all_values(entry)])
-            review._units[name] = used | review._units.get(name, {})
+            review._units[name] = used | review._units.get(name, {})  # A stored unit takes precedence.
         return review
 
     def spell_out_units(self, entry: Mapping[str, Any]) -> dict[str, Any]:
-        """Return an entry in which no plain number has another unit than its class, on any node."""
+        """Return an entry with the unit added to each plain number that some version of its class would misread."""
         result = dict(entry)
         for description in self.classes[entry["class"]]:
             result = _map_values(result, partial(with_units, description, units=self._units[entry["class"]]))
         return result
 
     async def revise(self, bus: Client, wanted: Entries, stored: Entries) -> dict[str, Any]:
-        """Return the file's entries as they are to be stored. One that means the same as before stays as it is."""
+        """Return the file's entries as they are to be stored. One that means the same as before stays as it is.
+
+        `wanted` has the file's entries, and `stored` the cluster's. If the caller is an admin, the changed entries get
+        an approval, as do unchanged ones that need it now. Errors are added to `problems`.
+        """
         revised: dict[str, Any] = {}
         unapproved = []
         for name, entry in wanted.items():
@@ -98,7 +110,8 @@ class Review:
         return revised
 
     async def _mark_given_back(self, bus: Client, revised: dict[str, Any], stored: Entries) -> None:
-        """Add `gives_back` to the changed entries, unless some node would drop it."""
+        """Add `gives_back` to the changed entries of restorable classes, unless some node is too old to know it."""
+        # `revise` keeps the stored object itself for an entry that is unchanged.
         changed = [name for name, entry in revised.items() if entry is not stored.get(name)]
         restorable = [name for name in changed if self._is_restorable(revised[name]["class"])]
         if not restorable:
@@ -117,12 +130,14 @@ class Review:
                 revised[name] = revised[name] | {"gives_back": names}
 
     def _is_restorable(self, cls: str) -> bool:
+        """Return whether a class is known, and its controller can save and restore a resource."""
         return bool(self.classes[cls]) and is_restorable(self.classes[cls][0])
 
     def _list_left_by_removal(self, entry: Mapping[str, Any], being_restored: Collection[tuple[str, str]]) -> set[str]:
-        """Return the undeclared attributes of an entry that cancels the pending removal of a rollback.
+        """Return the attributes to give back because an entry declares a resource that a rollback is still restoring.
 
-        Some nodes may have restored the whole resource already, so the others must give these back too.
+        The entry cancels that restoration, which some nodes may have finished. To end up alike, the other nodes must
+        give back every writable attribute that the entry does not declare.
         """
         if not being_restored:
             return set()
@@ -130,7 +145,7 @@ class Review:
         writable = dict.fromkeys(each.name for each in description.attributes if each.writable)
         declaration = msgspec.convert(entry, Declaration)
         names: set[str] = set()
-        for node in ("", *declaration.per_node):
+        for node in ("", *declaration.per_node):  # "" stands for a node without overrides.
             values = declaration.for_node(node).values
             key = declared_key(description, values)
             if key and (declaration.cls, key_text(key)) in being_restored:
@@ -149,7 +164,7 @@ class Review:
         description = self.classes[after["class"]][0]
         old, new = msgspec.convert([before, after], list[Declaration])
         names: set[str] = set()
-        for node in ("", *old.per_node, *new.per_node):
+        for node in ("", *old.per_node, *new.per_node):  # "" stands for a node without overrides.
             earlier = dict.fromkeys(old.gives_back)
             if self._file.is_rollback:
                 earlier |= old.for_node(node).values
@@ -163,11 +178,12 @@ class Review:
             plan.role = Role.ADMIN
         for cls in {entry["class"] for entry in entries}:
             if self._units[cls] != self._stored_units.values.get(cls, {}):
+                # The transaction fails if the stored units have changed since they were read.
                 plan.put[UNITS_PREFIX + cls] = self._units[cls]
                 plan.rely_on(self._stored_units, cls)
         for change in plan.changes:
             if change.action == "update":
-                self._warnings += self._staying(change.name, change.before, change.after, nodes)
+                self._warnings += self._describe_kept_values(change.name, change.before, change.after, nodes)
         plan.warnings += self._warnings[:MAX_WARNINGS]
         if more := len(self._warnings[MAX_WARNINGS:]):
             plan.warnings.append(f"there are {more} more warnings about declarations")
@@ -177,7 +193,10 @@ class Review:
         ]
 
     def _requires_admin(self, entry: Mapping[str, Any]) -> bool:
-        """Return whether an entry's class or one of its actions requires an admin. No node checks that later."""
+        """Return whether an entry's class, or an action of its `on_change`, requires an admin in any version.
+
+        No node checks that later, so the plan must.
+        """
         for trigger in entry.get("on_change", ()):
             actions = [description.action(trigger["action"]) for description in self.classes[trigger["class"]]]
             if any(action and action.role != "operator" for action in actions):
@@ -185,7 +204,10 @@ class Review:
         return any(map(requires_admin, self.classes[entry["class"]]))
 
     async def _approve(self, bus: Client, revised: dict[str, Any], names: list[str], stored: Entries) -> None:
-        """Mark entries as an admin's, so that nodes apply them even if their classes require that role later."""
+        """Mark entries as an admin's, so that nodes apply them even if their classes require that role later.
+
+        If some node is too old for approvals, nothing is marked, and a changed entry that needs one is an error.
+        """
         try:
             await require_feature(bus, FEATURE, "a class that requires the role admin")
         except Refused as error:
@@ -199,9 +221,11 @@ class Review:
             revised[name] = revised[name] | {"approval": "required" if self._requires_admin(revised[name]) else "given"}
 
     def _warn_about_octal_numbers(self, name: str, entry: Mapping[str, Any]) -> None:
-        if not self.classes[entry["class"]]:
+        """Warn about each integer that is written like 0644, since it is read as decimal and not as octal."""
+        versions = self.classes[entry["class"]]
+        if not versions:
             return
-        description = self.classes[entry["class"]][0]
+        description = versions[0]  # One version is enough to tell which attributes are integers.
         for values in _all_values(entry):
             for attribute, value in values.items():
                 field = description.attribute(description.current_name(attribute))
@@ -212,7 +236,9 @@ class Review:
     ) -> None:
         """Report the plain numbers whose unit has changed, which are those that `explicit` spells out.
 
-        A number that was declared `before` keeps its meaning. A new one could have either unit, so it is refused.
+        `explicit` is the entry with the original units written out, and `before` the stored entry in that form. A
+        number that `before` has too, or that comes from a rollback, keeps its meaning and gets a warning. A new one
+        could have either unit, so it is refused.
         """
         if explicit == entry:
             return
@@ -228,7 +254,7 @@ class Review:
                 self._report((name, "values"), f"{subject}, so {number} is ambiguous", advice)
 
     def _quantities(self, entry: Mapping[str, Any]) -> dict[tuple[str, str], Field]:
-        """Return the newest field of each value with a unit, by its path and its text."""
+        """Return the field of each value that has a unit, by the value's path and text. The newest version wins."""
         found: dict[tuple[str, str], Field] = {}
 
         def note(path: str, value: Any, field: Field) -> None:
@@ -239,7 +265,7 @@ class Review:
                 replace_quantities(description, values, note)
         return found
 
-    def _staying(self, name: str, before: Any, after: Any, nodes: Collection[str]) -> Iterator[str]:
+    def _describe_kept_values(self, name: str, before: Any, after: Any, nodes: Collection[str]) -> Iterator[str]:
         """Yield a warning for each attribute that a resource keeps although it is no longer declared."""
         old, new = msgspec.convert([before, after], list[Declaration])
         if old.cls != new.cls or not self.classes[old.cls]:
@@ -247,6 +273,7 @@ class Review:
         description = self.classes[old.cls][0]
         node_option = " --node NODE"
         if description.cluster_scoped:
+            # The actor is then the only "node" that has the resource.
             old, new = assign_to_actors({"old": old, "new": new}, {old.cls: description.controller}).values()
             nodes = old.nodes
             node_option = ""
@@ -257,7 +284,7 @@ class Review:
             earlier = old.for_node(node).values
             later = new.for_node(node).values
             if _is_absence(description, earlier):
-                continue  # The path does not stay absent, and has had no other value.
+                continue  # A file that was declared absent has no values to keep.
             gone = _dropped_attributes(description, earlier, later) - set(new.gives_back)
             if not gone:
                 continue
@@ -283,7 +310,10 @@ class Review:
 def _dropped_attributes(
     description: ClassDescription, earlier: Mapping[str, Any], later: Mapping[str, Any]
 ) -> set[str]:
-    """Return the attributes that only the `earlier` values have, unless a `later` one takes their place."""
+    """Return the attributes that only the `earlier` values have, unless a `later` one takes their place.
+
+    Nothing counts as dropped if the `later` values declare the file absent. A renamed attribute has its present name.
+    """
     if _is_absence(description, later):
         return set()
     declared = set(map(description.current_name, later))
@@ -297,6 +327,7 @@ def _is_absence(description: ClassDescription, values: Mapping[str, Any]) -> boo
 
 
 def _has_plain_default(field: Field) -> bool:
+    """Return whether a field has a default that a message can show: a single value that is not secret."""
     return field.has_default and not (field.many or field.parts or field.sensitive)
 
 
@@ -306,6 +337,7 @@ def _all_values(entry: Mapping[str, Any]) -> Iterable[Mapping[str, Any]]:
 
 
 def _map_values(entry: dict[str, Any], convert: Callable[[Mapping[str, Any]], dict[str, Any]]) -> dict[str, Any]:
+    """Return an entry with `convert` applied to its common values, and to those of each node in `per_node`."""
     result = entry | {"values": convert(entry["values"])}
     if "per_node" in entry:
         result["per_node"] = {node: convert(values) for node, values in entry["per_node"].items()}

@@ -1,4 +1,8 @@
-"""Adds a rollout to the transaction of an apply."""
+"""Adds a rollout to the transaction of an apply.
+
+`file.classes` has the classes of the controllers whose settings the same file changes. `rollouts/state.py` defines the
+terms of a rollout.
+"""
 
 from __future__ import annotations
 
@@ -52,12 +56,13 @@ async def plan_rollout(
     changed = {name: declaration for name, declaration in after.items() if declaration != before.get(name)}
     replaced = {declaration.cls for name, declaration in before.items() if declaration != after.get(name)}
     # A declaration can take a resource over only from one of the same class.
-    identify = await _identifier(variants, replaced & {declaration.cls for declaration in changed.values()})
+    identify = await _make_identifier(variants, replaced & {declaration.cls for declaration in changed.values()})
     obstacle = await _find_obstacle(bus) if changed else ""
     entries = await read_prefix(bus, CLUSTER_PREFIXES)
+    # The stored actors are replaced by those that this apply will store.
     values = {entry.key: entry.value for entry in entries if not entry.key.startswith(ACTORS_PREFIX)}
     values |= {ACTORS_PREFIX + cls: controller for cls, controller in actors.items()}
-    stored = Stored("", await read_prefix(bus, (PROGRESS_KEY, CHANGES_KEY)))
+    stored = Stored(prefix="", items=await read_prefix(bus, (PROGRESS_KEY, CHANGES_KEY)))
     progress = decode_progress(stored.values.get(PROGRESS_KEY))
     if obstacle and not progress.is_open:  # An open rollout goes on, or its changes would reach all nodes at once.
         plan.warnings.append(f"all nodes apply these declarations at once: {obstacle}")
@@ -74,12 +79,13 @@ async def plan_rollout(
     if not progress.is_open and not rollout.progress.is_open:
         return  # No node needs a turn, so the status goes on showing the last rollout.
 
+    # These nodes get a class from this very apply, so they must wait for it instead of reporting it missing.
     arriving = {cls: planned.nodes for cls, planned in file.classes.items()}
     rollout.set_progress(replace(rollout.progress, arriving=arriving))
     _write_rollout(plan, rollout)
     plan.rely_on(stored, PROGRESS_KEY)
     _add_repeated_actions(plan, rollout, nodes)
-    state = describe_rollout(present, cluster.members, 0).state
+    state = describe_rollout(present, cluster.members, revision=0).state
     if state in FAILED_STATES:
         carried_over = (rollout.changes.keys() & present.wanted.keys()) - changed.keys()
         _warn_about_retries(plan, carried_over - rollout.parked.keys(), state)
@@ -88,7 +94,10 @@ async def plan_rollout(
 
 
 def _listed_names(file: ClusterFile, plan: Plan, after: Collection[str], changed: Collection[str]) -> set[str] | None:
-    """Return the declarations that the user means with this apply, or None for all. Only these are retried."""
+    """Return the declarations that the user means with this apply, or None for all. Only these are retried.
+
+    With `--prune`, the file is the whole section. Otherwise `plan.kept` names the declarations that it omits.
+    """
     if file.is_rollback:  # A version has all declarations of its time, but a rollback means only those that it changes.
         return set(changed)
     if file.prune:
@@ -103,12 +112,15 @@ def _write_rollout(plan: Plan, rollout: Rollout) -> None:
         message = f"the versions that nodes keep during the rollout take {size} bytes; the limit is {MAX_CHANGES_BYTES}"
         raise TooLarge(message, "let the present rollout complete first, or apply the file in parts")
     plan.put |= values
-    if CHANGES_KEY not in values:
+    if CHANGES_KEY not in values:  # The rollout is complete already, so it has no changes to keep.
         plan.delete.append(CHANGES_KEY)
 
 
 def _add_repeated_actions(plan: Plan, rollout: Rollout, nodes: Sequence[Node]) -> None:
-    """Add the effects that no preview shows: a node that has tried another version runs `on_change` in any case."""
+    """Add the effects that no preview shows: a node that has tried another version runs `on_change` in any case.
+
+    `doubtful` lists those nodes. A parked change is part of no turn, so it has no effects.
+    """
     for name, change in rollout.changes.items():
         if change.parked:
             continue
@@ -120,6 +132,7 @@ def _add_repeated_actions(plan: Plan, rollout: Rollout, nodes: Sequence[Node]) -
 
 def _warn_about_retries(plan: Plan, names: Collection[str], state: str) -> None:
     """Warn that the apply retries unchanged declarations of a rollout that is halted or stuck."""
+    # `source_name` gives a removal the name of its former declaration.
     retried = sorted(set(map(source_name, names)))
     if retried:
         others = f" and {len(retried) - 1} more" if len(retried) > 1 else ""
@@ -135,8 +148,11 @@ async def _find_obstacle(bus: Client) -> str:
     return ""
 
 
-async def _identifier(variants: ClassVariants, classes: Collection[str]) -> Callable[[Declaration], Hashable]:
-    """Return a function that identifies the resource of a declaration of these classes, and otherwise returns None."""
+async def _make_identifier(variants: ClassVariants, classes: Collection[str]) -> Callable[[Declaration], Hashable]:
+    """Return a function that identifies the resource of a declaration of these classes, and otherwise returns None.
+
+    The rollout uses it to see that a new declaration has the same resource as a dropped one, as after a rename.
+    """
     descriptions: dict[str, ClassDescription] = {}
     for cls in classes:
         with suppress(CoveyError):
@@ -152,7 +168,9 @@ async def _identifier(variants: ClassVariants, classes: Collection[str]) -> Call
 
 
 def _identify(descriptions: Mapping[str, ClassDescription], declaration: Declaration) -> Hashable:
+    """Return a declaration's class and a digest of its key, or None if the class is unknown or the values invalid."""
     if description := descriptions.get(declaration.cls):
         with suppress(BadAttribute):
-            return declaration.cls, resource_id(0, interpret(description, declaration.values).key)
+            key = interpret(description, declaration.values).key
+            return declaration.cls, resource_id(node=0, key=key)  # The result must be the same for every node.
     return None

@@ -1,4 +1,8 @@
-"""Checks what a declaration may say if its class, or one that it refers to, is cluster-scoped. Pure: no I/O."""
+"""Checks what a declaration may say if its class, or one that it refers to, is cluster-scoped. Pure: no I/O.
+
+Such a class has its resources on no particular node. One node at a time, the *actor* of its controller, changes them.
+`actors` maps each such class to its controller.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,11 @@ from .validation import Mistake
 def find_scope_mistakes(
     declarations: Mapping[str, Declaration], changed: Collection[str], actors: Actors
 ) -> Iterator[Mistake]:
-    """Check the changed declarations. An actor takes its turn alone, so it can neither wait for nor use others."""
+    """Yield the errors in the changed declarations that come from the scopes of their classes.
+
+    A declaration and its `on_change` need the same actor, or none. A cluster-scoped declaration also cannot name nodes,
+    or come `after` one that its actor does not apply, because an actor takes its turn alone.
+    """
     for name in changed:
         declaration = declarations[name]
         own_actor = actors.get(declaration.cls)
@@ -41,4 +49,5 @@ def describe_ignored_nodes(declarations: Mapping[str, Declaration], actors: Acto
 
 
 def _list_node_keys(declaration: Declaration) -> list[str]:
+    """Return which of the keys `nodes` and `per_node` a declaration uses."""
     return [key for key in ("nodes", "per_node") if getattr(declaration, key)]

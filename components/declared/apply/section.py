@@ -76,6 +76,7 @@ class DeclarationSection(SectionOwner):
         self._directory = ActorDirectory(bus, variants.table)
 
     async def plan(self, file: ClusterFile) -> Plan:
+        """Return what applying a file would change, by the steps that the module lists. Nothing is stored."""
         parsed, entries = await asyncio.to_thread(parse_section, file)
         current = await self.read()
         stored = current.stored[SECTION]
@@ -85,6 +86,7 @@ class DeclarationSection(SectionOwner):
         review = await Review.load(self._bus, self._variants, file, stored.values, resolved.entries)
         revised = await review.revise(self._bus, resolved.entries, stored.values)
         after = stored.updated(revised, parsed.written.get(SECTION), file.prune)
+        # `follow_up` has `applied` called even if nothing changes, so that such an apply retries what has failed.
         plan = Plan(follow_up=[SECTION] if after else [])
         current.plan_changes(plan, parsed, {SECTION: after})
         plan.compare = {GUARD_KEY: plan.compare[GUARD_KEY]}  # Only an apply writes declarations, so this covers all.
@@ -94,6 +96,7 @@ class DeclarationSection(SectionOwner):
             plan.role = Role.ADMIN
 
         nodes = {entry.value["name"]: entry.value["number"] for entry in await read_prefix(self._bus, NODES_PREFIX)}
+        # An entry may still name a node that has been renamed or undefined since. That is only a warning.
         former = await find_former_names(self._bus, file, stored.values, after, nodes)
         changed = {change.name: after[change.name] for change in changes if change.after}
         plan.warnings += warn_of_former_names(SECTION, changed, former)
@@ -116,6 +119,7 @@ class DeclarationSection(SectionOwner):
         new = assign_to_actors(as_declarations(after), actors)
         unfinished = await self._find_unfinished(plan.kept.get(SECTION, ()))
         if not file.is_rollback:
+            # If the apply changes nothing, `applied` retries these: the unfinished declarations that the file covers.
             own = unfinished.names if file.prune else (unfinished.names & after.keys()) - unfinished.omitted
             plan.unfinished[SECTION] = sorted(own)
         online = list_online(self._variants.table, actors, file.classes)
@@ -137,7 +141,11 @@ class DeclarationSection(SectionOwner):
         return plan
 
     def _find_disputes(self, changes: Sequence[Change], planned: Collection[str]) -> list[Problem]:
-        """Refuse to change a declaration while the nodes disagree on who would carry that out."""
+        """Return an error for each changed class whose scope or controller differs between the nodes.
+
+        It is then unclear who would carry the change out. The `planned` classes are exempt, since the same file changes
+        their controllers' settings.
+        """
         classes = {entry["class"] for change in changes for entry in (change.before, change.after) if entry}
         disputes = self._variants.table.disputes
         hint = "install the same version of its controller on all nodes first"
@@ -146,6 +154,7 @@ class DeclarationSection(SectionOwner):
         ]
 
     async def _find_unfinished(self, not_in_file: Collection[str]) -> _Unfinished:
+        """Return what the present rollout has left to do. `not_in_file` names the declarations that the file omits."""
         status = await self._rollouts.status()
         names = set(status.unfinished or ())
         omitted = names.intersection(not_in_file)
@@ -154,7 +163,11 @@ class DeclarationSection(SectionOwner):
         return _Unfinished(names, omitted, omitted if has_failed else set())
 
     async def applied(self, changes: list[Change]) -> list[str]:
-        """Retry what the file lists and has failed. An apply with changes has done that in its own transaction."""
+        """Follow up on a committed apply: have what has failed retried, and return the warnings for the user.
+
+        An apply with changes has stored the scopes and a new rollout in its own transaction. For one without changes,
+        both are done here.
+        """
         if not any(change.before or change.after for change in changes):
             await self._store_present_scopes()
         # An apply without changes passes the names of `Plan.unfinished` as changes that have no values.
@@ -164,20 +177,25 @@ class DeclarationSection(SectionOwner):
         return ["the rollout had failed, and is retried; see `covey cluster rollout status`"] if is_retried else []
 
     async def _store_present_scopes(self) -> None:
-        """Give the declarations of a class that has `scope: node` again back to the nodes.
+        """Store which classes are cluster-scoped, according to the online nodes.
 
-        Only an apply does that, since one node with an outdated controller would otherwise be enough.
+        That gives the declarations of a class that has `scope: node` again back to the nodes. Only an apply does so,
+        since one node with an outdated controller would otherwise be enough to cause it.
         """
         before = await fetch_actors(self._bus)
         await store_actors(self._bus, before, with_present_scopes(before, self._variants.table))
 
     async def start_over(self) -> None:
-        """Make the nodes check the unchanged declarations too. They learn of the changes by watching the registry."""
+        """Make every node compare all its declarations again, and retry the failed ones. No response is awaited.
+
+        The nodes learn of changed declarations by watching the registry, but that does not cover the unchanged ones.
+        """
         for node in self._variants.table.nodes:
             with suppress(CoveyError):
                 await call_peer(OneWay(self._bus), node=node).declared_start_over()
 
     async def dump(self) -> dict[str, dict[str, Any]]:
+        """Return the section as a cluster file would have it, or nothing if it is empty."""
         entries = (await super().dump()).get(SECTION, {})
         if not entries:
             return {}

@@ -16,7 +16,11 @@ from ..node.controller_view import parse_key
 
 
 class Mistake(NamedTuple):
-    """An error at a path within the section. If a cluster might have what it lacks, `unknown` describes that."""
+    """An error at a path within the section.
+
+    If the error is that a class or a declaration was not found, `unknown` names it. A check without a cluster then only
+    warns, since the cluster may have it.
+    """
 
     path: tuple[str | int, ...]
     message: str
@@ -25,7 +29,10 @@ class Mistake(NamedTuple):
 
 
 def needs_admin(before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> bool:
-    """Return whether a change makes the nodes read a secret file, or concerns a command that they run as a check."""
+    """Return whether a change makes the nodes read a secret file, or concerns a command that they run as a check.
+
+    `before` and `after` are the entry, or None where it does not exist. `has_reference` finds `{file: PATH}`.
+    """
     if any(entry and entry.get("rollout", {}).get("check") for entry in (before, after)):
         return True
     all_values = [after["values"], *after.get("per_node", {}).values()] if after else []
@@ -93,6 +100,7 @@ def _check_on_change(
             for description in classes.get(trigger.cls, ()):
                 _check_trigger(trigger, description)
         except CoveyError as error:
+            # That hint is meant for a request to run the action, and would mislead in a plan.
             yield Mistake(path, error.message, error.hint.removeprefix("nothing was run"))
 
 
@@ -125,7 +133,7 @@ def _check_trigger(trigger: Trigger, description: ClassDescription) -> None:
             raise BadAttribute(message, "give the secret to the controller as an option")
     checked_arguments(description, action, trigger.arguments, as_text=True)
     try:
-        if trigger.key or description.key:
+        if trigger.key or description.key:  # A class without key attributes needs no `key`.
             parse_key(description, trigger.key)
     except ValueError:
         hint = f"its key is {','.join(description.key)}" if description.key else "omit `key`"

@@ -43,6 +43,7 @@ async def run_validator(
     messages: list[str] = []
     unchecked = []
     try:
+        # There is one message for each candidate, so their number shows how far the validator has got.
         while batch := candidates[len(messages) : len(messages) + BATCH_SIZE]:
             messages += await _validate_batch(bus, description, batch, node, deadline)
     except CoveyError as error:
@@ -54,7 +55,7 @@ async def run_validator(
 async def _validate_batch(
     bus: Client, description: ClassDescription, batch: Sequence[Candidate], node: int, deadline: float
 ) -> list[str]:
-    """Return the validator's message for each candidate. Raises CoveyError."""
+    """Return the validator's message for each candidate, which is empty if it has no objection. Raises CoveyError."""
     timeout = deadline - asyncio.get_running_loop().time()
     if timeout <= 0:
         raise Timeout(f"the validators of a file may take {VALIDATION_SECONDS:g} s in all")
@@ -72,8 +73,9 @@ def list_candidates(description: ClassDescription, declarations: Mapping[str, De
     """Return what a validator gets for some declarations. Values that do not fit the class are left out."""
     candidates = []
     for name, declaration in declarations.items():
-        # The common values alone may be incomplete if there are overrides, so they count only on a listed node.
-        for part in split_by_node(declaration, ()).values():
+        # With `per_node`, the common values alone may be incomplete. So they are checked by themselves only if `nodes`
+        # lists a node without overrides, and not for the cluster's other nodes.
+        for part in split_by_node(declaration, nodes=()).values():
             with suppress(CoveyError):
                 target = interpret(description, part.values)
                 candidates.append(Candidate(name, AssignedResource(target.key, target.values)))
@@ -83,7 +85,10 @@ def list_candidates(description: ClassDescription, declarations: Mapping[str, De
 def as_problems(
     candidates: Sequence[Candidate], messages: Iterable[str], declarations: Mapping[str, Declaration]
 ) -> list[Problem]:
-    """Turn a validator's message for each candidate into an error and warnings. Equal messages count once."""
+    """Turn a validator's message for each candidate into an error and warnings. Equal messages count once.
+
+    The lines of a message that begin with `WARNING_PREFIX` are warnings. All other lines form one error.
+    """
     problems = []
     names = [candidate.name for candidate in candidates]
     for name, message in dict.fromkeys(zip(names, messages, strict=True)):

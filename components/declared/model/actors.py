@@ -38,7 +38,10 @@ def controller_of(node_name: str) -> str:
 
 
 def actor_number(controller: str) -> int:
-    """Return the number of a controller's actor. It is negative, unlike that of any real node."""
+    """Return the number of a controller's actor. It is negative, unlike that of any real node.
+
+    It is a checksum of the name, so that all nodes arrive at the same number without storing it.
+    """
     return -1 - zlib.crc32(controller.encode())
 
 
@@ -51,7 +54,7 @@ def actor_definitions(actors: Actors) -> list[dict[str, Any]]:
 
 
 def read_actors(entries: Mapping[str, Any]) -> dict[str, str]:
-    """Return the actors among some registry values, which are by key."""
+    """Return the controller of each cluster-scoped class, given registry values by their full keys."""
     return {key.removeprefix(ACTORS_PREFIX): value for key, value in entries.items() if key.startswith(ACTORS_PREFIX)}
 
 

@@ -28,7 +28,11 @@ def is_restorable(description: ClassDescription) -> bool:
 
 
 def may_have_diffs(description: ClassDescription, declaration: Declaration) -> bool:
-    """Return whether to ask a node for the diffs of a declaration. An older node takes any file for a template."""
+    """Return whether to ask a node for the diffs of a declaration.
+
+    An older node does not say that its files are previewable, and would render any file as a template. So the built-in
+    class of files is asked only about declarations that have one.
+    """
     if _is_built_in_file(description):
         return bool(declaration.values.get("Template"))
     return description.is_previewable
@@ -48,12 +52,18 @@ def is_reversible(declaration: Declaration) -> bool:
 
 
 def released_part(tombstone: Tombstone) -> Tombstone:
-    """Return a tombstone without the fields that an older node drops when it rewrites the pending removals."""
+    """Return a tombstone without the fields that an older node drops when it rewrites the pending removals.
+
+    A node's digest of a removal covers only this part, so that such a rewrite does not look like a new version.
+    """
     return replace(tombstone, is_reversible=False, last_values={})
 
 
 def is_never_undefined(cls: str) -> bool:
-    """Return whether `--undefine` leaves the resources of a class alone, where it would refuse any other such class."""
+    """Return whether `--undefine` skips the resources of a class, which it does for systemd units.
+
+    For any other class whose controller cannot undefine a resource, `--undefine` is refused instead.
+    """
     return cls == UNIT_CLASS
 
 
@@ -106,7 +116,10 @@ def upgrade_journal(journal: ReleasedJournal) -> dict[str, Any]:
 
 
 def _upgrade_record(cls: str, record: ReleasedRecord) -> dict[str, Any]:
-    """Return one record in today's format. The controller of files has always saved the originals by itself."""
+    """Return one record in today's format.
+
+    In those releases, the controller of files saved each original by itself, so a file's original counts as saved.
+    """
     unchanged = ("name", "is_created", "secrets", "normal", "normal_at", "removed", "note")
     fields = {name: getattr(record, name) for name in unchanged}
     return fields | {"state": _upgrade_state(cls, record), "is_original_saved": cls == FILE_CLASS}
@@ -136,23 +149,30 @@ def _upgrade_state(cls: str, record: ReleasedRecord) -> dict[str, Any]:
 
 
 def _state_tag(record: ReleasedRecord) -> str:
-    """Return which state a record is in. The phase `open` stood for the first step that was unfinished."""
+    """Return the tag of today's state for a released record.
+
+    The phase `open` covered all steps of a change, so the state is that of the first unfinished step.
+    """
     other_phases = {"idle": "settled", "failed": "failed", "returning": "reverting"}
     if record.phase != "open":
-        return other_phases.get(record.phase, "given_up")
-    if record.is_pending:
+        return other_phases.get(record.phase, "given_up")  # That leaves `given_up`, and its older name `held`.
+    if record.is_pending:  # The resource was about to be changed.
         return "changing"
-    if record.owed:
+    if record.owed:  # These actions have yet to run.
         return "running_actions"
     if record.check:
         return "checking"
-    if record.is_unseen:
+    if record.is_unseen:  # No discovery has shown the change yet.
         return "verifying"
     return "ineffective" if record.missed else "passed"
 
 
 def _upgrade_undo(cls: str, record: ReleasedRecord) -> dict[str, Any] | None:
-    """Return the undo of a record. A released one could only set values, some of which had a special meaning."""
+    """Return how to undo the change of a record, or None if it is not guarded.
+
+    A released undo could only set the values in `found`. For a file, special values stood for removing it or bringing
+    it back, each of which has a type of its own today.
+    """
     if not record.is_guarded:
         return None
     if cls == FILE_CLASS and record.is_new and record.found == _UNDO_OF_CREATION:

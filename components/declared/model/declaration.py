@@ -80,6 +80,7 @@ class RolloutPolicy(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=Tru
 
     @property
     def timeout_seconds(self) -> float:
+        """The `timeout` as a number. It was validated with its file, so the fallback only satisfies the type."""
         return parse_seconds(self.timeout) or 0.0
 
 
@@ -130,7 +131,11 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
 
     @property
     def triggers(self) -> tuple[Trigger, ...]:
-        """`on_change`, marked with the role of who has declared it, since an action can outlast its declaration."""
+        """`on_change`, with each action marked if an operator, and not an admin, has declared it.
+
+        An action can outlast its declaration, so it must carry the role itself. Those of a tombstone were marked when
+        the removal was planned.
+        """
         if self.tombstone:
             return self.on_change
         return tuple(replace(each, by_operator=not self.approval) for each in self.on_change)
@@ -140,7 +145,10 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         return requires_admin(description) and not (self.approval or self.tombstone)
 
     def concerns(self, node_name: str) -> bool:
-        """Return whether it applies to a node, provided that the node has the class."""
+        """Return whether it applies to a node, provided that the node has the class.
+
+        Without `nodes`, it applies to every real node, but to no actor.
+        """
         if self.nodes:
             return node_name in self.nodes
         return not node_name.startswith(ACTOR_NAME_PREFIX)
@@ -181,7 +189,10 @@ class Target(NamedTuple):
 
 
 def interpret(description: ClassDescription, values: Mapping[str, Any]) -> Target:
-    """Validate a declaration's values without reading its secret files. Raises BadAttribute."""
+    """Validate a declaration's values without reading its secret files. Raises BadAttribute.
+
+    The result has only the attributes that are declared and not sensitive, so no defaults.
+    """
     files: dict[str, list[str]] = {}
 
     def note_path(attribute: str, path: str, _: Field) -> str:
@@ -212,6 +223,7 @@ def resolve(description: ClassDescription, values: Mapping[str, Any], secrets: S
 
     key, checked = checked_definition(description, _replace_references(description, values, read), as_text=True)
     declared = {description.current_name(name) for name in values}
+    # The check has filled in defaults, which are not declared and must not be enforced.
     return key | {name: value for name, value in checked.items() if name in declared}
 
 
@@ -227,7 +239,7 @@ def declared_key(description: ClassDescription, values: Mapping[str, Any]) -> di
 
 
 def has_reference(value: Any) -> bool:
-    """Return whether anything in a value has the form `{file: PATH}`."""
+    """Return whether anything in a value has the form `{file: PATH}`, which names a secret file on each node."""
     return bool(list_references(value))
 
 
@@ -295,17 +307,21 @@ def _bad_value(description: ClassDescription, attribute: str, message: str, hint
 
 
 def _accept_paths(field: F) -> F:
-    """Return a field whose sensitive parts are plain strings."""
+    """Return a field whose sensitive parts are plain strings, so that the path of a secret file passes its check."""
     if field.sensitive:
         return replace(field, type="string", many=False, enum=(), min=None, max=None, fields=(), values=None)
     if not field.has_secrets:
         return field
+    # `values` describes the items of a mapping, and `fields` the parts of a structure.
     values = field.values and _accept_paths(field.values)
     return replace(field, fields=tuple(map(_accept_paths, field.fields)), values=values)
 
 
 def split_by_node(declaration: Declaration, nodes: Sequence[str]) -> dict[str, Declaration]:
-    """Return a declaration for each node in `per_node`, and one under "" for the other nodes, if there are any."""
+    """Return a declaration for each node in `per_node`, and one under "" for the other nodes, if there are any.
+
+    `nodes` are the cluster's nodes, which count if the declaration lists none itself.
+    """
     if not declaration.per_node:
         return {"": declaration}
     parts = {node: replace(declaration.for_node(node), nodes=(node,)) for node in declaration.per_node}

@@ -35,7 +35,11 @@ def with_shared_rollouts(declarations: Mapping[str, Declaration]) -> dict[str, D
 
 
 def _find_linked_secrets(declarations: Mapping[str, Declaration]) -> dict[str, list[str]]:
-    """Return for each declaration those with secrets that it comes after, and if it has secrets, also the reverse."""
+    """Return, for each declaration, those to which it passes its `rollout:` on.
+
+    It passes it to each declaration with secrets that it comes `after`. If both have secrets, the link also goes the
+    other way.
+    """
     linked: dict[str, list[str]] = {}
     for later_name, later in declarations.items():
         for earlier_name in later.after:
@@ -49,4 +53,5 @@ def _find_linked_secrets(declarations: Mapping[str, Declaration]) -> dict[str, l
 
 
 def _has_secrets(declaration: Declaration) -> bool:
+    """Return whether a declaration takes a value from a secret file, with `{file: PATH}`, on any node."""
     return has_reference([declaration.values, *declaration.per_node.values()])

@@ -52,7 +52,11 @@ def find_cycle(declarations: Mapping[str, Declaration], depends: Depends) -> lis
 
 
 def _graph(declarations: Mapping[str, Declaration], depends: Depends) -> dict[_Vertex, list[_Vertex]]:
-    """Return the predecessors of each vertex."""
+    """Return the predecessors of each vertex.
+
+    A declaration follows those in its `after`, and the classes on which its class depends. A class follows all its
+    declarations. `group` is a declaration's class, except that removals have a group of their own.
+    """
     graph: dict[_Vertex, list[_Vertex]] = {}
     for name, declaration in declarations.items():
         vertex = _Vertex("declaration", name)

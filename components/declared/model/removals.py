@@ -47,7 +47,11 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The version of the settings before the apply that confirmed it. 0.4.0 does not record that."""
 
     def is_taken_back(self, version: int, unfinished: Collection[str]) -> bool:
-        """Return whether a rollback to `version` cancels it. `unfinished` names what the rollout has yet to do."""
+        """Return whether a rollback to the settings of `version` cancels this removal.
+
+        It does if the removal is among the names that the rollout has left `unfinished`, and was confirmed after that
+        version. If the time of the confirmation is not recorded, it counts as after.
+        """
         return self.name in unfinished and (self.follows is None or self.follows >= version)
 
     @property
@@ -96,6 +100,8 @@ class Removals(msgspec.Struct, frozen=True):
         `dependants` has the tombstones of what came `after` each declaration. They are removed before it.
         """
         keys_by_node = {self.definitions[str(node)]: item.values for item in items for node in item.nodes}
+        # The items come from one declaration and one apply, so they differ only in their keys and nodes. Any of them
+        # could supply the rest. All nodes must choose the same one, and it is the last.
         common = items[-1]
         return Declaration(
             cls=common.cls,

@@ -25,11 +25,15 @@ Visit = Callable[[str, Any, Field], Any]
 
 
 def replace_quantities(description: ClassDescription, values: Mapping[str, Any], visit: Visit) -> dict[str, Any]:
-    """Replace each value that has a unit by `visit(path, value, field)`."""
+    """Replace each value that has a unit by `visit(path, value, field)`.
+
+    This descends into lists and mappings. Sensitive values, and those that the class does not know, stay as they are.
+    """
 
     def replace(path: str, value: Any, field: Field | None) -> Any:
         if field is None or field.sensitive:
             return value
+        # A list of quantities may be written as one text, such as "5s, 10s".
         is_list_as_text = field.many and isinstance(value, str) and value[:1].isdigit()
         if is_list_as_text and unit_of(field):
             value = [item.strip() for item in value.split(",")]
@@ -59,13 +63,14 @@ def unit_of(field: Field) -> str:
 
 
 def _has_quantity(field: Field) -> bool:
+    """Return whether a field, or any part of it, has a unit."""
     return bool(unit_of(field)) or any(map(_has_quantity, field.parts))
 
 
 def is_plain_number(value: Any) -> bool:
     """Return whether a value is a number without a unit, even a quoted one."""
     if isinstance(value, str):
-        value = resolve(value)
+        value = resolve(value)  # This reads the text as YAML would without the quotes.
     return type(value) in (int, float)  # `isinstance` would also accept a boolean.
 
 
@@ -86,7 +91,10 @@ def units_in_use(descriptions: Iterable[ClassDescription], all_values: Iterable[
 
 
 def with_units(description: ClassDescription, values: Mapping[str, Any], units: Units) -> dict[str, Any]:
-    """Write out the recorded unit of each plain number that this version of the class would take for another."""
+    """Return the values with the recorded unit added to each plain number that this version would misread.
+
+    If the recorded unit is `s` and the class now has `ms`, 5 becomes "5 s".
+    """
 
     def spell_out(path: str, value: Any, field: Field) -> Any:
         recorded = units.get(path, unit_of(field))

@@ -1,6 +1,9 @@
 """Starts rollouts, stores this node's outcomes, and advances the cluster's rollout.
 
 There is no leader. The online node with the lowest number stores each step at once, and the others do if it has not.
+
+`state.py` defines the terms. A *hold* follows a restore: nothing changes until `covey cluster resume`. A failover
+service is *vacant* if it should run, but no node has begun to start it.
 """
 
 from __future__ import annotations
@@ -127,12 +130,13 @@ class RolloutDriver:
         status = replace(status, nodes=[await self._with_real_number(row) for row in status.nodes])
         if all(row.state != "offline" for row in status.nodes):
             return status
+        # A node may be offline because it is in another cluster now, which its row then says.
         clusters = {node.number: node.other_cluster for node in await call_dcm(self._bus).node_ls()}
         rows = [replace(row, other_cluster=clusters.get(row.number, UNSET)) for row in status.nodes]
         return replace(status, nodes=rows)
 
     async def _with_real_number(self, row: RolloutNode) -> RolloutNode:
-        """Give the row of an actor the number of the node that has its lock, or 0."""
+        """Give the row of an actor the number of the real node that plays it, or 0 if none does. Other rows stay."""
         if controller := controller_of(row.name):
             return replace(row, number=await self._actors.find_holder(controller) or 0)
         return row
@@ -151,7 +155,8 @@ class RolloutDriver:
     async def plan_after_hold(self, names: Collection[str], nodes: Collection[str]) -> dict[str, Any]:
         """Return the registry values of a rollout of `names` and of all open changes. One of `nodes` goes first.
 
-        The previous versions are as outdated as the backup, so a node leaves these resources alone until its turn.
+        This is for the end of a hold. The previous versions are as outdated as the restored backup. So the changes are
+        rolled out as if they were new declarations, and a node leaves their resources alone until its turn.
         """
         cluster = await self._fetch_cluster()
         present = self._mirror.rollout
@@ -159,7 +164,7 @@ class RolloutDriver:
         if not changing:
             return {}
         settled = {name: declaration for name, declaration in present.wanted.items() if name not in changing}
-        cluster.members.sort(key=lambda member: member.node.name not in nodes)
+        cluster.members.sort(key=lambda member: member.node.name not in nodes)  # This moves `nodes` to the front.
         return encode_rollout(next_rollout(Rollout(settled, {}, Progress()), present.wanted, cluster))
 
     def withheld(self, node_name: str) -> list[DeclaredDifference]:
@@ -183,16 +188,16 @@ class RolloutDriver:
         return findings
 
     async def retry(self, *states: RolloutState, names: Collection[str] | None = None) -> bool:
-        """Give new turns for the failed declarations `names`, or for all. Return whether any had failed.
+        """Store a new rollout that retries the failed declarations `names`, or all. Return whether one was stored.
 
-        The rollout must be in one of `states`, or have parked changes.
+        Nothing is done unless the rollout is in one of `states`, or one of those declarations is parked. Raises Busy.
         """
         for _ in range(MAX_RETRY_ATTEMPTS):
             cluster = await self._fetch_cluster()
             present = self._mirror.rollout
             revision = self._mirror.revision(PROGRESS_KEY)
             has_parked = any(names is None or source_name(name) in names for name in present.parked)
-            if describe_rollout(present, cluster.members, 0).state not in states and not has_parked:
+            if describe_rollout(present, cluster.members, revision=0).state not in states and not has_parked:
                 return False
             values = encode_rollout(next_rollout(present, present.wanted, cluster, listed=names))
             obsolete = [] if CHANGES_KEY in values else [CHANGES_KEY]
@@ -203,7 +208,8 @@ class RolloutDriver:
     async def roll_out_secrets(self) -> bool:
         """Start a rollout for the nodes with changed secrets, if this node needs one and none is running.
 
-        A failed declaration stays parked. Return False if some node is too old for that. Raises CoveyError.
+        No failed declaration is retried. Return False only if some node is too old for such a rollout, so that the
+        caller must apply the secrets without one. After True, it asks again while they wait. Raises CoveyError.
         """
         cluster = await self._fetch_cluster()
         if not all(member.node.is_upgraded for member in cluster.members):
@@ -219,10 +225,12 @@ class RolloutDriver:
         return True
 
     async def _fetch_cluster(self) -> Cluster:
+        """Read the nodes and the failover services, and wait until the mirror is current too. Raises CoveyError."""
         entries, _ = await asyncio.gather(read_prefix(self._bus, CLUSTER_PREFIXES), self._catch_up())
         return read_cluster({entry.key: entry.value for entry in entries}, self._table, self._mirror.rollout)
 
     async def _catch_up(self) -> None:
+        """Wait until this node's copy of the rollout is current. Raises CoveyError, such as Timeout."""
         try:
             async with asyncio.timeout(CATCH_UP_SECONDS):
                 await self._mirror.catch_up()
@@ -253,9 +261,10 @@ class RolloutDriver:
             await wait_for_event(self._mirror.rollout_changed, TICK_SECONDS)
 
     async def _store_report(self) -> None:
-        """Store the outcome of this node's turn whenever the stored one differs, as after a delayed earlier write.
+        """Store the outcome of this node's turn, if the stored report differs from it.
 
-        The write is bound to the progress, or it could outlast the end of the rollout, which deletes the reports.
+        The two are compared each time, because a delayed earlier write may overwrite a newer report. The write requires
+        an unchanged progress. It could otherwise arrive after the end of the rollout has deleted the reports.
         """
         key = f"{REPORTS_PREFIX}{self._node}"
         report = self._mirror.current_report
@@ -264,7 +273,7 @@ class RolloutDriver:
         if key in self._entries and msgspec.convert(self._entries[key], Report) == report:
             return
         value = msgspec.to_builtins(report)
-        if await self._store(self._mirror.revision(PROGRESS_KEY), {key: value}, []):
+        if await self._store(self._mirror.revision(PROGRESS_KEY), {key: value}, obsolete=[]):
             self._entries[key] = value
 
     async def _advance(self) -> None:
@@ -284,6 +293,7 @@ class RolloutDriver:
         nodes = self._excuse_short_absences([member.node for member in members], rollout.progress, now)
         services = self._end_long_vacancies(read_services(self._entries), now)
 
+        # The delay applies twice: before this node computes a step, and again before it stores one.
         delay = online.index(self._node) * TAKEOVER_SECONDS
         if self._progress_seen.revision != revision:
             self._progress_seen = _Sighting(revision, now)
@@ -304,11 +314,12 @@ class RolloutDriver:
         is_stored = await self._store(revision, {PROGRESS_KEY: msgspec.to_builtins(progress)}, obsolete)
         # This node or another has replaced that revision, so no further step is due for it.
         self._step_due = _Sighting(revision, math.inf)
+        # Only the node that has stored the step logs it, and only if the rollout has stopped running.
         if is_stored and progress.state not in (previous_state, "running"):
-            await self._record(rollout, progress, members)
+            await self._log_new_state(rollout, progress, members)
 
     def _measure_turns(self, progress: Progress, now: float) -> dict[str, float]:
-        """Return the seconds for which this node has seen each turn."""
+        """Return the seconds since this node first saw each turn, by the turn's id. Former turns are forgotten."""
         self._first_seen = {each.id: self._first_seen.get(each.id, now) for each in progress.turns.values()}
         return {turn: now - seen for turn, seen in self._first_seen.items()}
 
@@ -338,11 +349,13 @@ class RolloutDriver:
         result = await call_registry(self._bus).txn(compare=compare, then=(*puts, *deletions))
         return result.succeeded
 
-    async def _record(self, rollout: Rollout, progress: Progress, members: list[Member]) -> None:
+    async def _log_new_state(self, rollout: Rollout, progress: Progress, members: list[Member]) -> None:
         """Write a new state of the rollout to the log and the audit trail."""
-        message = describe_rollout(Rollout(rollout.wanted, rollout.changes, progress), members, 0).message
+        message = describe_rollout(Rollout(rollout.wanted, rollout.changes, progress), members, revision=0).message
         log.log(logging.WARNING if progress.is_open else logging.INFO, "%s", message)
-        await audit(self._bus, SERVICE, -1, "rollout", progress.state, {"rollout": progress.id, "message": message})
+        details = {"rollout": progress.id, "message": message}
+        no_user = -1  # The step is covey's own, so there is no uid to record.
+        await audit(self._bus, SERVICE, no_user, "rollout", progress.state, details)
 
 
 def _find_failing_nodes(rollout: Rollout, members: Iterable[Member]) -> Iterator[Finding]:
@@ -350,7 +363,7 @@ def _find_failing_nodes(rollout: Rollout, members: Iterable[Member]) -> Iterator
     for member in members:
         names = member.failing.keys() & rollout.wanted.keys()
         if member.node.is_online and names:
-            name = min(names)
+            name = min(names)  # One is enough, and it should be the same each time.
             message = f"resources/{source_name(name)} keeps failing on {member.node.name}: {member.failing[name]}"
             number = None if member.node.is_actor else member.number
             yield Finding("doctor.rollout", "error", number, message, "see `covey cluster drift`")
@@ -361,7 +374,9 @@ def _find_standstill(rollout: Rollout, members: list[Member], status: RolloutSta
     if status.state in FAILED_STATES:
         yield Finding("doctor.rollout", "error", None, status.message, status.hint)
     elif rollout.parked:  # The alert lasts while other changes are rolled out.
-        halted = describe_rollout(Rollout(rollout.wanted, rollout.changes, Progress(state="halted")), members, 0)
+        # Without the present turns, the description is only about the failure of the parked changes.
+        without_turns = Rollout(rollout.wanted, rollout.changes, Progress(state="halted"))
+        halted = describe_rollout(without_turns, members, revision=0)
         yield Finding("doctor.rollout", "error", None, halted.message, halted.hint)
     elif status.state == "waiting":
         yield Finding("doctor.rollout", "warning", None, status.message, status.hint)
@@ -381,7 +396,8 @@ def _find_outdated_nodes(status: RolloutStatus) -> Iterator[Finding]:
 def list_online(table: VersionTable, actors: Actors, arriving: Collection[str]) -> list[int]:
     """Return the numbers of the nodes that have a Resource Manager, and of the actors that some node can play.
 
-    An actor stays online during a takeover, and is online already while one of its classes is `arriving`.
+    An actor counts as online while an online node has one of its classes, and so also during a takeover. It counts
+    already if one of its classes is `arriving`: the controller settings of the same apply are about to add it.
     """
     available = {*table.cluster_classes, *arriving}
     return [*{actor_number(controller) for cls, controller in actors.items() if cls in available}, *table.nodes]
@@ -402,7 +418,11 @@ def next_rollout(
     identify: Identify = lambda declaration: None,
     listed: Collection[str] | None = None,
 ) -> Rollout:
-    """Return the successor of a rollout, with a new id."""
+    """Return the rollout that replaces the `present` one and leads to `wanted`, with a new id.
+
+    Of the failed changes, only the `listed` ones are retried, or all for None. `identify` tells the resource of a
+    declaration, so that a renamed one is recognised. By default, none is.
+    """
     nodes = [member.node for member in cluster.members]
     start = Progress(id=secrets.token_hex(6), started=current_timestamp())
     return successor(present, wanted, nodes, start, identify, cluster.services, listed)

@@ -1,4 +1,8 @@
-"""This node's copy of the registry keys on which corrections depend."""
+"""This node's copy of the registry keys that say what it must enforce.
+
+A node corrects a resource only after `catch_up` has shown that the copy is current. `state.py` defines the terms of a
+rollout.
+"""
 
 from __future__ import annotations
 
@@ -67,12 +71,18 @@ class DeclarationMirror:
 
     @property
     def held(self) -> bool:
-        """Whether nothing may be changed until `covey cluster resume`. It is current after `catch_up`."""
+        """Whether the cluster is held: after a restore, nothing may change until `covey cluster resume`.
+
+        It is current after `catch_up`.
+        """
         return HOLD_KEY in self._fencing.values
 
     @property
     def has_lost_removals(self) -> bool:
-        """Whether a restore may have deleted pending removals. Nothing else deletes their key."""
+        """Whether the key of the pending removals is missing, so that a restore may have dropped some.
+
+        Only a restore deletes that key. It is also missing before the cluster's first removal.
+        """
         return REMOVALS_KEY not in self._fencing.values
 
     @property
@@ -93,7 +103,7 @@ class DeclarationMirror:
 
     @property
     def current_report(self) -> Report | None:
-        """The last outcome of the turn that this node is taking."""
+        """The last outcome of the turn that this node is taking, or None if it has no turn or no outcome yet."""
         turn_id = self.rollout.progress.active_turn(self._definition_id)
         if self._report is None or self._report.turn != turn_id:
             return None
@@ -107,6 +117,7 @@ class DeclarationMirror:
     def withheld(self, node_name: str) -> list[str]:
         """Return the declarations of which this node does not enforce the newest version now."""
         names = self.rollout.withheld(Node(self._definition_id, node_name))
+        # This leaves the tombstones out.
         return [name for name in names if name in self.declarations]
 
     def revision(self, key: str) -> int:
@@ -114,16 +125,20 @@ class DeclarationMirror:
         return self._fencing.revisions.get(key, 0)
 
     def report(self, turn: Turn, outcome: Outcome) -> None:
-        """Note how this node's turn went. It is stored as soon as the registry is available."""
+        """Note how this node's turn went, unless that turn is over. The `RolloutDriver` then stores the report."""
         progress = self.rollout.progress
         if turn.id == progress.active_turn(self._definition_id):
+            # `absent` names what the turn could not try here. That matters only for changes that still need proof.
             absent = tuple(sorted(outcome.absent.intersection(progress.unproved)))
             message = outcome.message[:MAX_MESSAGE_LENGTH]
             self._report = Report(turn.id, outcome.failed, message, outcome.is_final, absent)
             self.rollout_changed.set()
 
     async def follow(self, on_change: Callable[[bool], Awaitable[None]]) -> None:
-        """Keep the copy current until cancelled. `on_change` learns whether this is the first listing."""
+        """Keep the copy current until cancelled.
+
+        `on_change` is awaited after each batch that may concern this node. Its argument is true for the first one.
+        """
         prefixes = (PREFIX, CHANGES_KEY, self._applied_key, *FENCING_PREFIXES)
         is_first = True
         async for batch in RegistryWatch(self._bus, prefixes, poll=POLL_SECONDS).batches():
@@ -132,25 +147,29 @@ class DeclarationMirror:
             self._fencing.apply(batch)
             self._changes.apply(batch)
             if self._applied.apply(batch):
-                self.applied = self._applied.values.get("", Applied())
+                self.applied = self._applied.values.get("", Applied())  # The key is the whole prefix, which leaves "".
             if self._update_rollout(batch):
                 await on_change(is_first)
             is_first = False
             self.settled = True
+            # This wakes those that wait in `catch_up`. Later ones wait for a new event.
             self._updated.set()
             self._updated = asyncio.Event()
 
     async def catch_up(self) -> None:
         """Wait until the copy is as new as a linearizable read. Raises CoveyError, such as NoQuorum."""
         while True:
-            updated = self._updated
+            updated = self._updated  # It is taken before the read, so that no update during the read is missed.
             current = {item.key: item.mod_revision for item in await read_prefix(self._bus, FENCING_PREFIXES)}
             if self.settled and current == self._fencing.revisions:
                 return
             await updated.wait()
 
     async def save_applied(self, current: Callable[[], Applied]) -> None:
-        """Store what this node has applied, if that has changed. Raises CoveyError."""
+        """Store what this node has applied, if that has changed. Raises CoveyError.
+
+        `current` is called under the lock, so that a write that had to wait stores the newest state.
+        """
         async with self._save_lock:
             if (applied := current()) != self.applied:
                 value = {"node": self._node, **msgspec.structs.asdict(applied)}
@@ -163,7 +182,8 @@ class DeclarationMirror:
         progress = decode_progress(self._fencing.values.get(PROGRESS_KEY))
         keys = {change.key for change in batch.changes}
         has_new_declarations = any(key.startswith((PREFIX, ACTORS_PREFIX)) for key in keys)
-        if batch.is_listing or has_new_declarations or not keys.isdisjoint((GUARD_KEY, CHANGES_KEY, REMOVALS_KEY)):
+        has_new_rollout = not keys.isdisjoint((GUARD_KEY, CHANGES_KEY, REMOVALS_KEY))
+        if batch.is_listing or has_new_declarations or has_new_rollout:  # A listing replaces the whole copy.
             self._replace_rollout(progress)
             return True
         own_progress_before = self.rollout.progress_of(self._assigned)
@@ -177,5 +197,5 @@ class DeclarationMirror:
         tombstones = msgspec.convert(self._fencing.values.get(REMOVALS_KEY, {}), Removals).tombstones()
         own_id = self._definition_id
         self.tombstones = {name: each.for_node(own_id) for name, each in tombstones.items() if own_id in each.nodes}
-        changes = decode_changes(self._changes.values.get(""))
+        changes = decode_changes(self._changes.values.get(""))  # The key is the whole prefix, which leaves "".
         self.rollout = Rollout(with_shared_rollouts(self.declarations) | tombstones, changes, progress)

@@ -51,18 +51,24 @@ class TurnOrder:
         return sorted(nodes, key=lambda node: self._place(node, untried))
 
     def must_await_proof(self, name: str, node: Node) -> bool:
-        """Return whether a node must wait while another tries a change, even if the pace would allow both."""
+        """Return whether a node must wait while another tries a change, even if the pace would allow both.
+
+        It must if it runs a failover service that relies on the change, unless the user has asked for `at_once: all`.
+        """
         policy = self._rollout.wanted[name].rollout
         if policy is not None and policy.at_once == "all":
             return False
         return any(service.owner == node.name for service in self._relying.get(name, ()))
 
     def _place(self, node: Node, untried: Collection[str]) -> _Place:
+        """Return a node's place in the order, from its earlier failures and from the failover services."""
         rank = self._rollout.progress.ranks.get(node.id, 0)
-        if rank > 0:
+        if rank > 0:  # It has failed in an earlier rollout at what others have applied.
             return _Place.FAILING
-        if rank < 0 and not (node.name in self._owners and self._can_leave_trial_to_others(node, untried)):
-            return _Place.RETRYING
+        if rank < 0:  # It has tried a change in an earlier rollout, and goes first unless that risks its service.
+            is_spared = node.name in self._owners and self._can_leave_trial_to_others(node, untried)
+            if not is_spared:
+                return _Place.RETRYING
         names = self._rollout.pending(node) & self._relying.keys()
         relying = [service for name in names for service in self._relying[name]]
         if any(service.owner == node.name for service in relying):
@@ -72,9 +78,10 @@ class TurnOrder:
         return _Place.BUSY if node.name in self._owners else _Place.IDLE
 
     def _can_leave_trial_to_others(self, node: Node, untried: Collection[str]) -> bool:
-        """Return whether the untried changes of a node that has failed may begin on a second host.
+        """Return whether another node may be the first to try the untried changes at which this node has failed.
 
-        With `rollout:`, the node has gone back and that host would too. Without it, the node may still be broken.
+        It may if all have `rollout:`, since this node has then undone them, as the other would after a failure.
+        Otherwise this node may still be broken, and a second one must not break too.
         """
         names = self._rollout.pending(node).intersection(untried)
         return bool(names) and all(self._rollout.wanted[name].rollout for name in names)

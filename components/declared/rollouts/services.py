@@ -69,11 +69,16 @@ def _under(prefix: str, entries: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _read_service(name: str, entries: Mapping[str, Any], members: Mapping[str, Any]) -> Service:
-    """Return one service. `members` has the report of each online node, by its name."""
+    """Return one service. `members` has the report of each online node, by its name.
+
+    The service's stored state names its `owner`, which counts only while the claim is `active`. Its `token` changes
+    with each claim, and `proven` is set once the service has run.
+    """
     definition = entries[DEFINITIONS_PREFIX + name]
     stored = entries.get(STATES_PREFIX + name, {})
     statuses = {node: member.get("services", {}).get(name, {}) for node, member in members.items()}
     allowed_nodes = definition.get("nodes") or statuses.keys()
+    # These nodes may run the service: its definition allows them, and they are not on standby.
     candidates = {
         node: status
         for node, status in statuses.items()
@@ -106,11 +111,15 @@ def _is_kept_down(stored: Mapping[str, Any], owner: str) -> bool:
 
 
 def _read_state(stored: Mapping[str, Any], at_owner: _Status, candidates: Mapping[str, _Status]) -> ServiceState:
-    """Return the state of a service that is meant to run. The `candidates` are the nodes that may run it."""
+    """Return the state of a service that is meant to run.
+
+    `stored` is its state in the registry, and `at_owner` what its owner reports, or {} without one. `candidates` has
+    the reports of the nodes that may run it.
+    """
     phase = at_owner.get("phase")
-    if stored.get("paused"):  # It stays on its owner.
+    if stored.get("paused"):  # Failover leaves a paused service on its owner, so no move is to be awaited.
         return "running"
-    if phase == "running" and not stored.get("restart"):
+    if phase == "running" and not stored.get("restart"):  # With a restart requested, it is about to stop.
         return "running"
     if all(map(_is_unfit, candidates.values())):
         has_failed = any(status.get("failed") for status in candidates.values())
@@ -128,7 +137,10 @@ def _read_resources(references: Iterable[Mapping[str, Any]]) -> Resources:
 
 
 def services_of(declaration: Declaration, services: Iterable[Service]) -> list[Service]:
-    """Return the services that must run on a node if the actions and the check of a declaration are to run there."""
+    """Return the services that must run on a node if the actions and the check of a declaration are to run there.
+
+    These are the services that start and stop a target of its `on_change`, or its own resource if it has a check.
+    """
     subjects = _action_targets(declaration)
     if declaration.rollout and declaration.rollout.check:
         subjects |= _possible_resources(declaration)

@@ -219,19 +219,24 @@ class Rollout:
                 declarations[name] = version
         for name in self._premature_removals(declarations, node):
             del declarations[name]
+        # These changes may yet be taken back, so the node must remember what they have replaced.
         reserved = frozenset(name for name, goes_back in self.progress.unchecked.items() if goes_back)
         lacking = {name: self.wanted[name] for name in self._changes_for(node) if name not in declarations}
         turn = self._turn(node)
         if turn is None:
             return Assignment(declarations, None, reserved, lacking)
         for name in turn.names & declarations.keys():
-            # A node reports a missing class as absent, unless `nodes` names it. Then it waits for the controller.
+            # A node skips a declaration whose class it lacks, unless `nodes` names the node. This class is about to
+            # arrive, so the node is named, which makes it wait for the controller.
             if node.name in self.progress.arriving.get(declarations[name].cls, ()):
                 declarations[name] = replace(declarations[name], nodes=(node.name,))
         return Assignment(declarations, turn, reserved, lacking, self.unproved)
 
     def _turn(self, node: Node) -> Turn | None:
-        """Return the turn that a node is taking."""
+        """Return the turn that a node is taking, or None.
+
+        A node that has tried another version without success must repeat `on_change`, even if no value differs.
+        """
         turn_id = self.progress.active_turn(node.id)
         if not turn_id:
             return None
@@ -258,13 +263,20 @@ class Rollout:
         return []
 
     def _may_withhold(self, removal: str, node: Node) -> bool:
-        """A proved removal that an earlier rollout has given to a node stays, as do the changes that came with it."""
+        """Return whether a removal may still be kept from a node until its other changes are done.
+
+        It may not if it is no part of this rollout, or if it is proved and an earlier rollout has given it to the node.
+        The node then keeps it, as it keeps the changes that came with it.
+        """
         if removal not in self.changes:
             return False
         return removal in self.unproved or not self.changes[removal].has_reached(node)
 
     def pending(self, node: Node) -> frozenset[str]:
-        """Return the declarations for which a node needs a turn in this rollout, even if it has had it."""
+        """Return the declarations for which a node needs a turn in this rollout, even if it has had that turn.
+
+        Parked changes are left out, as are those that the node has `kept` from a turn before its last one.
+        """
         key = (node.id, node.name)
         if key not in self._pending_cache:
             unparked = [name for name in self._changes_for(node) if name not in self.parked]
@@ -284,14 +296,17 @@ class Rollout:
         An unchecked change that the node has already needs only a check, so it is left out unless a service runs there.
         """
         record = self.progress.turns.get(node.id)
-        if record and record.run:
+        if record and record.run:  # A failover service of its changes ran on the node when the turn began.
             return self.pending(node)
         unchecked = (self.changes.keys() & self.progress.unchecked.keys()).difference(self.progress.skipped)
         already_there = {name for name in unchecked if node.id in self.changes[name].begun}
         return self.pending(node) - already_there
 
     def progress_of(self, node: Node) -> Hashable:
-        """Return all of the progress on which a node's assignment depends. Other nodes' turns leave it equal."""
+        """Return a value that changes whenever a step of the rollout changes a node's assignment.
+
+        It is only for comparing, so that a node can ignore the steps that are about other nodes' turns.
+        """
         unchecked = frozenset(self.progress.unchecked)
         if turn_id := self.progress.active_turn(node.id):
             return unchecked, turn_id
@@ -336,7 +351,7 @@ class Rollout:
             return True
         is_not_known_to_work = name in self.unproved or state in HALTING
         if is_not_known_to_work and name not in self.progress.unchecked:
-            return False
+            return False  # Outside a turn, only an unchecked change is enforced without being known to work.
         has_had_turn = state is not None
         return has_had_turn or node.id in change.begun
 
@@ -347,7 +362,7 @@ class Rollout:
 
 
 def concerns(declaration: Declaration, node: Node) -> bool:
-    """Return whether a declaration or a tombstone applies to a node."""
+    """Return whether a declaration or a tombstone applies to a node. A tombstone lists nodes by id, not by name."""
     return declaration.concerns(node.id if declaration.tombstone else node.name)
 
 
@@ -356,5 +371,6 @@ def own_version(declaration: Declaration | None, node: Node) -> Declaration | No
     if declaration is None or not concerns(declaration, node):
         return None
     if declaration.tombstone:
+        # A tombstone lists its nodes by id, but the node that enforces it looks for its name.
         return replace(declaration.for_node(node.id), nodes=(node.name,))
     return declaration.for_node(node.name)

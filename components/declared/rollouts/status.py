@@ -1,4 +1,8 @@
-"""Describes a rollout for `covey cluster rollout status`. Pure: no I/O."""
+"""Describes a rollout for `covey cluster rollout status`. Pure: no I/O.
+
+`state.py` defines the states of a rollout, a turn and a change. A node has *given up* a declaration if that has failed
+there outside a turn, and the node no longer tries it.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,11 @@ HINTS = {
 
 
 def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int) -> RolloutStatus:
-    """Return the status of a rollout. It also counts as halted while a change is parked, or a node has given one up."""
+    """Return the status of a rollout. It also counts as halted while a change is parked, or a node has given one up.
+
+    `revision` is that of the declarations. It is only copied into the status, so a caller that does not show it passes
+    0.
+    """
     progress = rollout.progress
     rows = _node_rows(rollout, members)
     failed = [row for row in rows if row.state == "failed"]
@@ -34,6 +42,7 @@ def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int)
         state = "halted"
     message = _summarize(state, rows)
     hint = HINTS.get(state, "")
+    # The failed turn has left a new resource behind, which a plain rollback would not remove.
     if any(NEW_AND_STAYING in row.message for row in failed):
         hint = hint.replace("roll back", "roll back with --undefine, which removes the new resource")
     unchecked = _source_names(progress.unchecked)
@@ -58,7 +67,11 @@ def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int)
 
 
 def unfinished_changes(rollout: Rollout, nodes: Iterable[Node]) -> set[str]:
-    """Return the declarations that are parked, given up or untried, or that some online node has yet to apply."""
+    """Return the declarations that the rollout has not finished.
+
+    These are the parked and the given-up ones, those of a halting turn, those that an online node has yet to apply, and
+    the unproved ones that are not unchecked.
+    """
     names = set(rollout.parked)
     for node in nodes:
         names.update(node.given_up)
@@ -70,7 +83,11 @@ def unfinished_changes(rollout: Rollout, nodes: Iterable[Node]) -> set[str]:
 
 
 def _node_rows(rollout: Rollout, members: Sequence[Member]) -> list[RolloutNode]:
-    """Return a row for each node that has a part in the rollout, and for each failure of a node that is undefined."""
+    """Return a row for each node that has a part in the rollout.
+
+    A node that is no longer defined gets a row, with the number 0, if its failure still halts the rollout.
+    """
+    # The failure of a parked change is shown like a failed turn of its node. Such a turn has no id.
     parked = {each.node: TurnRecord("", "failed", each.declaration, each.message) for each in rollout.parked.values()}
     done_earlier = {node_id for change in rollout.changes.values() for node_id in change.done}
     rows = []
@@ -96,6 +113,7 @@ def _member_row(rollout: Rollout, member: Member, parked: TurnRecord | None) -> 
     has_nothing_to_show = record is None or record.state in ("done", "offline")
     if has_nothing_to_show and (earlier_failure := _given_up(node) or parked):
         return _row(number, node.name, earlier_failure)
+    # The rollout has gone on without the node, which has returned since.
     if record and record.state == "offline" and node.is_online:
         return RolloutNode(number, node.name, "late", message="it was offline, and catches up by itself")
     if record:
@@ -110,14 +128,17 @@ def _given_up(node: Node) -> TurnRecord | None:
     if not node.given_up:
         return None
     name = min(node.given_up)
-    return TurnRecord("", "failed", name, f"it was given up outside a turn: {node.given_up[name]}")
+    message = f"it was given up outside a turn: {node.given_up[name]}"
+    return TurnRecord(id="", state="failed", declaration=name, message=message)
 
 
 def _source_names(names: Iterable[str]) -> list[str]:
+    """Return the names as the cluster file has them, each once. A tombstone gets that of its former declaration."""
     return sorted(set(map(source_name, names)))
 
 
 def _row(number: int, name: str, record: TurnRecord) -> RolloutNode:
+    """Return a node's row for a turn. A tombstone at fault is shown under the name of its former declaration."""
     return RolloutNode(number, name, record.state, source_name(record.declaration), record.message)
 
 
@@ -129,7 +150,7 @@ def _summarize(state: RolloutState, rows: list[RolloutNode]) -> str:
         case "running" if active := _name_nodes(rows, ACTIVE):
             done = sum(row.state == "done" for row in rows)
             return f"the rollout is running on {active}; {done} of {len(rows)} nodes are done"
-        case "running":
+        case "running":  # No node is taking a turn.
             return "the rollout waits for a failover service that is being moved or restarted"
         case "stuck":
             return f"the rollout is stuck{_describe_cause(rows, ['failing'])}"

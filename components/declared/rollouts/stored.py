@@ -73,7 +73,8 @@ def read_members(
     for definition in (*actors, *_values_under(NODES_PREFIX, entries)):
         number = definition["number"]
         features = advertised.get(definition["definition_id"])
-        # The oldest releases advertise nothing, but neither has a node that was never online.
+        # The oldest releases advertise no features, but neither does a node that has never been online. So a node
+        # without any counts as outdated only while it is online.
         is_outdated = number in online if features is None else FEATURE not in features
         node = Node(
             id=definition["definition_id"],
@@ -121,7 +122,10 @@ def decode_changes(value: str | None) -> dict[str, Change]:
 
 
 def encode_rollout(rollout: Rollout) -> dict[str, Any]:
-    """Return the values to store. Without `CHANGES_KEY`, that key must be deleted."""
+    """Return the registry values that store a rollout, by key.
+
+    A complete rollout has no `CHANGES_KEY` among them, and the caller must then delete that key.
+    """
     values = {PROGRESS_KEY: msgspec.to_builtins(rollout.progress)}
     if rollout.progress.is_open:
         values[CHANGES_KEY] = base64.b64encode(zlib.compress(msgspec.json.encode(rollout.changes))).decode()

@@ -4,6 +4,10 @@ There is only one rollout at a time, and an apply need not wait for it to comple
 versions of a declaration. So the *successor* records, for each change, what each node has now: that is what the node
 keeps until its turn, and to what it returns after a failure. Changes that have failed are carried over as well, and
 are either retried or parked. `state.py` defines the terms.
+
+A node has *given up* a declaration if that has failed there outside a turn, and the node no longer tries it. It is
+*awaiting* one whose secret file has changed there. The *companions* of a removal are the declarations that its apply
+has changed, one of which may replace the removed resource.
 """
 
 from __future__ import annotations
@@ -24,7 +28,10 @@ Identify = Callable[[Declaration], Hashable]
 MAX_COMPANIONS = 32
 """A removal from a larger apply records none, and so stays parked while any declaration does."""
 
-_FUTURE_NODE = Node("", "")
+_NO_REASON = ""
+"""Stands for a reason in `Node.given_up`, of which a successor uses only the names."""
+
+_FUTURE_NODE = Node(id="", name="")
 """Stands for a node that is defined later. Only declarations without `nodes` concern it."""
 
 
@@ -37,9 +44,10 @@ def successor(
     services: Sequence[Service] = (),
     listed: Collection[str] | None = None,
 ) -> Rollout:
-    """Return the rollout that leads from what the nodes have now to `wanted`. With the same, this is a retry.
+    """Return the rollout that leads from what the nodes have now to `wanted`, with its first turns given out.
 
-    `start` has its id and its time. Of the changes that have failed, only the `listed` ones are retried, or else all.
+    If `wanted` is what the present rollout wants, this is a retry. `start` has the new id and the time. Of the changes
+    that have failed, only the `listed` ones are retried, or all for None. The others are parked.
     """
     succession = _Succession(present, wanted, nodes, identify, listed)
     changes = {}
@@ -57,6 +65,7 @@ def successor(
             continue
         unproved.append(name)
         if succession.stays_unchecked(name, services):
+            # The value says whether the nodes go back after a failed check, which takes `rollout:`.
             unchecked[name] = present.progress.unchecked[name] and wanted[name].rollout is not None
     progress = Progress(
         start.id, start.started, "running", tuple(unproved), ranks=succession.ranks(), unchecked=unchecked
@@ -126,7 +135,10 @@ class _Succession:
         self._undoing_rename = {node.id for node in self.nodes if _undoes_rename(present, wanted, node)}
 
     def change(self, name: str) -> Change:
-        """Return the change of one of the `candidates`."""
+        """Return the change of one of the `candidates`.
+
+        It says which version each node has, whether the change is parked, and which nodes need a turn in any case.
+        """
         change = replace(self._versions(name), parked=self._parked.get(name))
         if self._is_upgraded:
             is_interrupted = name in self._changed or name in self._parked
@@ -139,14 +151,20 @@ class _Succession:
         return change
 
     def is_proved(self, name: str, change: Change) -> bool:
-        """Return whether the wanted version is known to work, as it is if a rollback returns to it."""
+        """Return whether the wanted version is known to work.
+
+        It is if nodes have had it before, as when a rollback returns to it, or if it is unchanged and was not unproved.
+        """
         earlier_versions = [change.previous, *(each.declaration for each in change.received)]
         if self._wanted[name] in earlier_versions:
             return True
         return name not in self._changed and name not in self._present.unproved
 
     def must_try_secret(self, name: str, services: Sequence[Service]) -> bool:
-        """Return whether a changed secret must succeed on one node first. Standbys alone could never show that."""
+        """Return whether a declaration has a changed secret that must succeed on one node before the others get it.
+
+        If it has failover services and none runs on a node with the changed secret, no turn could prove anything.
+        """
         nodes = [node for node in self.nodes if name in node.awaiting]
         if not nodes:
             return False
@@ -154,7 +172,10 @@ class _Succession:
         return not own or any(service.runs_on(node.name) for service in own for node in nodes)
 
     def stays_unchecked(self, name: str, services: Sequence[Service]) -> bool:
-        """Return whether an unproved change was unchecked and still is. A new version is if its services are down."""
+        """Return whether an unproved change that is unchecked in the present rollout is so in the successor too.
+
+        The same version always is. A new version is only if it has failover services, and none of them runs.
+        """
         if name not in self._present.progress.unchecked:
             return False
         if name not in self._changed:
@@ -163,7 +184,11 @@ class _Succession:
         return bool(own) and all(service.state != "running" for service in own)
 
     def ranks(self) -> dict[str, int]:
-        """Return `Progress.ranks`. The node on which a parked change has failed goes first when that is retried."""
+        """Return `Progress.ranks`: -1 for each node that goes first, and 1 for each that goes last.
+
+        Besides those that `_rank` names, a node goes first if a parked change that has failed on it is retried now, or
+        if it is in the middle of a turn with a limited pace.
+        """
         failed_on = {failure.node for name, failure in self._present.parked.items() if name not in self._parked}
         ranks = {}
         for node in self.nodes:
@@ -187,6 +212,7 @@ class _Succession:
     def _versions(self, name: str) -> Change:
         """Return a change that has only the versions of the nodes, and how far each got with the wanted one."""
         old = self._present.changes.get(name) or Change(previous=self._present.wanted.get(name))
+        # A renamed declaration has no previous version of its own. It inherits the one that all nodes had.
         previous = old.previous or self._inherited[_FUTURE_NODE.id].get(name)
         received: list[Received] = []
         done = []
@@ -209,23 +235,30 @@ class _Succession:
         present = self._present
         if name in node.given_up:
             return _Position(None)  # Its version has failed there, so it must not try that outside its next turn.
+        # This is what the node falls back on: a proved version, or else the one from before a rename.
         version = _proved_version(present, name, node) or self._inherited[node.id].get(name)
         is_unchanged = name not in self._changed
         if is_unchanged and name in present.progress.unchecked:
+            # A node keeps an unchecked change, but is not done with it until the check has run.
             return _Position(version, "begun" if present.has_wanted(name, node) else "nothing")
         is_new_there = name in present.pending(node) and old.earlier(node) is None
         if is_new_there and node.id in self._undoing_rename:
-            return _Position(None)
+            return _Position(None)  # The node takes the new resource back, together with the removal of the old one.
         has_wanted = is_unchanged and version is present.wanted[name]
         if not has_wanted or name in node.awaiting:
-            return _Position(version)
+            return _Position(version)  # It has yet to get the wanted version, or to apply a changed secret.
         has_passed_turn = present.turn_state(node) == "done" and not old.parked
         if has_passed_turn or node.id in old.done or name in present.kept(node):
             return _Position(version, "done")
+        # The node has the wanted version but no outcome, so a failure still takes it back to its earlier one.
         return _Position(old.earlier(node), "begun")
 
     def _companions(self, removal: str) -> tuple[str, ...]:
-        """Return `Change.companions`. If an apply drops one, what that apply changes may be the next replacement."""
+        """Return the companions of a removal in the successor.
+
+        For a new removal, they are the declarations that this apply changes. An older one keeps its companions. If this
+        apply drops one of those, it may bring another replacement, so what it changes is added.
+        """
         earlier = self._present.changes.get(removal, Change()).companions
         remaining = [name for name in earlier if name in self._wanted]
         if removal in self._present.wanted and len(remaining) == len(earlier):
@@ -244,7 +277,7 @@ def _add_received(received: list[Received], version: Declaration | None, node: N
 
 
 def _failed_changes(rollout: Rollout, nodes: Sequence[Node]) -> dict[str, Failure]:
-    """Return the parked changes, and those of the turns that keep the rollout from going on.
+    """Return the failure of each change that is parked, or is part of a turn that has halted the rollout or is stuck.
 
     A removal counts as failed with its companions. If it has no recorded ones, any change of the turn may be one.
     """
@@ -264,7 +297,10 @@ def _failed_changes(rollout: Rollout, nodes: Sequence[Node]) -> dict[str, Failur
 
 
 def _may_be_replaced_by(rollout: Rollout, name: str, others: Collection[str]) -> bool:
-    """Return whether a change is a removal, and one of the `others` may take the place of its resource."""
+    """Return whether a change is a removal, and one of the `others` may take the place of its resource.
+
+    Only its companions may. If none are recorded, any declaration may be one.
+    """
     if not rollout.is_removal(name):
         return False
     companions = rollout.changes[name].companions
@@ -272,7 +308,7 @@ def _may_be_replaced_by(rollout: Rollout, name: str, others: Collection[str]) ->
 
 
 def _park(present: Rollout, nodes: Sequence[Node], retried: Collection[str]) -> dict[str, Failure]:
-    """Return the failed changes that the successor leaves out.
+    """Return the failed changes that the successor leaves out, which are those that are not `retried`.
 
     A cluster file cannot list a removal. So a removal is retried when a change with the same failure is, unless one of
     its companions stays parked. If it has no recorded companions, any declaration may be one.
@@ -289,19 +325,20 @@ def _park(present: Rollout, nodes: Sequence[Node], retried: Collection[str]) -> 
 
 
 def _with_only_retried(node: Node, retried: set[str]) -> Node:
-    """Return a node without the failures that stay parked, so that they give it no turn."""
-    return node._replace(given_up=dict.fromkeys(node.given_up.keys() & retried, ""))
+    """Return a node whose `given_up` has only what is `retried`, so that its other failures give it no turn."""
+    return node._replace(given_up=dict.fromkeys(node.given_up.keys() & retried, _NO_REASON))
 
 
 def _with_its_removals(node: Node, wanted: Mapping[str, Declaration]) -> Node:
-    """Count the removals of a node as given up if anything is, so that they share its next turn.
+    """Return a node with its pending removals added to `given_up`, if it has given up any declaration.
 
-    They wait for what it has given up, and that may in turn need them to be done.
+    The successor gives a node one turn for all that is in `given_up`. The removals must be part of that turn: they wait
+    for the given-up declaration, which may itself succeed only once the old resource is removed.
     """
     if not node.given_up:
         return node
     removals = [name for name, each in wanted.items() if each.tombstone and concerns(each, node)]
-    return node._replace(given_up={**node.given_up, **dict.fromkeys(removals, "")})
+    return node._replace(given_up={**node.given_up, **dict.fromkeys(removals, _NO_REASON)})
 
 
 def _doubtful(present: Rollout, name: str, nodes: Sequence[Node], is_interrupted: bool) -> tuple[str, ...]:
@@ -320,16 +357,17 @@ def _doubtful(present: Rollout, name: str, nodes: Sequence[Node], is_interrupted
         if not is_interrupted:
             return False
         if state == "done":
-            return name in present.progress.unchecked
+            return name in present.progress.unchecked  # Its turn has passed, but without the check.
         return state in ACTIVE or state in HALTING
 
     return tuple(node.id for node in nodes if is_doubtful(node))
 
 
 def _undoes_rename(present: Rollout, wanted: Mapping[str, Declaration], node: Node) -> bool:
-    """Return whether a node has begun removals together with a new declaration that it cannot go on with.
+    """Return whether a node must take back a half-done rename: the removal of one resource, and a new declaration.
 
-    It then takes both back, since it would otherwise be left with the old and the new resource, or with neither.
+    That is so if the node has begun both without passing its turn, and the new declaration is unproved, or is changed
+    or dropped by `wanted`. Taking back only one would leave it with both resources, or with neither.
     """
     if present.turn_state(node) == "done":
         return False
@@ -355,9 +393,10 @@ def _proved_version(present: Rollout, name: str, node: Node) -> Declaration | No
 def _inherited(
     present: Rollout, wanted: Mapping[str, Declaration], names: Collection[str], node: Node, identify: Identify
 ) -> dict[str, Declaration]:
-    """Return the old declaration for each of `names` that takes a node's resource over from it, as a renamed one does.
+    """Return, for each of `names` that continues a dropped declaration on a node, that dropped declaration.
 
-    The node goes on enforcing the old one, under the new name, until its turn.
+    One continues another if it has the same resource, as after a rename. The node goes on enforcing the old values,
+    under the new name, until its turn.
     """
     released = _released(present, wanted, node, identify)
     if not released:
@@ -391,8 +430,8 @@ def _released(
 def _rank(present: Rollout, node: Node) -> int:
     """Return -1 for a node that goes first in the successor, 1 for one that goes last, and otherwise 0.
 
-    The node that has tried a doubtful change tries it again, so that the change reaches no second host. A node that
-    fails at what others have applied goes last, so that it holds nothing up.
+    A node that is trying an unproved change, or whose turn has halted the rollout, goes first, so that a bad change
+    reaches no second host. A node that fails at what others have applied goes last, so that it holds nothing up.
     """
     state = present.turn_state(node) if present.progress.is_open else None
     is_trying = state in ACTIVE and not present.pending(node).isdisjoint(present.unproved)

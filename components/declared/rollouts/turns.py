@@ -6,6 +6,10 @@ outcomes of the active turns, halts if one has failed, and otherwise gives turns
 A failover service makes this harder, because a change's actions and check do something only where the service runs.
 A *checker* of a change is a node that needs the change and runs one of its services. Checkers go first. If there is
 none, the change becomes unchecked. `state.py` defines the states of a change, and `order.py` sorts the other nodes.
+
+A change is *untried* if it is unproved and not unchecked. A turn has *passed* if its state is `done`. A turn's `run`
+identifies the failover services that ran on its node when it began, and is empty if none did. `Rollout.pending` returns
+a node's changes in this rollout, even after its turn.
 """
 
 from __future__ import annotations
@@ -78,7 +82,9 @@ class _Step:
         self.issued = rollout.progress.issued
         self.unproved = rollout.changes.keys() & rollout.unproved
         self.unchecked = {name: each for name, each in rollout.progress.unchecked.items() if name in self.unproved}
+        """For each unchecked change, whether the nodes go back to their earlier versions if its check fails."""
         self.skipped = self.unchecked.keys() & rollout.progress.skipped
+        """The unchecked changes that have no failover service, and whose check any later turn may run."""
         self.services: dict[str, list[Service]] = {}
         """The failover services of each change that has some and is not parked."""
         if services:
@@ -113,7 +119,11 @@ class _Step:
                 self._mark_proved(node, record, report)
 
     def _updated_turn(self, node: Node, record: TurnRecord, report: Report | None) -> TurnRecord:
-        """Return the next record of an active turn."""
+        """Return the next record of an active turn, from its node's report, or else from the node's absence or silence.
+
+        A report without `failed` is a success. A failure `is_final` if the node has gone back, and otherwise the node
+        retries. An unknown result halts the rollout, as `lost`, only if one of the changes has `rollout:`.
+        """
         if report and not report.failed:
             return replace(record, state="done", declaration="", message=report.message)
         if report and report.is_final:
@@ -135,7 +145,11 @@ class _Step:
         return replace(record, state=state, declaration="", message=f"it reported nothing in {limit:g} s")
 
     def _mark_proved(self, node: Node, record: TurnRecord, report: Report) -> None:
-        """Mark the changes that a successful turn has proved."""
+        """Mark the changes that a successful turn has proved.
+
+        These are all of the node's changes, except those that it reports as `absent`, which it could not try, and those
+        whose failover service did not run there throughout the turn.
+        """
         proved = set(self.rollout.pending(node)).difference(report.absent)
         if not record.run:  # No service ran on the node, so it has checked none of the unchecked changes.
             proved -= self.unchecked.keys() - self.skipped
@@ -145,7 +159,10 @@ class _Step:
         self.unchecked = {name: each for name, each in self.unchecked.items() if name not in proved}
 
     def blame_failed_services(self) -> None:
-        """Fail a passed turn whose service has failed with an unproved change, before failover takes it elsewhere."""
+        """Turn a passed turn into a failed one if a failover service has failed on its node with an unproved change.
+
+        That halts the rollout, which would otherwise follow the service to its next node and give the change to that.
+        """
         for node in self.nodes:
             record = self.turns.get(node.id)
             if record is None or record.state != "done":
@@ -154,7 +171,8 @@ class _Step:
                 for service in self.services[name]:
                     if node.name in service.failures and self._is_to_blame(name, service, record):
                         message = f"the failover service {service.name} has failed: {service.failures[node.name]}"
-                        self.turns[node.id] = TurnRecord(record.id, "failed", name, message, kept=self._finished(node))
+                        kept = self._changes_to_keep(node)
+                        self.turns[node.id] = TurnRecord(record.id, "failed", name, message, kept=kept)
 
     def _is_to_blame(self, name: str, service: Service, record: TurnRecord) -> bool:
         """Return whether an unproved change counts as the cause of a service's failure on the node of a turn."""
@@ -175,7 +193,11 @@ class _Step:
         }
 
     def _suspects(self) -> set[str]:
-        """Return the changes that may have a part in a halt. Unchecked ones from earlier rollouts usually have none."""
+        """Return the changes that may have caused a halt.
+
+        These are the unchecked changes that are new in this rollout, those with a failed service, and those to which a
+        halting turn points. An unchecked change that nodes had `begun` earlier is no suspect by itself.
+        """
         rollout = self.rollout
         suspects = {name for name in self.unchecked if not rollout.changes[name].begun}
         for name, services in self.services.items():
@@ -195,7 +217,11 @@ class _Step:
         return suspects
 
     def mark_unchecked(self) -> None:
-        """Let all nodes have the changes that none can check, because there is no running service to protect."""
+        """Mark the untried changes as unchecked that have failover services, but no node that could check them.
+
+        All nodes may then have such a change, because there is no running service to protect. A service that is moving
+        or restarting is waited for instead.
+        """
         being_checked = {name for node in self.nodes if self._is_checking(node) for name in self.rollout.pending(node)}
         for name in sorted((self._untried() & self.services.keys()) - being_checked):
             services = self.services[name]
@@ -221,6 +247,7 @@ class _Step:
             if not node.is_online or len(active) >= pace.max_active:
                 continue
             only_removes = self.rollout.pending(node) <= removals
+            # A node that only removes waits for those nodes, unless all of them are waiting for it as their checker.
             if only_removes and not all(self._waits_for_checker(other, node) for other in goes_before_removals):
                 continue
             if self._waits_for_services(node) or self._waits_for_actor(node, [*active, *unfinished]):
@@ -235,7 +262,10 @@ class _Step:
             nodes_trying.update(own_untried)
 
     def _waits_for_actor(self, node: Node, unfinished: Iterable[Node]) -> bool:
-        """Return whether a real node has a change that comes `after` one that an actor has yet to apply."""
+        """Return whether a real node has a change that comes `after` one that an actor has yet to apply.
+
+        An offline actor is waited for only while its change is unproved.
+        """
         actors = [each for each in unfinished if each.is_actor]
         if node.is_actor or not actors:
             return False
@@ -258,13 +288,14 @@ class _Step:
         return found
 
     def _issue_turn(self, node: Node) -> None:
+        """Give a node a new turn. If it has passed one already, this is a further one, to check a service."""
         self.issued += 1
         self.turns[node.id] = TurnRecord(
             id=f"{self.rollout.progress.id}-{self.issued}",
             state="applying",
             run=self._run_on(node),
             is_further=self._has_passed(node),
-            kept=self._finished(node),
+            kept=self._changes_to_keep(node),
         )
 
     def _untried(self) -> set[str]:
@@ -276,7 +307,10 @@ class _Step:
         return [node for node in nodes if node.is_online and not self.rollout.pending(node).isdisjoint(names)]
 
     def _pace(self) -> _Pace:
-        """Return the slowest pace among the changes. Without `at_once`, one node goes first and then all others."""
+        """Return the slowest pace among the changes. Without `at_once`, one node goes first and then all others.
+
+        Parked and unchecked changes do not count. `math.inf` means no limit.
+        """
         max_trying = math.inf
         max_active = math.inf
         for name in self.rollout.changes.keys() - self.rollout.parked.keys() - self.unchecked.keys():
@@ -294,7 +328,7 @@ class _Step:
             served -= {node.id for node in self._checkers(name) if not self._is_active(node)}
         return [node for node in self.nodes if node.id not in served and self.rollout.pending(node)]
 
-    def _finished(self, node: Node) -> tuple[str, ...]:
+    def _changes_to_keep(self, node: Node) -> tuple[str, ...]:
         """Return the changes that a node keeps even if a further turn fails.
 
         These are the proved ones of its passed turn, unless they share a failover service with an unproved one.
@@ -324,11 +358,15 @@ class _Step:
                     return True
         checkers = {name: self._checkers(name) for name in names & self.unproved}
         if any(node in nodes for nodes in checkers.values()):
-            return False
+            return False  # It is a checker itself, and checkers go first.
+        # Another node is a checker. That holds this one up, unless all nodes may have the change without a check.
         return any(nodes for name, nodes in checkers.items() if name not in self.unchecked)
 
     def _waits_for_checker(self, node: Node, checker: Node) -> bool:
-        """Return whether a node's turn cannot begin before that of a checker, which must then not wait for it."""
+        """Return whether `node` cannot begin its turn until `checker` has tried one of its changes.
+
+        The checker must then not wait for that node, or neither would ever begin.
+        """
         if self._is_active(node) or not self._waits_for_services(node):
             return False
         names = self.rollout.pending(node) & self.services.keys() & self._untried()
@@ -345,7 +383,10 @@ class _Step:
         return self._has_passed(node) and self.turns[node.id].run == self._run_on(node)
 
     def _run_on(self, node: Node) -> str:
-        """Return the present value of `TurnRecord.run` for a node."""
+        """Return a text that identifies the runs of the services of a node's changes on that node, or "" if none runs.
+
+        It differs once a service has moved, so a comparison with a turn's `run` shows whether the same ones still run.
+        """
         runs: set[str] = set()
         for name in self.rollout.pending(node) & self.services.keys():
             runs.update(service.run for service in self.services[name] if service.runs_on(node.name))
@@ -372,6 +413,8 @@ class _Step:
         unfinished = self._unfinished()
         awaited = self._awaiting_proof()
         awaiting_checker = (awaited & self.services.keys()) - self.unchecked.keys()
+        # No turn is active from here on. "waiting" needs a node to return or a service to start, while "running" means
+        # that a later step can give out a turn.
         if not all(node.is_online for node in self._possible_provers(awaited, unfinished)):
             return self.progress("waiting")
         if awaiting_checker or any(node.is_online for node in unfinished):
@@ -385,19 +428,21 @@ class _Step:
             id=self.rollout.progress.id,
             started=self.rollout.progress.started,
             state="complete",
-            turns=self.turns | {node.id: TurnRecord("", "offline") for node in unfinished},
+            # The nodes that still need a turn are offline. They catch up by themselves, so they get no real turn.
+            turns=self.turns | {node.id: TurnRecord(id="", state="offline") for node in unfinished},
             completed=tuple(sorted(self.rollout.changes)),
         )
 
     def _mark_skipped(self, awaited: set[str]) -> None:
         """Count the changes as unchecked whose check has run on no node, although all have had their turn."""
         if not all(node.checks_skipped for node in self.nodes):
-            return
+            return  # A node of an older release does not understand `Progress.skipped`.
         for name in awaited - self.unchecked.keys():
             policy = self.rollout.wanted[name].rollout
             has_had_turn = any(self._has_passed(node) and name in self.rollout.pending(node) for node in self.nodes)
             if policy and policy.check and has_had_turn:
-                self.unchecked[name] = False  # Nothing shows that the earlier version works any better.
+                # The nodes do not go back if the check fails: nothing shows that the earlier version works better.
+                self.unchecked[name] = False
                 self.skipped.add(name)
 
     def _is_stuck(self) -> bool:
@@ -426,9 +471,10 @@ class _Step:
         return provers
 
     def _is_checked_by_a_start(self, name: str) -> bool:
-        """Return whether a later start of its service will check an unchecked change.
+        """Return whether an unchecked change can still get its check, so that the rollout must wait for that.
 
-        No start checks a removal if the service runs already, on a node that has nothing to remove.
+        Any change but a removal can. A removal is checked only by the start of a service that is down now. If its
+        services run already, on nodes that have nothing to remove, no start is to come.
         """
         if not self.rollout.is_removal(name):
             return True

@@ -1,4 +1,8 @@
-"""Keeps the registry's record of which classes are cluster-scoped in step with the controllers."""
+"""Keeps the registry's record of which classes are cluster-scoped in step with the controllers.
+
+`Actors` maps each such class to its controller. That controller's *actor* is the one node that changes the class's
+resources, and its journal is kept in the registry.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +25,16 @@ async def fetch_actors(bus: Client) -> dict[str, str]:
 def with_present_scopes(
     stored: Actors, table: VersionTable, planned: Mapping[str, PlannedClass] = {}
 ) -> dict[str, str]:
-    """Update the actors from the classes on which the online nodes agree, and from those that a file has `planned`."""
+    """Return the `stored` actors, updated from what the online nodes report and from the classes that a file brings.
+
+    A class stays as it is stored if the nodes dispute its scope, or if no online node has it. A `planned` class, which
+    comes from the file's controller settings, overrides what the nodes report.
+    """
     actors = dict(stored)
     for cls in (stored.keys() | table.cluster_classes.keys()) - table.disputes.keys():
         if cls in table.cluster_classes:
             actors[cls] = table.cluster_classes[cls]
-        elif table.has_class(cls):
+        elif table.has_class(cls):  # The nodes have it with `scope: node` now.
             del actors[cls]
     for cls, each in planned.items():
         description = from_wire(each.description)

@@ -30,7 +30,10 @@ _READABLE_BY_OTHERS = 0o004
 
 
 class Place(NamedTuple):
-    """An attribute of an entry: under `values`, or under `per_node` for a `node`. `holder` is that mapping."""
+    """An attribute of the entry `name`. `holder` is the mapping that has it.
+
+    That mapping is the one of `node` in the entry's `per_node`, or the entry's `values` if `node` is "".
+    """
 
     name: str
     cls: str
@@ -104,7 +107,8 @@ def resolve_contents(
 ) -> Resolved:
     """Replace each value of `type: content` by its reference. `stored` has the entries that the cluster has now.
 
-    Where the class is unknown, a value is a content if its reference is stored in its place, so a dump still applies.
+    If the class is unknown, so is the type of a value. It then counts as a content if the stored entry has its
+    reference at the same place. That lets a dump apply while the class is unavailable.
     """
     result = Resolved(copy.deepcopy(dict(entries)))
     for place in list_places(result.entries):
@@ -125,6 +129,7 @@ def resolve_contents(
             result.texts[given.reference] = place.value.encode()
         place.holder[place.attribute] = given.reference or content_reference(b"")
         result.places.append(place)
+    # Only the contents of changed entries need to be staged and checked.
     result.places = [place for place in result.places if result.entries[place.name] != stored.get(place.name)]
     return result
 
@@ -143,7 +148,11 @@ def _read_value(place: Place, sources: Mapping[str, ContentSource]) -> ContentSo
 
 
 def warn_about_secrets(resolved: Resolved, sources: Mapping[str, ContentSource]) -> Iterator[Problem]:
-    """Yield a warning for each content of a changed entry that looks secret."""
+    """Yield a warning for each content of a changed entry that looks secret.
+
+    Every local user can read a content. The signs are a private key in the content or in the values beside it, a `Mode`
+    that keeps other users out, and a source that they cannot read.
+    """
     with_key = {source.reference for source in sources.values() if source.has_private_key}
     with_key |= {reference for reference, data in resolved.texts.items() if PRIVATE_KEY_PATTERN.search(data)}
     private = {source.reference for source in sources.values() if source.is_private}

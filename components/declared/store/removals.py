@@ -18,13 +18,17 @@ from ..model.removals import Removal, Removals
 
 
 async def read_removals(bus: Client) -> tuple[Removals, int]:
-    """Return the removals and their revision."""
+    """Return the pending removals and the revision of their key, which is 0 if there is no such key."""
     stored = await read_stored(bus, REMOVALS_KEY)
+    # The values are listed by what follows the prefix, and here the prefix is the whole key.
     return msgspec.convert(stored.values.get("", {}), Removals), stored.revisions.get("", 0)
 
 
 async def drop_removals(bus: Client, is_over: Callable[[Removal, int], bool]) -> None:
-    """Drop stored removals, whatever other nodes write meanwhile. Raises CoveyError."""
+    """Drop each stored removal from the nodes for which `is_over(removal, node)` holds. Raises CoveyError.
+
+    This starts over if another node writes the removals meanwhile.
+    """
     while True:
         before, revision = await read_removals(bus)
         if (after := before.without(is_over)) == before:
@@ -36,10 +40,14 @@ async def drop_removals(bus: Client, is_over: Callable[[Removal, int], bool]) ->
 
 
 async def give_up_removal(bus: Client, cls: str, key: str, of_node: int | None) -> KeptResource:
-    """Drop the pending removal of a resource, on one node or on all. Raises ResourceNotFound."""
+    """Drop the pending removal of a resource, on one node or on all. Raises ResourceNotFound.
+
+    The resource then stays. `key` is as the user has written it: the key's value, `NAME=VALUE,…`, or the resource's id.
+    """
 
     def is_meant(item: Removal, node: int) -> bool:
-        node = max(node, CLUSTER_SCOPE)  # The number of an actor is negative.
+        # An actor has a negative number here, but users and resource ids know it as `CLUSTER_SCOPE`, which is 0.
+        node = max(node, CLUSTER_SCOPE)
         if item.cls != cls or of_node not in (None, node):
             return False
         return item.key == key or names_resource(key, resource_id(node, item.values), item.values)
@@ -53,9 +61,10 @@ async def give_up_removal(bus: Client, cls: str, key: str, of_node: int | None) 
 
 
 async def take_back_removals(bus: Client, version: int, plan: bool) -> list[str]:
-    """Cancel the removals that a rollback takes back although it changes no declaration.
+    """Cancel the unfinished removals that were confirmed after the `version` to which a rollback returns.
 
-    Return the warnings about them. With `plan`, nothing is cancelled.
+    This is for a rollback that changes no declaration, and so does not plan the section, which would cancel them.
+    Return a warning for each. With `plan`, only the warnings are returned, and nothing is cancelled.
     """
     stored, _ = await read_removals(bus)
     if not stored.items:

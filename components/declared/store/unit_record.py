@@ -1,4 +1,8 @@
-"""A node's access to the units that the cluster has recorded for declared numbers."""
+"""A node's access to the units that the cluster has recorded for declared numbers.
+
+The first time that a declaration has a plain number for an attribute, the attribute's unit is stored in the registry.
+The number then keeps its meaning if a later version of the class has another unit.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +28,10 @@ class UnitRecord:
     async def fetch(
         self, description: ClassDescription, all_values: Sequence[Mapping[str, Any]], complete: bool
     ) -> Units:
-        """Return the units of these values. Raises CoveyError.
+        """Return the recorded units of a class, reading them again if those of `all_values` are not cached.
 
-        An older release has recorded none. With `complete`, the missing ones are recorded now.
+        Units may be missing, since an older release has recorded none. With `complete`, the missing ones are recorded
+        now. Raises CoveyError.
         """
         cls = description.name
         needed = units_in_use([description], all_values).keys()
