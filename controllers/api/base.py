@@ -160,6 +160,8 @@ class Node:
 
         Their `attributes` include the dynamic ones as last read, and no sensitive ones. Raises Retry if the class
         cannot be listed now.
+
+        For one of the controller's own cluster-scoped classes, return what this actor or an earlier one has stored.
         """
         if self.reader is None:
             raise Failed(f"cannot read {class_name} without a node", "use the fixture `cluster` of covey.testing")

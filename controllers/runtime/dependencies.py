@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from ...errors import BadAttribute, CoveyError, Failed, KeyNotFound, Retry
 from ..api.base import Member, Resource
 from ..schema.classes import ClassDescription
 from ..schema.code_values import attributes_for_code
-from ..schema.queries import ResourceQueries, query_resources
+from ..schema.queries import ResourceQueries, Row, query_resources
 
 if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
     from ...bus.rpc.client import Client
@@ -44,6 +45,8 @@ class Dependencies:
 
     def __call__(self, class_name: str) -> list[Resource]:
         """Implement `Node.resources`."""
+        if (own := self.own_classes.get(class_name)) and own.cluster_scoped:
+            return self._query_from_thread(f"the known {class_name} resources", partial(_list_stored, own))
         if class_name not in self.classes:
             raise Failed(
                 f"cannot read {class_name}: it is not a dependency that another controller provides",
@@ -153,12 +156,14 @@ async def _list_resources(bus: Client, class_name: str) -> list[Resource]:
     # After a failed discovery, an empty list would make the caller mark its own resources as gone.
     if incomplete and not rows:
         raise Retry(f"cannot read {class_name}: {'; '.join(local.reasons) or 'its discovery has not finished'}")
-    return [
-        Resource(
-            class_name,
-            attributes_for_code(description, row.key),
-            row.id,
-            attributes_for_code(description, row.attributes),
-        )
-        for row in rows.values()
-    ]
+    return [_to_resource(description, row) for row in rows.values()]
+
+
+async def _list_stored(description: ClassDescription, queries: ResourceQueries) -> list[Resource]:
+    """Return what this actor or an earlier one has discovered or defined. This waits for no discovery."""
+    return [_to_resource(description, row) for row in (await queries.ls(cls=description.name)).items]
+
+
+def _to_resource(description: ClassDescription, row: Row) -> Resource:
+    key = attributes_for_code(description, row.key)
+    return Resource(description.name, key, row.id, attributes_for_code(description, row.attributes))

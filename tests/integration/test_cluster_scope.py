@@ -273,3 +273,13 @@ def test_an_exec_class_runs_its_commands_on_the_actor_with_the_fencing_token(clu
     wait(actor, lambda: len(actor.call("resources", "ls", cls="Own")["items"]) == 2)
     assert len(actor.call("resources", "ls", cls="Shared")["items"]) == 1
     assert [node.call("resources", "controllers")[0]["state"] for node in nodes] == ["running", "running"]
+
+
+def test_what_only_get_can_find_stays_listed_after_a_takeover(cluster, tmp_path):
+    attributes = {"Name": {"type": "string", "kind": "persistent"}}
+    commands = {"get": ["sh", "-c", f"test ! -e {tmp_path}/made || echo Name=a"], "define": ["touch", f"{tmp_path}/made"]}
+    shared = {"version": 1, "scope": "cluster", "key": ["Name"], "attributes": attributes, "exec": commands}
+    nodes = cluster(2, controllers={"exec": {"options": {"classes": {"Shared": shared}}}})
+    nodes.actor("exec").call("resources", "define", cls="Shared", values={"Name": "a"})
+    second = nodes.take_over("exec")
+    assert [row["node"] for row in second.call("resources", "ls", cls="Shared")["items"]] == [second.number]

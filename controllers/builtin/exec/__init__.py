@@ -365,6 +365,8 @@ class Exec(Controller):
         candidates += [json.loads(key) for class_name, key in self._awaited.copy() if class_name == name]
         with suppress(Retry):  # The known keys suffice for failover, and until the declarations arrive.
             candidates += [dict(resource.key) for resource in self.node.declared(name)]
+        if cls.cluster_scoped and self.node.reader:  # Another node may have found or defined further ones.
+            candidates += [dict(resource.key) for resource in self.node.resources(name)]
         by_key = {}
         for candidate in [*candidates, *self._list_resources(name)]:
             if key := check_key(cls, {part: candidate.get(part) for part in cls.key})[0]:
