@@ -200,7 +200,8 @@ class _Scrape:
         classes = await asyncio.gather(*(self._resources.class_(cls=cls, here=True) for cls in local))
         listings = await asyncio.gather(*(self._resources.select_local(cls=cls, select="true") for cls in selected))
         rows = {cls: each.items for cls, each in zip(selected, listings, strict=True) if not each.undiscovered}
-        for cls in sorted({*selected, *self._selection.classes} - self._selection.excluded):
+        left_to_actor = {cls for cls, each in zip(selected, listings, strict=True) if each.standby}
+        for cls in sorted({*selected, *self._selection.classes} - self._selection.excluded - left_to_actor):
             samples.add("covey_class_listed", cls in rows, cls)
         by_name = {each.description.name: each for each in derive_metrics(cls.to_description() for cls in classes)}
         add_resources(samples, [(by_name[cls], rows[cls]) for cls in rows], self._selection.max_series)

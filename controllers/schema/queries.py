@@ -80,6 +80,8 @@ class LocalSelection(Result, frozen=True):
     reasons: list[str]
     undiscovered: Maybe[bool] = UNSET
     partial: Maybe[bool] = UNSET
+    standby: Maybe[bool] = UNSET
+    """Whether the class is cluster-scoped, and this node is not its actor."""
 
 
 class ControllerSummary(Result, frozen=True):

@@ -80,6 +80,7 @@ def test_only_the_actor_calls_the_backend_and_commands_work_from_any_node(nodes,
         assert [(row["key"], row["node"]) for row in rows(node)] == [({"Name": "www"}, actor.number)]
         assert [row["attributes"]["Load"] for row in rows(node, select="Load == 0")] == [0]
         assert [each.number for each in nodes if rows(node, of_node=each.number)] == [actor.number]
+        assert ("standby" in node.call("resources", "select_local", cls="Record", select="true")) == (node is not actor)
     actor.clock.advance("25s")
     assert backend.records == {"www": "n3"}
     assert backend.callers() == backend.tasks == {actor.name}
@@ -277,7 +278,10 @@ def test_an_exec_class_runs_its_commands_on_the_actor_with_the_fencing_token(clu
 
 def test_what_only_get_can_find_stays_listed_after_a_takeover(cluster, tmp_path):
     attributes = {"Name": {"type": "string", "kind": "persistent"}}
-    commands = {"get": ["sh", "-c", f"test ! -e {tmp_path}/made || echo Name=a"], "define": ["touch", f"{tmp_path}/made"]}
+    commands = {
+        "get": ["sh", "-c", f"test ! -e {tmp_path}/made || echo Name=a"],
+        "define": ["touch", f"{tmp_path}/made"],
+    }
     shared = {"version": 1, "scope": "cluster", "key": ["Name"], "attributes": attributes, "exec": commands}
     nodes = cluster(2, controllers={"exec": {"options": {"classes": {"Shared": shared}}}})
     nodes.actor("exec").call("resources", "define", cls="Shared", values={"Name": "a"})

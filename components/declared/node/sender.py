@@ -216,7 +216,7 @@ class ChangeSender:
     async def undo(self, resource_id: str) -> None:
         """Take the change of a reverting record back, and log and audit the result.
 
-        An undo that keeps failing is reported only once. Its success is reported only if it has failed at most once.
+        An undo that keeps failing is reported only once.
         """
         record = self._declared.records[resource_id]
         if not isinstance(record.state, Reverting):

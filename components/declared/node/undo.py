@@ -99,7 +99,8 @@ def note_undo(now: float, declared: DeclaredClass, record: Record, error: CoveyE
         record.handle(now, ErrorNoted(error.message))
         record.handle(now, UndoEnded(has_changed=False))
     else:
-        declared.note_error(now, record, f"set failed: {error.message}")
+        method = {Undefine: "undefine", Restore: "restore", SetBack: "set"}[type(record.undo or SetBack())]
+        declared.note_error(now, record, f"{method} failed: {error.message}")
 
 
 class _Review:

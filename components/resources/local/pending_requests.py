@@ -198,6 +198,8 @@ def build_response(
         predicate = compile_selection(owner.classes[query.cls].description, query.select)
     except CoveyError as error:
         return error
+    if query.cls in owner.role.standby:
+        return LocalSelection([], [], undiscovered=True, standby=True)
     selectable = _requested_paths(owner, query)
     if not selectable and not owner.has_listed(query.cls):
         return LocalSelection([], [owner.reason] if owner.reason else [], undiscovered=True)
