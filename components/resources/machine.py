@@ -273,6 +273,8 @@ class ResourcesMachine:
         match event:
             case TermBegun(term, items) if term.controller in self.controllers:
                 self.writer.adopt(now, items)
+                stored = self.writer.resources(term.controller)
+                self.watch_buffer.begin_takeover(now, [each for each in stored if each.cls in term.classes])
                 self.controllers[term.controller].begin_term(now, term)
             case TermEnded(name) if name in self.controllers:
                 self.controllers[name].end_term(now)
@@ -355,6 +357,8 @@ class ResourcesMachine:
                     return self._announce_versions()
             case Discovered():
                 supervisor.handle_discovered(now, message)
+                if listed := [cls for cls in supervisor.role.classes if not supervisor.listing_problem(cls)]:
+                    self.watch_buffer.end_takeover(now, listed)
             case Reported():
                 supervisor.handle_reported(now, message)
             case ReadResult():

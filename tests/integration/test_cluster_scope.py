@@ -120,6 +120,21 @@ def test_a_watcher_sees_no_resource_vanish_in_a_takeover(nodes, backend):
     assert [kind for kind, _ in changes if kind != "changed"] == ["appeared"]
 
 
+def test_a_stream_of_changes_has_what_the_next_actor_finds_different(nodes, backend):
+    backend.records |= {"same": "a", "old": "a"}
+    node = nodes.actor("zones")
+    position = node.call("resources", "watch_local", cls="Record", wait=0)
+    backend.records = {"www": "b", "same": "a", "new": "a"}
+    nodes.take_over("zones")
+    batch = node.call("resources", "watch_local", cls="Record", token=position["token"], since=position["to"], wait=0)
+    events = [each for each in batch["events"] if each["changed"] != ["Load"]]
+    assert {each["key"]["Name"]: each["type"] for each in events} == {
+        "www": "changed",
+        "new": "appeared",
+        "old": "gone",
+    }
+
+
 def test_an_alert_fires_once_and_ends_on_the_next_actor(nodes, backend):
     def transitions():
         records = nodes[1].call("resources", "condition_show", name="busy")["records"]

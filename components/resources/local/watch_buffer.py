@@ -7,7 +7,7 @@ are counted but not kept. Selections apply to the state after the change.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 import msgspec
 
@@ -17,6 +17,7 @@ from ...interfaces.resources import LocalChange, LocalChanges
 from ..messages import WatchLocal
 from ..settings import Settings
 from .polling import PolledResource
+from .registry_cache import Resource
 
 
 class Watcher(msgspec.Struct):
@@ -44,6 +45,7 @@ class WatchBuffer:
         self._retain_until = 0.0
         self._watched = False
         self._last_sequence = 0
+        self._adopted: dict[str, Resource] = {}  # By path, what an earlier actor has stored and this one has not found.
 
     @property
     def deadline(self) -> float | None:
@@ -54,6 +56,12 @@ class WatchBuffer:
         self, now: float, kind: str, polled: PolledResource, names: Collection[str], node: int = 0
     ) -> None:
         """Record that a resource of `node` (default: this one) `appeared`, is `gone`, or `changed` `names`."""
+        if kind == "appeared" and (earlier := self._adopted.pop(polled.resource.path, None)):
+            kind = "changed"
+            current = polled.resource.attributes
+            names = [name for name in current | earlier.attributes if current.get(name) != earlier.attributes.get(name)]
+            if not names:
+                return
         self._last_sequence += 1
         if not self._watched:
             return
@@ -70,6 +78,19 @@ class WatchBuffer:
                 **polled.unknown_fields(now),
             )
         )
+
+    def begin_takeover(self, now: float, stored: Iterable[Resource]) -> None:
+        """Keep how a new actor's discovery differs from the `stored` resources, for the watchers of the last actor."""
+        self._adopted |= {resource.path: resource for resource in stored}
+        self._watched = True
+        self._retain_until = max(self._retain_until, now + self._retention)
+
+    def end_takeover(self, now: float, classes: Collection[str]) -> None:
+        """Record that the adopted resources of some classes are gone, since a complete discovery has not found them."""
+        for path, resource in list(self._adopted.items()):
+            if resource.cls in classes:
+                del self._adopted[path]
+                self.record_change(now, "gone", PolledResource(resource, None, now), ())
 
     def add_watcher(self, now: float, request: int, cause: str, query: WatchLocal, predicate: Predicate | None) -> None:
         """Register a watcher. Without a token it starts at the current position."""
