@@ -287,6 +287,8 @@ def test_each_method_requires_its_role() -> None:
         "classes": Role.LOOK,
         "read": Role.LOOK,
         "profile": Role.COMPONENT,
+        "act": Role.COMPONENT,
+        "resign": Role.COMPONENT,
         "discover": Role.COMPONENT,
         "next_page": Role.COMPONENT,
         "reports": Role.COMPONENT,
