@@ -94,7 +94,11 @@ class PlannedChange:
 
     @property
     def _takes_removal_back(self) -> bool:
-        """Whether this defines an adopted resource again, with the values that it had before covey removed it."""
+        """Whether this defines an adopted resource again, with the values that it had before covey removed it.
+
+        The controller still has the original from before that removal, and a new copy must not replace it.
+        `removed_digest` is the digest of those values, or "" if there is no such removal.
+        """
         removed_digest = self._declared.record_of(self.entry).removed_digest
         return self.assessment.action == "define" and removed_digest == self.entry.declaration.digest
 
@@ -174,7 +178,10 @@ class PlannedChange:
             del self._declared.records[self.entry.id]
 
     def request(self, secrets: Secrets) -> ChangeRequest | None:
-        """Return the request for the controller, if one is needed. Raises CoveyError for a bad secret file."""
+        """Return the request for the controller. Raises CoveyError for a bad secret file.
+
+        The result is None only for the removal of a resource that is already gone.
+        """
         assert self._declared.description is not None
         if self.assessment.action == "undefine":
             return self._removal_request()
@@ -191,7 +198,8 @@ class PlannedChange:
     def _removal_request(self) -> ChangeRequest | None:
         """Return the request that carries out a tombstone, with the role of the user who has confirmed it.
 
-        A rollback restores the saved original instead of undefining. The result is None if nothing is left to remove.
+        A rollback restores the original instead of undefining, if one was saved. The result is None if nothing is left
+        to remove.
         """
         declaration = self.entry.declaration
         assert declaration.tombstone is not None
@@ -248,11 +256,15 @@ class PlannedChange:
             entry.changed_at = now
             if self._uses_present_secrets:
                 entry.note_secrets_used(observation)
-        if record := self._declared.records.get(entry.id):
+        if record := self._declared.records.get(entry.id):  # There may be none if `begin` was skipped or withdrawn.
             self._finish_record(now, record, observation, error)
 
     def _finish_record(self, now: float, record: Record, observation: Observation, error: CoveyError | None) -> None:
-        """Note what the change has done to the resource, and end step 1 or note its error."""
+        """Note what the change has done to the resource, and end step 1 or note its error.
+
+        `record.removed` names the tombstone that has been carried out, so that it acts only once. `adopted_digest` is
+        set once a restorable resource that covey has not created has matched a declaration.
+        """
         action = self.assessment.action
         if error is None:
             record.removed = self.entry.version if action == "undefine" else ""
@@ -260,11 +272,13 @@ class PlannedChange:
             has_existed = self.entry.was_seen or bool(record.adopted_digest)
             if action == "define" and not has_existed:
                 record.is_created = True
-            has_stayed = bool(record.note)
+            has_stayed = bool(record.note)  # See `note_staying`.
             if action == "undefine" and (self._restores_original or has_stayed):
                 record.adopted_digest = ""  # The host has its own resource, so no removal is left to take back.
         elif action == "define" and self._has_saved_original:
-            record.is_original_saved = False  # Somebody else may create the resource before the next attempt.
+            # The saved original says that the resource does not exist. Somebody else may create it before the next
+            # attempt, which must therefore save it again.
+            record.is_original_saved = False
         if isinstance(error, OtherKey):
             # The controller has created the resource under another key. This note prevents a second `define`.
             record.key_change = error.message

@@ -46,6 +46,7 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
     """Compare a resource with its declaration."""
     if entry.invalid:
         return Assessment("invalid", entry.invalid)
+    # The target and the description are missing only while the class is unavailable, and `problem` then says why.
     if observation.problem or entry.target is None or declared.description is None:
         return Assessment("unknown", f"cannot be checked: {observation.problem}")
     actual = observation.attributes(entry.id)
@@ -170,8 +171,10 @@ def _must_wait_with_secrets(declared: DeclaredClass, entry: Entry, observation: 
     if entry.used_secrets is not None:
         return entry.used_secrets != entry.read_secrets(observation)
     # This run has not seen the previous contents, so the modification times in the journal decide.
-    recorded = declared.record_of(entry).secrets
-    return bool(recorded and entry.watched_files) and recorded != entry.stamp(observation)
+    recorded_stamp = declared.record_of(entry).secrets
+    if not recorded_stamp or not entry.watched_files:
+        return False  # The resource has had no secrets so far, or has none now.
+    return recorded_stamp != entry.stamp(observation)
 
 
 def unsent_secrets(declared: DeclaredClass, entry: Entry, secrets: Secrets) -> list[str]:
@@ -202,6 +205,7 @@ def _find_obstacle(declared: DeclaredClass, entry: Entry, observation: Observati
     if is_unit_class(entry.declaration.cls):
         return unit_conflict({**(actual or {}), **entry.target.key}, entry.target.values, observation.managed)
     record = declared.record_of(entry)
+    # A creation lasts until step 1 has succeeded, even if an interrupted try has left the resource in existence.
     is_being_defined = actual is None or (record.is_new and isinstance(record.state, Changing))
     for resource in observation.managed:
         if not names_resource(resource.key, entry.id, entry.target.key):

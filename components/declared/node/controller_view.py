@@ -86,7 +86,8 @@ class ControllerView:
         if not self._is_known.is_set():
             self.too_early.add(cls)
             raise Retry("this node has not received the declarations yet")
-        # The declarations may change while the units are fetched, and the listing is then made again.
+        # A listing is kept until `update` drops it or the controller describes its class anew. The declarations may
+        # change while the units are fetched, and the listing is then made again.
         while cls not in self._listings or self._listings[cls].description is not description:
             inputs = self._inputs(cls)
             # With `complete`, a unit that the registry lacks is stored there first.
@@ -107,7 +108,8 @@ class ControllerView:
             if declaration.cls == cls and declaration.tombstone:
                 # The resource must stay listed until it is removed, whoever has confirmed the removal.
                 admin_keys.add(key_text(declaration.values))
-                # Some removals keep the values of their former declaration, which the controller is told until then.
+                # The removal of a file's `Type: absent` has that value in `last_values`. Until it is carried out, the
+                # controller is still told that the file is to be absent.
                 if last_values := declaration.tombstone.last_values:
                     declarations.append(msgspec.structs.replace(declaration, values=declaration.values | last_values))
             elif declaration.cls == cls:
@@ -144,14 +146,21 @@ def _list_resources(description: ClassDescription, inputs: _Inputs, units: Units
 
 
 def parse_key(description: ClassDescription, text: str) -> dict[str, Any]:
-    """Return the key that `VALUE,…` or `NAME=VALUE,…` stands for. Raises BadAttribute or ValueError."""
-    # Neither an empty text nor the id of a resource contains the values of a key.
+    """Turn the text by which `on_change` or a removal names a resource into the typed values of its key attributes.
+
+    A controller needs these to report a resource that it has not discovered yet. The text is `VALUE,…` in the order of
+    the class's key, or `NAME=VALUE,…` in any order. Raises ValueError if it does not have one value for each key
+    attribute, and BadAttribute if a value is invalid.
+    """
+    # An empty text or a resource's id has no values to extract. It can only be compared with discovered resources.
     if not text or ID_PATTERN.fullmatch(text):
         raise ValueError("this can only name a resource that was discovered")
+    full_text = to_key_text(description.name, text)  # This adds `.service` to a systemd unit's name without a suffix.
     # The split is limited, so that the last value may contain commas.
-    words = to_key_text(description.name, text).split(",", len(description.key) - 1)
+    words = full_text.split(",", len(description.key) - 1)
     values = {name: value for name, _, value in (word.strip().partition("=") for word in words)}
-    if values.keys() != set(description.key):  # The words have no names, so they are in the order of the key.
+    is_named_form = all("=" in word for word in words) and values.keys() == set(description.key)
+    if not is_named_form:
         values = dict(zip(description.key, words, strict=True))
     fields = [field for field in description.attributes if field.name in values]
     return checked_key(description, {field.name: from_text(values[field.name], field) for field in fields})

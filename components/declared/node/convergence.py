@@ -144,7 +144,10 @@ class Convergence:
         return work
 
     def _is_other_class_reverting(self, own: DeclaredClass) -> bool:
-        """Return whether a class other than `own` is about to set values back or to restore a resource."""
+        """Return whether a class other than `own` is about to set values back or to restore a resource.
+
+        An `Undefine` does not count. Those are the undos that `plan` delays, and two classes would wait for each other.
+        """
         for declared, _, record in self.workload.active():
             # An undo that has an error may never succeed, so nothing waits for it.
             is_reverting = isinstance(record.state, Failed | Reverting) and not record.error
@@ -219,6 +222,7 @@ class Convergence:
     def _close_passed_changes(self, now: float) -> None:
         """Close each change that has passed its steps, unless its undo may still be needed."""
         workload = self.workload
+        # An *unsettled* change is one with `rollout:` that has failed or is unfinished.
         may_undo_removals = bool(workload.removals) and find_unsettled_change(workload) is not None
         for declared, resource_id, record in workload.active():
             if not isinstance(record.state, Passed):
@@ -228,7 +232,7 @@ class Convergence:
             if record.undo is not None and record.name in workload.assignment.reserved:
                 continue  # No node has checked the change yet.
             if record.undo is not None and declared.is_outdated(resource_id):
-                continue  # The next plan undoes it.
+                continue  # The declaration of this guarded change was replaced or dropped, so the next plan undoes it.
             if may_undo_removals and record.has_something_to_undo and record.name in workload.removals:
                 continue  # A change with `rollout:` has not succeeded yet, and its failure undoes this removal.
             declared.close(now, resource_id)
@@ -267,7 +271,10 @@ class Convergence:
         return sorted(name for name, entry in self.workload.entries.items() if entry.awaits_turn)
 
     def finished_removals(self) -> list[str]:
-        """Return the tombstones that are carried out for good: closed, and not part of the present turn."""
+        """Return the tombstones that are carried out for good: closed, and not part of the present turn.
+
+        `record.removed` is the version of the tombstone that was last carried out on the resource.
+        """
         finished = []
         for name in self.workload.removals:
             record = self.workload.record_of(name)

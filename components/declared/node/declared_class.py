@@ -133,7 +133,7 @@ class DeclaredClass:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether there is a declaration, or a record that does more than remember a removed resource."""
+        """Whether the class must be observed: it has a declaration, or a record of more than a finished removal."""
         return bool(self.entries) or not all(record.only_keeps_original for record in self.records.values())
 
     def is_writable(self, name: str) -> bool:
@@ -257,7 +257,8 @@ class DeclaredClass:
     def is_guarded(self, entry: Entry) -> bool:
         """Return whether a change for a declaration would be undone if it failed.
 
-        That takes `rollout:` or a guarded turn. A removal also needs a controller that can restore the resource.
+        That takes `rollout:` or a guarded turn. A removal also needs a class that is restorable, both on this node now
+        and when the removal was planned. `is_reversible` tells the latter.
         """
         if entry.declaration.tombstone and not (self.is_restorable and is_reversible(entry.declaration)):
             return False

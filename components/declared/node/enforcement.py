@@ -84,7 +84,7 @@ class Enforcement:
 
         def is_of_real_node(removal: Removal, node: int) -> bool:
             """Such a removal meant one node's resource, which is now the one that the whole cluster uses."""
-            return removal.cls in term.classes and node > 0
+            return removal.cls in term.classes and node > 0  # An actor's number is negative.
 
         await drop_removals(bus, is_of_real_node)
         before = await fetch_actors(bus)
@@ -130,10 +130,12 @@ class Enforcement:
         Only the online node with the lowest number returns them, so that the cluster reports each once.
         """
         number = self._context.local.node
-        if number != min(self._machine.versions.nodes, default=number):
+        online_numbers = self._machine.versions.nodes
+        if number != min(online_numbers, default=number):
             return []
         items: list[DeclaredDifference] = []
-        for controller in sorted(set(self.own.mirror.actors.values())):
+        controllers_by_class = self.own.mirror.actors  # It has only the cluster-scoped classes.
+        for controller in sorted(set(controllers_by_class.values())):
             if not self._wanted_by(controller):
                 continue
             actor = await self._directory.describe(controller)
@@ -143,7 +145,7 @@ class Enforcement:
 
     def _wanted_by(self, controller: str) -> dict[str, str]:
         """Return the class of each declaration and pending removal of a controller's actor, by name."""
-        wanted = self.own.mirror.rollout.wanted
+        wanted = self.own.mirror.rollout.wanted  # The newest declarations and tombstones of the whole cluster.
         return {name: each.cls for name, each in wanted.items() if actor_name(controller) in each.nodes}
 
     def _describe_unchecked(self, controller: str, reason: str) -> Iterator[DeclaredDifference]:

@@ -135,6 +135,7 @@ class Entry:
     wait: Wait | None = None
     """The predecessor that holds the declaration up, if there is one."""
     had_obstacle: bool = False
+    """Whether the last plan has found an obstacle. Once that is gone, a change needs a new discovery."""
     awaits_turn: bool = False
     """Whether a secret file has changed, and the resource must wait for a turn to get it."""
     grace_until: float | None = None
@@ -171,7 +172,7 @@ class Entry:
     def version(self) -> str:
         """A digest of the whole declaration, by which a record says what it is about.
 
-        For a removal, it covers only the `Tombstone`, because the order changes as other removals are carried out.
+        For a removal, it covers only the `Tombstone`, because its `after` changes as other removals are carried out.
         `released_part` leaves out the fields that a node of an older release drops, so that their loss is no change.
         """
         if self._version is not None:

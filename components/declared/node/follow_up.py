@@ -50,8 +50,9 @@ async def run_job(job: Job, surroundings: Surroundings, node: Node) -> str:
     except CoveyError as error:
         if isinstance(error, ServiceDied) and _excuse_interruption(job):
             raise Postponed from None
-        if isinstance(error, ResourceNotFound) and all(record.removed for record, _ in job.records):
-            return ""  # The action follows removals, and its own resource may have been removed too.
+        follows_only_removals = all(record.removed for record, _ in job.records)
+        if isinstance(error, ResourceNotFound) and follows_only_removals:
+            return ""  # The action's own resource may have been removed too.
         return scrub(error.message)
     return ""
 
@@ -102,7 +103,8 @@ async def _run_action(job: Job, trigger: Trigger, surroundings: Surroundings) ->
     observation = surroundings.observe(trigger.cls)
     request = _action_request(trigger, resource_id, observation)
     _refuse_if_paused(trigger, observation)
-    # Failover manages resources of this class, so the action must pass the same check as a manual one.
+    # If failover manages resources of this class, the action must obey its rules like a manual one. `check_change`
+    # raises if it does not, and is None only until the Resource Manager has installed it.
     if observation.managed and surroundings.runner.check_change:
         await surroundings.runner.check_change(request)
     details = {"class": trigger.cls, "id": resource_id, "action": trigger.action, "declarations": names}

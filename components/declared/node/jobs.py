@@ -108,6 +108,7 @@ class JobScheduler:
             # An undo that has an error may never succeed, so no job waits for it.
             if isinstance(record.state, Failed | Reverting) and not record.error:
                 names.add(record.name)
+        # An undo is *settling* if it has been made, but a slow backend does not show it yet.
         return names | self._workload.list_settling_undos()
 
     def _acting_names(self) -> set[str]:
@@ -165,6 +166,8 @@ class JobScheduler:
         and a check would fail. The turn is told, since it then proves nothing about the declaration.
         """
         before = record.state
+        # A check proves nothing if the resource or the target of an action is stopped, or if this node lacks the
+        # declaration or its class, or must leave the resource alone.
         if record.check and self._workload.proves_nothing(record.name):
             record.handle(now, CheckOver())
         actions = tuple(each for each in record.actions if not self._workload.is_stopped(each.cls, each.key))
@@ -185,7 +188,8 @@ class JobScheduler:
         """
         started = []
         served: set[int] = set()
-        # The longest list goes first, since a shorter one may begin with an action that the longer one has last.
+        # The record with the most actions goes first. Another record's first action may be its last one, and running
+        # that for both now would break its order.
         for record in sorted(ready, key=lambda each: -len(each.actions)):
             if id(record) in served or not self._has_capacity(is_check=not record.actions):
                 continue

@@ -70,6 +70,7 @@ class Identity(NamedTuple):
 
     number: int
     definition_id: str
+    """Identifies a node for good, since numbers are reused and names change. An actor uses its name."""
     controller: str = ""
 
 
@@ -164,8 +165,9 @@ class DeclaredResources:
                 await self._mirror.catch_up()
         except TimeoutError:
             raise Timeout("this node has not received the current declarations yet") from None
+        # Declarations select nodes by name, so a renamed node may have another assignment. Without any, it cannot.
         if self._mirror.declarations and await self._refresh_node_name():
-            self._distribute()  # Declarations select nodes by name, so a renamed node may have another assignment.
+            self._distribute()
         items = await self._status.list_unenforced()
         status = await self._status.compare(asked_at if fresh else None, wait)
         items += status.items
@@ -177,7 +179,7 @@ class DeclaredResources:
     def find_misfits(self, cls: str, description: ClassDescription | None) -> list[str]:
         """Return why this node could not enforce its declarations with another version of a class.
 
-        A `description` of None stands for the loss of the class.
+        A `description` of None stands for the loss of the class. `mirror.actors` has the cluster-scoped classes.
         """
         declared = self._workload.classes.get(cls)
         if cls in self._mirror.actors:
@@ -195,7 +197,10 @@ class DeclaredResources:
         return [f"resources/{name} is not enforced, because this node no longer has the class {cls}" for name in names]
 
     def stored_classes(self, controller: str) -> set[str]:
-        """Return the classes of which the registry has resources from a controller of this node."""
+        """Return the classes of which the registry has resources from a controller of this node.
+
+        The controller has had these classes, so one that it no longer describes is lost: see `find_misfits`.
+        """
         return {resource.cls for resource in self._surroundings.machine.writer.resources(controller)}
 
     async def describe(self, cls: str, resource_id: str) -> DeclaredValues | None:
@@ -258,7 +263,7 @@ class DeclaredResources:
 
     async def _on_registry_change(self, is_first: bool) -> None:
         """Act on new declarations, or on a step of the rollout. `is_first` marks the listing at the start."""
-        if self._mirror.declarations:
+        if self._mirror.declarations:  # They select nodes by name, and without any the name is not needed.
             with suppress(CoveyError):  # The next status, plan or apply tries again.
                 await self._refresh_node_name()
         self._distribute(is_first)
@@ -288,7 +293,7 @@ class DeclaredResources:
             assignment = assignment._replace(turn=None)
         self.view.update(assignment.declarations | self._mirror.tombstones)
         if self._mirror.has_lost_removals:
-            # A restore has deleted the pending removals. Their loss must not bring removed resources back.
+            # A restore may have deleted the pending removals. Their loss must not bring removed resources back.
             self._convergence.settle_removals(now())
         # The registry remembers what an earlier run has applied, which `drift: report` must not set again.
         applied = self._mirror.applied.digests if is_first else {}
@@ -420,7 +425,8 @@ class DeclaredResources:
     def _applied(self) -> Applied:
         """Return what the cluster must know about this node's work outside its turns.
 
-        That is what it has applied with `drift: report`, has given up, keeps retrying, or needs a turn for.
+        That is what it has applied with `drift: report`, has given up, keeps retrying, or needs a turn for. While the
+        node is offline, `given_up_digests` shows the others whether the values that it has given up are still declared.
         """
         digests: dict[str, str] = {}
         for declared in self._workload.classes.values():
