@@ -68,7 +68,7 @@ class _Planner:
             if record.has_failed:
                 return "failed", record.describe_failure()
         elif assessment.state == "ok" and self._observation.listed_at >= entry.changed_at:
-            # An earlier discovery may only repeat what the controller has replied, which proves nothing.
+            # Until a discovery has begun after the last change, the values may only be the controller's reply to it.
             entry.was_seen = True
         self._schedule(name, entry, assessment)
         standing, reason = self._standing(entry, assessment)
@@ -127,7 +127,7 @@ class _Planner:
         if entry.declaration.rollout is None or not entry.watched_files:
             return
         present = entry.read_secrets(self._observation)
-        if entry.used_secrets in (None, present):
+        if entry.used_secrets in (None, present):  # None means that this run has not used any yet.
             entry.used_secrets = present
             self._declared.keep_record(entry).secrets = entry.stamp(self._observation)
 
@@ -146,7 +146,11 @@ class _Planner:
         return "failed", record.describe_failure()
 
     def _verify(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
-        """Judge a change by the discovery that follows its actions. Return the assessment to act on meanwhile."""
+        """Judge a change by the discovery that follows its actions. Return the assessment to act on meanwhile.
+
+        The declared values end the verification. A difference fails it if the change is to blame, and otherwise ends it
+        without a failure. An `Ineffective` change stops counting as a failure once an obstacle forbids its repetition.
+        """
         is_discovery_too_old = self._observation.listed_at < record.attempts.observe_at
         if is_unverified(record.state) and is_discovery_too_old:
             return self._await_discovery(entry, record, assessment)
@@ -155,10 +159,10 @@ class _Planner:
             self._accept_values(record)
             return assessment
         if assessment.differs and isinstance(record.state, Verifying):
-            # `drift: report` only forbids corrections, so it does not excuse a change that has had no effect. Any other
-            # obstacle does, and so does a difference with another cause.
-            may_be_set = bool(assessment.action) or assessment.obstacle == DRIFT_IS_REPORTED
-            if may_be_set and not self._has_other_cause(entry, assessment):
+            # A difference without an `action` has an obstacle, such as a failover service that has moved away, so the
+            # node need not have the values. `drift: report` is no such excuse: it only forbids later corrections.
+            should_have_values = bool(assessment.action) or assessment.obstacle == DRIFT_IS_REPORTED
+            if should_have_values and not self._has_other_cause(entry, assessment):
                 return self._reject_values(entry, record, assessment)
             record.handle(self._now, VerificationWaived())
         if assessment.obstacle and isinstance(record.state, Ineffective):
@@ -171,7 +175,7 @@ class _Planner:
         A new value may show only after the actions, such as a reload. So a difference counts as a match for now, and
         the change is not repeated, unless a step is failing or the difference has another cause.
         """
-        observe_at = record.attempts.observe_at
+        observe_at = record.attempts.observe_at  # The verifying discovery must begin at this time or later.
         if observe_at <= self._now:
             self._work.discover(observe_at)
         elif observe_at < math.inf:  # It is infinite while actions or checks must still go first.
@@ -238,7 +242,7 @@ class _Planner:
     def _standing(self, entry: Entry, assessment: Assessment) -> tuple[Standing, str]:
         """Return the standing of a declaration, and the reason unless it is "ok" or "busy"."""
         observation = self._observation
-        if observation.expects_controller:
+        if observation.expects_controller:  # The controller is starting, so its class is not missing yet.
             return "busy", ""
         if entry.grace_until is None:  # This is its first plan.
             entry.grace_until = self._now + CLASS_GRACE_SECONDS

@@ -95,7 +95,11 @@ class NodePreview:
         return changes + releases
 
     def _copy_class(self, cls: str) -> DeclaredClass:
-        """Return a class that knows what the running one has achieved. Its records are shared, and only read."""
+        """Return a copy of the `DeclaredClass` that the node enforces, to which a plan can give other declarations.
+
+        Its entries keep what was applied, so an unchanged declaration is assessed as it is now. Its records are shared,
+        and only read.
+        """
         declared = self._new_class()
         if running := self._workload.classes.get(cls):
             declared.describe(running.description, running.units)  # Unchanged entries then keep their targets.
@@ -138,7 +142,7 @@ class NodePreview:
     async def _is_unremovable(self, description: ClassDescription | None) -> bool:
         """Return whether `--undefine` would try to remove a resource of a class, and could never succeed."""
         if description is None or is_never_undefined(description.name):
-            return False  # `--undefine` does not even try.
+            return False  # `--undefine` does not even try for systemd units, and a missing class cannot be asked.
         service = f"controller.{description.controller}"
         controller = call_controller(self._bus, service=service, timeout=PREVIEW_TIMEOUT_SECONDS)
         with suppress(CoveyError):
@@ -233,7 +237,8 @@ async def _ask(
 def _may_be_shown(entry: Entry) -> bool:
     """Return whether a controller may see a declaration that is not stored: it is valid, and an admin has written it.
 
-    A controller runs as the daemon's user, and a node of an older release lets an operator plan any class.
+    A controller runs as the daemon's user, so its preview could reveal what an operator may not read. A node of an
+    older release lets an operator plan any class, so this node tests the `approval`, the mark of an admin.
     """
     return entry.target is not None and bool(entry.declaration.approval)
 

@@ -120,12 +120,15 @@ class ClassReconciler:
             self._surroundings.runner.feed(DefinitionExpected(self._cls, self._interrupted.pop()))
 
     def _may_need_new_settings(self, observation: Observation) -> bool:
-        """Return whether a declaration that has not been planned yet lacks a working class that fits it."""
+        """Return whether a declaration that has not been planned yet lacks a working class that fits it.
+
+        One whose guarded change has failed does not count, because nothing but its undo is due.
+        """
         if observation.expects_controller:
             return False  # The controller is starting, and the plan waits for it anyway.
         for entry in self.declared.entries.values():
             is_unusable = bool(observation.problem or entry.invalid)
-            is_unplanned = entry.grace_until is None
+            is_unplanned = entry.grace_until is None  # The first plan of an entry sets this time.
             if is_unusable and is_unplanned and not self.declared.record_of(entry).has_failed:
                 return True
         return False
@@ -239,7 +242,7 @@ class ClassReconciler:
             if supervisor.listing_problem(self._cls) or not self.declared.entries:
                 return
             self.wake.clear()
-            await self.wake.wait()
+            await self.wake.wait()  # The end of a discovery sets it.
 
 
 def _new_contents(entry: Entry, observation: Observation) -> list[str]:

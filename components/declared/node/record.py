@@ -113,7 +113,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
                 self.attempts = Attempts(now)
                 self.given_back = ""  # The undo also takes back the `earlier` values that the change has set.
             case ChangeWithdrawn():
-                self.attempts = Attempts()
+                self.attempts = Attempts()  # The resource has not changed, so `since` stays "long ago".
             case RemovedByHand(version):
                 self.attempts = Attempts(now)
                 self.removed = version

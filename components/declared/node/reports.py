@@ -209,7 +209,10 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
 
 
 def _without_earlier_value(declared: DeclaredClass, entry: Entry, observation: Observation) -> list[str]:
-    """Return the attributes that a rollback drops but cannot give back, such as those given at the creation."""
+    """Return the attributes that a rollback drops but cannot give back, such as those given at the creation.
+
+    These have had declared values (`managed`), but the record has no value from before that (`earlier`).
+    """
     record = declared.record_of(entry)
     managed = [name for name in dropped_attributes(entry) if name in record.managed]
     unknown = [name for name in managed if name not in record.earlier.values]
@@ -275,8 +278,10 @@ def _text_diffs(entry: Entry, observation: Observation) -> dict[str, list[str]]:
 def manual_change_warning(declared: DeclaredClass, change: ChangeRequest, outcome: Row | ActionOutcome) -> str:
     """Return the warning for an operator whose completed change conflicts with a declaration, or ""."""
     entry = declared.entry_of(outcome.id)
-    if entry is None or entry.target is None or entry.declaration.tombstone or declared.description is None:
-        return ""
+    if entry is None or entry.declaration.tombstone:
+        return ""  # The cluster file does not declare this resource.
+    # An entry can be found by its resource's id only after it has been interpreted for the class.
+    assert entry.target is not None and declared.description is not None
     if change.what == "undefine":
         subject, consequence = "this resource", "define it again"
     elif names := _touched_attributes(declared.description, entry.target, change, outcome):

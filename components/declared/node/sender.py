@@ -143,10 +143,11 @@ class ChangeSender:
             await self._require_same_settings(change, observation)
             if request is not None:  # A resource that is already gone needs no request.
                 await self._remove(change, request)
-        elif request is not None:
-            row = await self._surroundings.runner.request(request)
-            # The controller may return a value in another form than was declared, which must not count as drift.
-            change.learn_normal_forms(request.values, row.attributes, current_timestamp())
+            return
+        assert request is not None  # Only a removal can do without one.
+        row = await self._surroundings.runner.request(request)
+        # The controller may return a value in another form than was declared, which must not count as drift.
+        change.learn_normal_forms(request.values, row.attributes, current_timestamp())
 
     async def _require_same_settings(self, change: PlannedChange, observation: Observation) -> None:
         """Raise Refused if the controller has other settings than when a user confirmed the removal.
@@ -160,7 +161,10 @@ class ChangeSender:
             raise Refused("the settings of its controller have changed, so its key may name another resource")
 
     async def _remove(self, change: PlannedChange, request: ChangeRequest) -> None:
-        """Carry out a tombstone, unless its resource is in use. Raises CoveyError."""
+        """Carry out a tombstone, unless its resource is in use. Raises CoveyError.
+
+        The request is an `undefine`, or for a rollback the `restore` of the saved original.
+        """
         runner = self._surroundings.runner
         self._refuse_if_used_by_failover(change)
         if runner.check_change:  # Failover's rules for a manual change apply here too.
@@ -169,10 +173,11 @@ class ChangeSender:
             await runner.request(request)
         except ResourceStays as error:  # The controller declines, and that ends the removal without a failure.
             change.note_staying(error.message)
-            # The resource is not covey's to remove, but what covey has changed about it still goes back.
-            if request.what == "undefine" and (fallback := change.original_request()):
+            # The resource is not covey's to remove, but what covey has changed about it still goes back, if its
+            # original was saved.
+            if request.what == "undefine" and (restore_original := change.original_request()):
                 with suppress(ResourceStays):
-                    await runner.request(fallback)
+                    await runner.request(restore_original)
 
     def _refuse_if_used_by_failover(self, change: PlannedChange) -> None:
         """Raise Refused if a failover service starts, checks or requires the resource of a change."""
@@ -227,7 +232,9 @@ class ChangeSender:
         except CoveyError as error:
             failure = error
         note_undo(now(), self._declared, record, failure)
-        if record.has_failed and record.attempts.failures <= 1:
+        is_repeated_failure = record.attempts.failures > 1  # A successful undo has reset the count.
+        # The record no longer `has_failed` if somebody has removed the resource by hand during the request.
+        if record.has_failed and not is_repeated_failure:
             log.warning("resources/%s: %s", record.name, record.describe_failure())
             await self._audit("declared_return", failure.code if failure else "done", [record.name])
 

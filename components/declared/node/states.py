@@ -3,9 +3,10 @@
     Settled -> Changing -> RunningActions -> Checking -> Verifying -> Passed -> Settled
 
 A step with nothing to do is left out, but each change of the resource is followed by `Verifying`, unless it fails or
-its declaration is replaced first. Only a guarded change has a check.
+its declaration is replaced or dropped first. Only a guarded change has a check.
 
-A guarded change that fails, in any of these steps or because its turn does, is undone:
+A guarded change is undone if one of these steps fails, if its turn does, or if its declaration is replaced or dropped
+before it is `Settled`:
 
     Failed -> Reverting -> GivenUp
 
@@ -21,8 +22,12 @@ These are the other ways between the states:
   request is never sent, the earlier state returns.
 - A change opens in `Passed`, or in `Checking` if it has a check, and then moves back to the first step that is due.
 - A turn or a further change makes the check due again. That leads from `Verifying`, `Ineffective` or `Passed` back to
-  `Checking`. A turn that repeats the actions leads back to `RunningActions`.
-- If the declaration of an unguarded change is replaced, `Verifying` and `Ineffective` lead to `Passed`.
+  `Checking`.
+- A turn that repeats the actions leads back to `RunningActions`. From `Ineffective` it leads to `Verifying`, because
+  the actions are left out until the values appear.
+- A guarded turn that retries an `Ineffective` change gives it an undo. From then on it is guarded, and can be `Failed`.
+- If the declaration of an unguarded change is replaced or dropped, its verification is left out, so `Verifying` and
+  `Ineffective` lead to `Passed`. One that is dropped in `Changing` is not retried, and only its actions still run.
 - A removal by hand leads from any state to `RunningActions`, or without actions to `Verifying`.
 """
 
@@ -93,7 +98,7 @@ class Changing(_Stored, frozen=True, tag="changing"):
     """Step 1: the controller may have begun to change the `attributes`, and has not succeeded yet.
 
     The `actions` are left from an earlier change, and the `check` is still to come. `missed` is as in `Ineffective`.
-    Next: `RunningActions`, or `Failed`.
+    Next: the first later step that has something to do, or `Failed`.
     """
 
     change: Change
@@ -133,6 +138,9 @@ class Verifying(_Stored, frozen=True, tag="verifying"):
 
     Other values make a guarded change `Failed`, and any other `Ineffective`. `missed` is set if this change repeats an
     ineffective one. Its actions were then left out, and `RunningActions` follows once the values appear.
+
+    A difference for which the change is not to blame, such as later drift, ends this step without a failure. The record
+    is then `Passed`, or `Ineffective` again if `missed` is set.
     """
 
     change: Change
@@ -143,7 +151,7 @@ class Ineffective(_Stored, frozen=True, tag="ineffective"):
     """An unguarded change has succeeded, but a discovery has shown what `missed` describes instead.
 
     Next: `Changing` again, without repeating the actions, or `Passed` if the values appear by themselves or the
-    resource must be left alone. It never leads straight to `Failed`, since there is no undo.
+    resource must be left alone. It can lead to `Failed` only after a guarded turn has retried it and given it an undo.
     """
 
     change: Change
@@ -161,7 +169,7 @@ class Passed(_Stored, frozen=True, tag="passed"):
 
 
 class Failed(_Stored, frozen=True, tag="failed"):
-    """A guarded change has failed, and what must be undone is not known yet. Next: `Reverting`, or `GivenUp`.
+    """A guarded change has failed or lost its declaration, and its undo has not begun. Next: `Reverting`, or `GivenUp`.
 
     `was_changing` means that it has failed in step 1, so that only a discovery can show what it has done.
     """

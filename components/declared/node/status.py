@@ -161,6 +161,7 @@ class NodeStatus:
         state = "halted" if name in rollout.parked else rollout.progress.state
         # Once a removal is assigned and no turn is running, the node carries it out by itself.
         depends_on_rollout = self._is_in_turn or name not in self._workload.entries
+        # A rollout is "waiting" while it needs an offline node, or the start of a failover service, to go on.
         if depends_on_rollout and state in (*FAILED_STATES, "waiting"):
             return f"the rollout is {state}"
         return ""

@@ -109,6 +109,7 @@ class Surroundings:
         if description := self.observe_for(cls, declared).description:
             all_values = [entry.declaration.values for entry in declared.entries.values()]
             declared.describe(description, await self.units.fetch(description, all_values, complete=store_units))
+        # The class may change during each `await`, so the result is observed after the last one.
         if paths := declared.secret_files():
             secrets, stamps = await asyncio.to_thread(_read_secrets, paths)
             return replace(self.observe_for(cls, declared), secrets=secrets, stamps=stamps)

@@ -71,7 +71,7 @@ class ChangeAbandoned(Event):
 
 
 class DeclarationReplaced(Event):
-    """An unguarded change is not about the present declaration, so there is nothing to verify."""
+    """The declaration of an unguarded change was replaced or dropped, so there is nothing to verify."""
 
 
 @dataclass(frozen=True)
@@ -208,7 +208,8 @@ def _while_applying(state: Applying, event: Event) -> State | None:
         case UndoReplaced(undo):
             return replace(state, change=replace(change, undo=undo))
         case ChangeFailed(failure):
-            actions = () if change.is_new else steps.actions  # An action might put the new resource to use.
+            # The actions that were still due run after the undo, unless they might put a failed new resource to use.
+            actions = () if change.is_new else steps.actions
             return Failed(change, failure, isinstance(state, Changing), actions)
     return _within_step(state, event)
 
@@ -220,7 +221,8 @@ def _within_step(state: Applying, event: Event) -> State | None:
         case Changing(), ChangeWithdrawn(previous):
             return previous
         case Changing(), ChangeAbandoned():
-            # A change that the controller has refused needs no actions. An interrupted one may have happened.
+            # A change that the controller has refused needs no actions. An interrupted one may have happened, and no
+            # retry will follow, so its actions are due even if an earlier attempt has `missed`.
             on_change = () if steps.error else change.on_change
             return _after_change(replace(change, on_change=on_change), steps._replace(missed=""))
         case Changing() | RunningActions(), ErrorNoted(message):

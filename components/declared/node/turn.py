@@ -118,7 +118,7 @@ class LocalTurn:
             description = declared.description
             if description is None or not description.settle:
                 continue
-            if record.name not in self.names or record.error:
+            if record.name not in self.names or record.error:  # A failing step must not stop the turn's clock.
                 continue
             if self._workload.observe(description.name).is_settling(resource_id):
                 return True
@@ -207,6 +207,7 @@ class LocalTurn:
             if record.error:
                 return Problem(record.name, record.error)
         for name, entry in entries:
+            # `is_busy` is the standing "busy" without a wait for something that is not about to finish.
             has_stuck_predecessor = entry.standing == "busy" and not entry.is_busy
             if has_stuck_predecessor:
                 return Problem(name, f"it {entry.wait}")
@@ -221,6 +222,7 @@ class LocalTurn:
                 return Problem(name, f"the change {late}")
         records = list(self._workload.active_records(names))
         for record in records:
+            # A record in step 1 gets its `actions` only when that step ends, so they are unfinished too.
             if record.actions or _is_changing(record):
                 return Problem(record.name, f"on_change {late}")
         for record in records:
@@ -347,5 +349,5 @@ def _failure_message(record: Record) -> str:
 
 
 def _is_changing(record: Record) -> bool:
-    """Return whether the controller has been asked for a change or an undo, and has not confirmed it."""
+    """Return whether a record is in step 1 of a change, or has failed there and its undo has not begun."""
     return isinstance(record.state, Changing) or (isinstance(record.state, Failed) and record.state.was_changing)

@@ -133,6 +133,7 @@ class _Review:
             self._schedule_undo()
         if isinstance(record.state, GivenUp) and self._may_try_again(record.state):
             self._release()
+        # A record that `has_failed` keeps its actions until it is released. Its `failures` may be those of the undo.
         has_failing_actions = bool(record.actions and record.attempts.failures)
         if has_failing_actions and not record.has_failed and self._is_outdated:
             self._replace_failing_actions()
@@ -162,7 +163,7 @@ class _Review:
                 self._work.discover(record.attempts.since)
                 return
             if observation.is_gone(self._id):
-                record.handle(self._now, NeverCreated())
+                record.handle(self._now, NeverCreated())  # This turns an `Undefine` into an empty `SetBack`.
         if isinstance(record.undo, Undefine | Restore):
             record.handle(self._now, UndoBegun())
         elif attributes := self._attributes_to_set_back():
@@ -191,7 +192,7 @@ class _Review:
         record = self._record
         is_gone = self._observation.is_gone(self._id)
         is_hopeless = self._is_outdated and record.attempts.failures >= PATIENT_ATTEMPTS
-        if is_gone and isinstance(record.undo, Undefine):
+        if is_gone and isinstance(record.undo, Undefine):  # The undo's aim is reached, so its actions are due.
             record.handle(self._now, UndoEnded(has_changed=True))
         elif is_hopeless or (is_gone and isinstance(record.undo, SetBack)):
             record.handle(self._now, UndoEnded(has_changed=False))
@@ -253,7 +254,7 @@ class _Review:
         """
         record, entry = self._record, self._entry
         if entry is not None:
-            record.handle(self._now, ErrorNoted(""))
+            record.handle(self._now, ErrorNoted(""))  # An empty message clears the error.
             record.handle(self._now, ActionsLeft(entry.declaration.triggers))
             self._declared.open(self._now, entry)
         elif record.attempts.failures >= PATIENT_ATTEMPTS:

@@ -94,7 +94,8 @@ class _Walk:
         """Return what a removal waits for, apart from its predecessors, or None if it may go ahead.
 
         In a turn, a removal that can be undone goes first, and any other waits until the rest of the turn has passed.
-        Outside a turn, it normally waits until the node's changes with `rollout:` are known to work.
+        Outside a turn, it normally waits until a running turn is over, and until the node's changes with `rollout:` are
+        known to work, because any of them may be what replaces the resource.
         """
         turn = self._turn
         if entry.standing == "ok":
@@ -141,6 +142,7 @@ class _Walk:
         if wait and (wait.is_stuck or group not in self._wait_by_group):
             self._wait_by_group[group] = wait
         self._changed_at_by_group[group] = max(self._changed_at_by_group.get(group, -math.inf), entry.changed_at)
+        # A removal that is postponed or stuck is not `is_busy`, so it does not hold up the changes of its class.
         if entry.declaration.tombstone and entry.is_busy:
             self._removal_by_class[entry.declaration.cls] = Wait(name, "busy")
 

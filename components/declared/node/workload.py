@@ -72,7 +72,9 @@ class Workload:
         for cls, declared in self.classes.items():
             declared.node_name = node_name
             declared.awaited = awaited
-            declared.secrets_take_turns = True  # An older node may have prevented that, and may be upgraded by now.
+            # Changed secrets are applied without a turn while a node of an older release prevents their rollout. That
+            # node may be upgraded by now, so each assignment makes them wait for a turn again.
+            declared.secrets_take_turns = True
             declared.declare(since, by_class.get(cls, {}), applied)
             self.entries |= declared.entries
         self._sort()
@@ -142,7 +144,10 @@ class Workload:
                     yield record
 
     def list_settling_undos(self) -> set[str]:
-        """Return the declarations whose undo is made, but which a late backend does not show yet."""
+        """Return the declarations whose undo is made, but which no discovery has shown yet.
+
+        This concerns only a class with `settle`, which is the time that its changes may take to become visible.
+        """
         names = set()
         for declared, resource_id, record in self.active():
             if not isinstance(record.state, GivenUp) or declared.description is None:
