@@ -108,6 +108,7 @@ class DeclaredHandlers:
     async def rollout_retry(self, request: Request) -> RolloutStatus:
         """Continue a rollout that cannot go on by itself, and make all nodes retry their failed declarations."""
         is_retried = await self._declared.own.rollouts.retry("halted", "stuck", "waiting")
+        # A node may also be failing outside a turn, so all nodes start over even if no rollout was retried.
         await self._section.start_over()
         await audit(self._bus, request.source, request.uid, "rollout_retry", "done", {"new_rollout": is_retried})
         return await self._declared.own.rollouts.status()

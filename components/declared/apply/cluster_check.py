@@ -70,6 +70,7 @@ class ClusterCheck:
         if refusal := self._check_limits() or await self._check_features():
             return [refusal]
         classes = await self._fetch_classes(nodes)
+        # These are the names of all classes, from which a misspelt one gets a suggestion.
         known = [*self._variants.table.variants(), *self._file.classes]
         found = find_problems(self._declarations, self._changed, classes, known, [*nodes, *former_nodes])
         # `found` is a generator, so the checks run in the thread and do not block the event loop.
@@ -98,10 +99,11 @@ class ClusterCheck:
 
     def _needed_features(self) -> Iterator[tuple[str, str, Sequence[str]]]:
         """Yield each feature that the file needs, what needs it, and the path of the first such entry."""
-        yield SECTION, f"the section `{SECTION}`", ()
+        yield SECTION, f"the section `{SECTION}`", ()  # The feature has the name of the section.
         if names := [name for name in self._changed if self._declarations[name].needs_rollouts]:
             yield FEATURE, "using `rollout`, `per_node`, `after` or `on_change`", names[:1]
         if names := [name for name in self._changed if has_syntax(self._entries[name])]:
+            # The releases that have this feature also understand `Syntax`.
             yield CHECKS_FEATURE, "`Syntax`", names[:1]
         if names := [name for name in self._changed if self._declarations[name].cls in self._actors]:
             yield ACTORS_FEATURE, "`scope: cluster`", names[:1]

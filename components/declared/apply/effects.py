@@ -8,6 +8,7 @@ from ...interfaces.cluster_file import Effect, NodeChange
 from ..model.declaration import Declaration
 
 INTERRUPTING_ACTIONS = {"Restart": "restart", "Stop": "stop"}
+"""The `Effect.action` of each action that interrupts a resource. That of any other action is `run`."""
 
 
 def declared_effects(
@@ -19,7 +20,8 @@ def declared_effects(
     """Return the effects of the nodes' changes, each once. None is certain, since they depend on what runs.
 
     `rows` say what each node would do to each resource. A `release` row is about a resource that is no longer declared,
-    and has effects only if its class, key and node are among the confirmed `removals`.
+    and has effects only if its class, key and node are among the confirmed `removals`. An `unknown` row means that the
+    node could not tell, as when it is offline. It may change the resource all the same, so the effects are listed.
     """
     effects: list[Effect] = []
     for row in rows:
@@ -27,7 +29,7 @@ def declared_effects(
             if row.action in ("define", "set", "unknown") and row.name in after:
                 effects += _effects_on(node, row, before.get(row.name), after[row.name])
             elif row.action == "release" and (row.cls, row.key, node) in removals:
-                effects += _effects_on(node, row, before[row.name], before[row.name])
+                effects += action_effects(node, before[row.name])  # A removal runs its declaration's `on_change`.
     return sorted(set(effects), key=lambda effect: (effect.service, effect.node, effect.action, effect.note))
 
 

@@ -133,7 +133,10 @@ class NodePreview:
         return [_unknown_row(name, each, note) for name, each in declarations.items() if name in self._changed]
 
     def _offline_rows(self, node: str, old: _Declarations, new: _Declarations) -> list[DeclaredChange]:
-        """Return the rows of a node that cannot be asked. The declarations tell which resources it releases."""
+        """Return the rows of a node that cannot be asked. The declarations tell which resources it releases.
+
+        Only the node knows whether covey has created a resource, so each released one counts as adopted.
+        """
         earlier = declared_resources(old, self._classes, node)
         later = declared_resources(new, self._classes, node) if earlier else {}
         rows = [
@@ -240,7 +243,10 @@ class NodePreview:
                 )
 
     def _warn_about_adopted_files(self, rows: Sequence[NodeChange]) -> None:
-        """Warn about each file that a rollback releases without giving its original back."""
+        """Warn about each file that a rollback releases without giving its original back.
+
+        The same goes for any other restorable class, whose controller has saved a resource before covey changed it.
+        """
         for row in rows:
             # A removal in a rollback restores the original. The first node stands for all nodes of the row.
             is_given_back = (row.cls, row.key, row.nodes[0]) in self._file.undefine

@@ -85,6 +85,7 @@ async def plan_removals(
     if not may_add and not may_cancel:
         return RemovalUpdate(stored, stored)
 
+    # Finding a declaration's resource is work for each node, so it is done only for the classes that removals concern.
     relevant = {each.cls for each in stored.items}
     relevant |= {each.cls for each in ended_absences.values()}
     relevant |= {cls for cls, _, _ in file.undefine}
@@ -164,6 +165,7 @@ class _RemovalPlanner:
             resources = {(cls, key) for cls, key, place in self._file.undefine if place == node}
             if number not in online and not self._file.is_rollback:
                 # The node may never have seen a `Type: absent` that ends now, so it gets a removal in its place.
+                # A rollback is exempt, since it means that the absence should not have been declared.
                 absent = declared_resources(ended_absences, self._classes, node)
                 resources |= absent.keys() - self._declared[number].keys()
             for resource in sorted(resources):

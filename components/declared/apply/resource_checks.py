@@ -24,6 +24,7 @@ Such a class can define or set a resource only if its `change_role` is admin.
 """
 
 NO_CLASS = "no online node has a class"
+"""Begins the error about a missing class, which `cluster_check.py` recognises by it."""
 
 
 class ClassVersion(NamedTuple):
@@ -141,6 +142,7 @@ def _check_values(declaration: Declaration, versions: Sequence[ClassVersion]) ->
         try:
             targets.append(interpret(description, declaration.values))
         except BadAttribute as error:
+            # A class that has had several versions may accept the values in another one, so the error names this.
             if nodes and (len(versions) > 1 or description.version > 1):
                 error.message += f" (in version {description.version} of the class, on {format_some(sorted(nodes))})"
             raise
@@ -157,6 +159,7 @@ def _place_error(
     """
     wrong_value = error.details.get("attribute")
     culprit = wrong_value or next(iter(error.details.get("rejected", ())), None)
+    # The hint for rejected attributes is "nothing was defined", which would mislead in a plan.
     hint = error.hint if wrong_value else ""
     if culprit not in part.values:
         return problem_at(place, error.message, hint)

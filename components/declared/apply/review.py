@@ -172,7 +172,11 @@ class Review:
         return names - set(description.key)
 
     def complete(self, plan: Plan, nodes: Collection[str]) -> None:
-        """Add the role, the units to record and the warnings to the section's plan, and hide the approvals."""
+        """Add the role, the units to record and the warnings to the section's plan, and hide the approvals.
+
+        An entry whose approval is `required` needed an admin when it was applied. Changing it needs one too, even if
+        its class is unknown now.
+        """
         entries = [entry for change in plan.changes for entry in (change.before, change.after) if entry]
         if any(entry.get("approval") == "required" or self._requires_admin(entry) for entry in entries):
             plan.role = Role.ADMIN
@@ -199,6 +203,7 @@ class Review:
         """
         for trigger in entry.get("on_change", ()):
             actions = [description.action(trigger["action"]) for description in self.classes[trigger["class"]]]
+            # A role that only a later release knows counts as admin.
             if any(action and action.role != "operator" for action in actions):
                 return True
         return any(map(requires_admin, self.classes[entry["class"]]))
@@ -206,7 +211,8 @@ class Review:
     async def _approve(self, bus: Client, revised: dict[str, Any], names: list[str], stored: Entries) -> None:
         """Mark entries as an admin's, so that nodes apply them even if their classes require that role later.
 
-        If some node is too old for approvals, nothing is marked, and a changed entry that needs one is an error.
+        The approval is `required` if the entry needs an admin now, and otherwise `given`. If some node is too old for
+        approvals, nothing is marked, and a changed entry that needs one is an error.
         """
         try:
             await require_feature(bus, FEATURE, "a class that requires the role admin")
@@ -317,6 +323,7 @@ def _dropped_attributes(
     if _is_absence(description, later):
         return set()
     declared = set(map(description.current_name, later))
+    # `replaced_by` names the attributes that end this one's effect when they are declared without it.
     replaced = {each.name for each in description.attributes if declared.intersection(each.replaced_by)}
     return set(map(description.current_name, earlier)) - declared - replaced
 

@@ -57,15 +57,16 @@ async def plan_rollout(
     replaced = {declaration.cls for name, declaration in before.items() if declaration != after.get(name)}
     # A declaration can take a resource over only from one of the same class.
     identify = await _make_identifier(variants, replaced & {declaration.cls for declaration in changed.values()})
-    obstacle = await _find_obstacle(bus) if changed else ""
+    why_unsupported = await _explain_missing_support(bus) if changed else ""
     entries = await read_prefix(bus, CLUSTER_PREFIXES)
     # The stored actors are replaced by those that this apply will store.
     values = {entry.key: entry.value for entry in entries if not entry.key.startswith(ACTORS_PREFIX)}
     values |= {ACTORS_PREFIX + cls: controller for cls, controller in actors.items()}
     stored = Stored(prefix="", items=await read_prefix(bus, (PROGRESS_KEY, CHANGES_KEY)))
     progress = decode_progress(stored.values.get(PROGRESS_KEY))
-    if obstacle and not progress.is_open:  # An open rollout goes on, or its changes would reach all nodes at once.
-        plan.warnings.append(f"all nodes apply these declarations at once: {obstacle}")
+    # With an older node, no rollout is started. An open one goes on, or its changes would reach all nodes at once.
+    if why_unsupported and not progress.is_open:
+        plan.warnings.append(f"all nodes apply these declarations at once: {why_unsupported}")
         return
     changes = decode_changes(stored.values.get(CHANGES_KEY))
     present = Rollout(with_shared_rollouts(before) | removals.before.tombstones(), changes, progress)
@@ -89,8 +90,8 @@ async def plan_rollout(
     if state in FAILED_STATES:
         carried_over = (rollout.changes.keys() & present.wanted.keys()) - changed.keys()
         _warn_about_retries(plan, carried_over - rollout.parked.keys(), state)
-    if obstacle:
-        plan.warnings.append(f"a node of an older release applies these declarations at once: {obstacle}")
+    if why_unsupported:
+        plan.warnings.append(f"a node of an older release applies these declarations at once: {why_unsupported}")
 
 
 def _listed_names(file: ClusterFile, plan: Plan, after: Collection[str], changed: Collection[str]) -> set[str] | None:
@@ -139,8 +140,8 @@ def _warn_about_retries(plan: Plan, names: Collection[str], state: str) -> None:
         plan.warnings.append(f"this also retries resources/{retried[0]}{others} of the {state} rollout")
 
 
-async def _find_obstacle(bus: Client) -> str:
-    """Return why the cluster cannot roll a change out, or ""."""
+async def _explain_missing_support(bus: Client) -> str:
+    """Return the message that some node's release has no rollouts, or "" if all nodes have them."""
     try:
         await require_feature(bus, FEATURE, "a rollout")
     except Refused as error:

@@ -49,6 +49,8 @@ if TYPE_CHECKING:
 
 
 class _Resources(Section):
+    """The section's name, its place in the registry, and the lowest role that may change it."""
+
     name = SECTION
     prefix = PREFIX
     role = Role.OPERATOR
@@ -104,6 +106,7 @@ class DeclarationSection(SectionOwner):
         actors = with_present_scopes(stored_actors, self._variants.table, file.classes)
         problems = self._find_disputes(changes, file.classes)
         # Unchanged entries are not checked again, so a dump still applies while a class is unavailable.
+        # But an apply that only drops entries may drop one that another entry names in its key `after`.
         may_break_order = bool(changes) and any("after" in entry for entry in after.values())
         if changed or may_break_order:
             check = ClusterCheck(self._bus, self._variants, file, after, list(changed), actors)

@@ -100,7 +100,7 @@ def _check_on_change(
             for description in classes.get(trigger.cls, ()):
                 _check_trigger(trigger, description)
         except CoveyError as error:
-            # That hint is meant for a request to run the action, and would mislead in a plan.
+            # The hint "nothing was run" is meant for a request to run the action, and would mislead in a plan.
             yield Mistake(path, error.message, error.hint.removeprefix("nothing was run"))
 
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from .declaration import Declaration
 
 NEW_AND_STAYING = "the resource was newly defined, and stays"
+"""Part of a failed turn's message if the undo has not removed a new resource. The rollout's status looks for it."""
 
 
 class Turn(NamedTuple):

@@ -141,7 +141,10 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         return tuple(replace(each, by_operator=not self.approval) for each in self.on_change)
 
     def lacks_approval(self, description: ClassDescription) -> bool:
-        """Return whether a class requires the role admin, and no admin is known to have applied this."""
+        """Return whether a class requires the role admin, and no admin is known to have applied this.
+
+        A tombstone needs no approval, since it carries the role of the user who has confirmed the removal.
+        """
         return requires_admin(description) and not (self.approval or self.tombstone)
 
     def concerns(self, node_name: str) -> bool:
@@ -293,6 +296,7 @@ def _replace_references(
 
 def _check_public_value(description: ClassDescription, attribute: str, value: Any, field: Field) -> None:
     """Raise BadAttribute if a field without secrets has a reference, or a number where it takes text."""
+    # For a mapping or a structure, `{file: TEXT}` is an ordinary value with the key `file`.
     if _is_reference(value) and not field.parts:
         message = "is not sensitive, so the registry would show the file's contents"
         raise _bad_value(description, attribute, message, "write the value itself")

@@ -16,6 +16,7 @@ from .declaration import (
 )
 
 CONTROLLERS_PREFIX = "/cluster/controllers/"
+"""The settings of each controller, whose revision a `Removal` records."""
 
 
 class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
@@ -42,7 +43,7 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     is_reversible: bool = False
     """Whether its class is restorable, so that it need not wait for the check of the other changes."""
     last_values: dict[str, Any] = {}
-    """What the controller is told is declared until the removal, if the declaration itself has asked for that."""
+    """`Type: absent` if the removal replaces such a declaration. The controller is told it until the removal."""
     follows: int | None = None
     """The version of the settings before the apply that confirmed it. 0.4.0 does not record that."""
 
@@ -50,7 +51,7 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         """Return whether a rollback to the settings of `version` cancels this removal.
 
         It does if the removal is among the names that the rollout has left `unfinished`, and was confirmed after that
-        version. If the time of the confirmation is not recorded, it counts as after.
+        version, which means that it `follows` that version or a later one. If that is not recorded, it counts as after.
         """
         return self.name in unfinished and (self.follows is None or self.follows >= version)
 
@@ -66,7 +67,7 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 class Removals(msgspec.Struct, frozen=True):
-    """All pending removals. `definitions` has the nodes' definition ids, because a number can be reused."""
+    """All pending removals. `definitions` has each node's definition id by its number, since a number can be reused."""
 
     items: list[Removal] = []
     definitions: dict[str, str] = {}

@@ -65,6 +65,8 @@ CATCH_UP_SECONDS = 3.0
 """How long a query waits for this node's copy of the rollout to be current."""
 
 RETRY_SECONDS = (0.2, 2.0)
+"""The first and the longest pause after a failure to store a report or a step."""
+
 MAX_RETRY_ATTEMPTS = 8
 """How often `rollout retry` tries to store its rollout while nodes advance the present one."""
 
@@ -143,7 +145,8 @@ class RolloutDriver:
 
     def _describe(self, members: list[Member]) -> RolloutStatus:
         """Return the status. During a hold, what would be running is waiting, since no node changes anything."""
-        status = describe_rollout(self._mirror.rollout, members, self._mirror.revision(GUARD_KEY))
+        declarations_revision = self._mirror.revision(GUARD_KEY)  # Each change of a declaration rewrites that key.
+        status = describe_rollout(self._mirror.rollout, members, declarations_revision)
         if not (self._mirror.held and status.is_open):
             return status
         nodes = [replace(row, state="waiting") if row.state == "applying" else row for row in status.nodes]
@@ -183,6 +186,7 @@ class RolloutDriver:
         status = self._describe(members)
         findings = list(_find_failing_nodes(self._mirror.rollout, members))
         findings += _find_standstill(self._mirror.rollout, members, status)
+        # An older node matters only during a rollout, or if some declaration has a key that it would ignore.
         if status.is_open or any(each.needs_rollouts for each in self._mirror.declarations.values()):
             findings += _find_outdated_nodes(status)
         return findings
@@ -199,9 +203,7 @@ class RolloutDriver:
             has_parked = any(names is None or source_name(name) in names for name in present.parked)
             if describe_rollout(present, cluster.members, revision=0).state not in states and not has_parked:
                 return False
-            values = encode_rollout(next_rollout(present, present.wanted, cluster, listed=names))
-            obsolete = [] if CHANGES_KEY in values else [CHANGES_KEY]
-            if await self._store(revision, values, obsolete):
+            if await self._store_rollout(revision, next_rollout(present, present.wanted, cluster, listed=names)):
                 return True
         raise Busy("the rollout keeps changing; nothing was retried", "try again")
 
@@ -217,11 +219,10 @@ class RolloutDriver:
         present = self._mirror.rollout
         revision = self._mirror.revision(PROGRESS_KEY)
         if self._mirror.held:
-            return True
+            return True  # The secrets wait until the hold ends.
         for member in cluster.members:
             if member.number == self._node and needs_secret_rollout(present, member.node):
-                values = encode_rollout(next_rollout(present, present.wanted, cluster, listed=()))
-                await self._store(revision, values, [] if CHANGES_KEY in values else [CHANGES_KEY])
+                await self._store_rollout(revision, next_rollout(present, present.wanted, cluster, listed=()))
         return True
 
     async def _fetch_cluster(self) -> Cluster:
@@ -310,6 +311,7 @@ class RolloutDriver:
             return
 
         previous_state = rollout.progress.state
+        # A complete rollout keeps only its progress.
         obsolete = [] if progress.is_open else [CHANGES_KEY, *reports]
         is_stored = await self._store(revision, {PROGRESS_KEY: msgspec.to_builtins(progress)}, obsolete)
         # This node or another has replaced that revision, so no further step is due for it.
@@ -340,6 +342,13 @@ class RolloutDriver:
             each._replace(state="stopped", owner="", has_ever_run=False) if each.name in overdue else each
             for each in services
         ]
+
+    async def _store_rollout(self, revision: int, rollout: Rollout) -> bool:
+        """Put a rollout in place of the present one if the progress still has `revision`. Return whether it had."""
+        values = encode_rollout(rollout)
+        # A rollout in which no node needs a turn is complete at once, and has no changes to overwrite the old ones.
+        obsolete = [] if CHANGES_KEY in values else [CHANGES_KEY]
+        return await self._store(revision, values, obsolete)
 
     async def _store(self, revision: int, values: Mapping[str, Any], obsolete: list[str]) -> bool:
         """Write `values` and delete the `obsolete` keys if the progress still has `revision`. Return whether it had."""

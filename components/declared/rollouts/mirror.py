@@ -29,7 +29,11 @@ from .state import Node, Progress, Report, Rollout
 from .stored import CHANGES_KEY, PROGRESS_KEY, Applied, decode_changes, decode_progress
 
 FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, ACTORS_PREFIX, DEFINITIONS_PREFIX, STATES_PREFIX)
-"""The keys whose revisions show whether the copy is current."""
+"""The keys whose revisions show whether the copy is current.
+
+`GUARD_KEY` stands for all declarations, since each apply that changes one rewrites it. It is unrelated to guarded
+changes.
+"""
 
 MAX_MESSAGE_LENGTH = 1000
 """The characters of a failure that a rollout keeps."""
@@ -48,6 +52,7 @@ class DeclarationMirror:
         self.declarations: dict[str, Declaration] = {}
         """Those of cluster-scoped classes concern only their actors."""
         self.actors: dict[str, str] = {}
+        """The controller of each cluster-scoped class."""
         self.tombstones: dict[str, Declaration] = {}
         """The pending removals of this node."""
         self.applied = Applied()
@@ -93,7 +98,7 @@ class DeclarationMirror:
 
     @property
     def written(self) -> dict[str, Declaration]:
-        """The declarations as they are stored."""
+        """The declarations as they are stored: those of cluster-scoped classes still have their own `nodes`."""
         return self._declarations.values
 
     @property
@@ -177,13 +182,15 @@ class DeclarationMirror:
                 self.applied = applied
 
     def _update_rollout(self, batch: RegistryBatch) -> bool:
-        """Bring `rollout` up to date. Return whether the batch may concern this node, as others' turns do not."""
+        """Bring `rollout` up to date. Return False if the batch is only a step that concerns other nodes' turns."""
         self.rollout_changed.set()
         progress = decode_progress(self._fencing.values.get(PROGRESS_KEY))
         keys = {change.key for change in batch.changes}
         has_new_declarations = any(key.startswith((PREFIX, ACTORS_PREFIX)) for key in keys)
-        has_new_rollout = not keys.isdisjoint((GUARD_KEY, CHANGES_KEY, REMOVALS_KEY))
-        if batch.is_listing or has_new_declarations or has_new_rollout:  # A listing replaces the whole copy.
+        has_new_apply = GUARD_KEY in keys  # Each apply that changes a declaration rewrites this key.
+        has_new_changes = CHANGES_KEY in keys or REMOVALS_KEY in keys
+        # A listing is a batch that replaces the whole copy.
+        if batch.is_listing or has_new_declarations or has_new_apply or has_new_changes:
             self._replace_rollout(progress)
             return True
         own_progress_before = self.rollout.progress_of(self._assigned)

@@ -105,7 +105,7 @@ def _read_service(name: str, entries: Mapping[str, Any], members: Mapping[str, A
 
 
 def _is_kept_down(stored: Mapping[str, Any], owner: str) -> bool:
-    """Return whether no node will start a service until an operator acts."""
+    """Return whether no node will start a service until an operator acts. `owner` is "" if no node has claimed it."""
     is_paused_while_down = stored.get("paused") and not owner
     return bool(stored.get("stopped") or stored.get("blocked") or is_paused_while_down)
 

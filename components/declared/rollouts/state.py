@@ -56,9 +56,9 @@ class Node(NamedTuple):
     given_up: Mapping[str, str] = {}
     """The reason for each declaration that has failed on the node outside a turn, and that it no longer tries."""
     is_upgraded: bool = True
-    """Whether it has `CHECKS_FEATURE`."""
+    """Whether its release understands parked and unchecked changes, and takes turns for removals."""
     checks_skipped: bool = True
-    """Whether it has `RESTORE_FEATURE`, and so understands `Progress.skipped`."""
+    """Whether its release understands `Progress.skipped`, and so checks such a change in a later turn."""
     awaiting: frozenset[str] = frozenset()
     """The declarations for which it needs a turn, because their secret files have changed there."""
 
@@ -121,7 +121,7 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
         own_earlier = own_version(self.earlier(node), node)
         own_wanted = own_version(wanted, node)
         if own_earlier is None or own_wanted is None:
-            return True
+            return True  # The declaration is new on this node. `own_wanted` exists, since `wanted` concerns the node.
         # Which other nodes have the declaration makes no difference on this one.
         return replace(own_earlier, nodes=own_wanted.nodes) != own_wanted
 
@@ -144,7 +144,7 @@ class TurnRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The `Outcome` of a turn, as it is stored."""
+    """The `Outcome` of a turn, as it is stored. `failed` names the declaration at fault, and is "" after a success."""
 
     turn: str
     failed: str = ""
@@ -294,6 +294,7 @@ class Rollout:
         """Return the declarations of a node's last turn.
 
         An unchecked change that the node has already needs only a check, so it is left out unless a service runs there.
+        A `skipped` one has no service to wait for, so it is never left out.
         """
         record = self.progress.turns.get(node.id)
         if record and record.run:  # A failover service of its changes ran on the node when the turn began.
@@ -303,9 +304,11 @@ class Rollout:
         return self.pending(node) - already_there
 
     def progress_of(self, node: Node) -> Hashable:
-        """Return a value that changes whenever a step of the rollout changes a node's assignment.
+        """Return a value to compare before and after a step, so that a node can ignore the steps about other nodes.
 
-        It is only for comparing, so that a node can ignore the steps that are about other nodes' turns.
+        It changes when the node's turn begins or ends, when a change becomes or ceases to be unchecked, and when one of
+        the node's changes is proved after its turn. During the turn, it ignores what other nodes prove, so the
+        `unproved` of the node's assignment may be out of date.
         """
         unchecked = frozenset(self.progress.unchecked)
         if turn_id := self.progress.active_turn(node.id):
@@ -318,7 +321,7 @@ class Rollout:
 
     def _changes_for(self, node: Node) -> list[str]:
         """Return the changes that concern a node. A tombstone lists its nodes by id, and a declaration by name."""
-        if node.is_actor:
+        if node.is_actor:  # A declaration without `nodes` concerns all real nodes, but no actor.
             return self._changes_by_node.get(node.name, [])
         return [name for key in (node.name, node.id, None) for name in self._changes_by_node.get(key, ())]
 
@@ -343,7 +346,7 @@ class Rollout:
         """Return whether a node enforces the newest version of a declaration."""
         change = self.changes.get(name)
         if change is None:
-            return True
+            return True  # It is not being rolled out, so there is only one version.
         state = None if name in self.parked else self.turn_state(node)  # A parked change is part of no turn.
         if state in ACTIVE:
             return True

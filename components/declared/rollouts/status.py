@@ -38,6 +38,7 @@ def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int)
     rows = _node_rows(rollout, members)
     failed = [row for row in rows if row.state == "failed"]
     state = progress.state
+    # A failed row may stand for a parked or given-up change, which the stored state need not show.
     if failed and state not in ("running", "stuck"):
         state = "halted"
     message = _summarize(state, rows)
@@ -49,7 +50,7 @@ def describe_rollout(rollout: Rollout, members: Sequence[Member], revision: int)
     if state == "waiting" and unchecked:
         message = f"the rollout is not complete: no node could check {format_some(unchecked, MAX_NAMED)}"
         hint = "the change is checked when its failover service starts on a node that has it"
-        if progress.skipped:
+        if progress.skipped:  # Such a change has no failover service whose start would check it.
             hint = "it is checked by the next apply or `covey cluster rollout retry` at which its check can run"
     unfinished = _source_names(unfinished_changes(rollout, [member.node for member in members]))
     return RolloutStatus(
@@ -159,6 +160,7 @@ def _summarize(state: RolloutState, rows: list[RolloutNode]) -> str:
         case "waiting":
             nodes = _name_nodes(rows, ["waiting", "offline", "unsupported"])
             return f"the rollout waits for {nodes}, because no online node could try all of its changes"
+    # The only state left is "complete".
     if offline := _name_nodes(rows, ["offline"]):
         return f"the rollout is complete, without waiting for {offline}"
     return "the rollout is complete"

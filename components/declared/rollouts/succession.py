@@ -83,6 +83,7 @@ def needs_secret_rollout(present: Rollout, node: Node) -> bool:
     """
     if not node.awaiting or present.progress.state in ("running", "stuck"):
         return False
+    # `pending` lists a node's changes even after its turn, when no further one is to come for them.
     upcoming = frozenset() if present.turn_state(node) == "done" else present.pending(node)
     return bool(node.awaiting - upcoming - present.parked.keys())
 
@@ -168,8 +169,8 @@ class _Succession:
         nodes = [node for node in self.nodes if name in node.awaiting]
         if not nodes:
             return False
-        own = services_of(self._wanted[name], services)
-        return not own or any(service.runs_on(node.name) for service in own for node in nodes)
+        own_services = services_of(self._wanted[name], services)
+        return not own_services or any(service.runs_on(node.name) for service in own_services for node in nodes)
 
     def stays_unchecked(self, name: str, services: Sequence[Service]) -> bool:
         """Return whether an unproved change that is unchecked in the present rollout is so in the successor too.
@@ -180,8 +181,8 @@ class _Succession:
             return False
         if name not in self._changed:
             return True
-        own = services_of(self._wanted[name], services)
-        return bool(own) and all(service.state != "running" for service in own)
+        own_services = services_of(self._wanted[name], services)
+        return bool(own_services) and all(service.state != "running" for service in own_services)
 
     def ranks(self) -> dict[str, int]:
         """Return `Progress.ranks`: -1 for each node that goes first, and 1 for each that goes last.
@@ -244,6 +245,7 @@ class _Succession:
         is_new_there = name in present.pending(node) and old.earlier(node) is None
         if is_new_there and node.id in self._undoing_rename:
             return _Position(None)  # The node takes the new resource back, together with the removal of the old one.
+        # `is` tells the wanted version from an earlier one that merely equals it, as after a rollback.
         has_wanted = is_unchanged and version is present.wanted[name]
         if not has_wanted or name in node.awaiting:
             return _Position(version)  # It has yet to get the wanted version, or to apply a changed secret.
@@ -352,6 +354,7 @@ def _doubtful(present: Rollout, name: str, nodes: Sequence[Node], is_interrupted
 
     def is_doubtful(node: Node) -> bool:
         state = present.turn_state(node) if name in present.pending(node) else None
+        # The doubt from an earlier rollout lasts until the node passes a turn.
         if node.id in old.doubtful and state != "done":
             return True
         if not is_interrupted:
@@ -366,15 +369,16 @@ def _doubtful(present: Rollout, name: str, nodes: Sequence[Node], is_interrupted
 def _undoes_rename(present: Rollout, wanted: Mapping[str, Declaration], node: Node) -> bool:
     """Return whether a node must take back a half-done rename: the removal of one resource, and a new declaration.
 
-    That is so if the node has begun both without passing its turn, and the new declaration is unproved, or is changed
-    or dropped by `wanted`. Taking back only one would leave it with both resources, or with neither.
+    That is so if the node has been given both but has not passed its turn, and the new declaration is unproved, or is
+    changed or dropped by `wanted`. Taking back only one would leave it with both resources, or with neither.
     """
     if present.turn_state(node) == "done":
         return False
-    begun = [name for name in present.pending(node) if present.version(name, node)]
-    if not any(map(present.is_removal, begun)):
+    # The node enforces some version of these. A new declaration has no earlier one, so the node has been given it.
+    enforced = [name for name in present.pending(node) if present.version(name, node)]
+    if not any(map(present.is_removal, enforced)):
         return False
-    for name in begun:
+    for name in enforced:
         is_new = not present.is_removal(name) and present.changes[name].earlier(node) is None
         is_replaced = wanted.get(name) != present.wanted[name]
         if is_new and (is_replaced or name in present.unproved):

@@ -10,6 +10,9 @@ none, the change becomes unchecked. `state.py` defines the states of a change, a
 A change is *untried* if it is unproved and not unchecked. A turn has *passed* if its state is `done`. A turn's `run`
 identifies the failover services that ran on its node when it began, and is empty if none did. `Rollout.pending` returns
 a node's changes in this rollout, even after its turn.
+
+An unchecked change *goes back* if the nodes are to return to their earlier versions when its check fails. That is so if
+it has `rollout:`, and its failover services worked with the earlier version.
 """
 
 from __future__ import annotations
@@ -178,9 +181,12 @@ class _Step:
         """Return whether an unproved change counts as the cause of a service's failure on the node of a turn."""
         if name not in self.unchecked:
             return bool(record.run)  # The service ran there until the change.
-        # One failed start may be the host's fault, so the service must have failed on every node.
-        goes_back = self.unchecked[name]
-        return goes_back and service.state == "failed"
+        if not self.unchecked[name]:
+            # The change lacks `rollout:`, or its services are not known to have worked with the earlier version. The
+            # nodes do not go back then, and a halt would only keep the change from the others.
+            return False
+        # One failed start may be the host's fault, so the service must have failed on every node that may run it.
+        return service.state == "failed"
 
     def take_back_unchecked(self) -> None:
         """After a halt, let the nodes go back from the unchecked changes that may have caused it.
@@ -323,6 +329,7 @@ class _Step:
 
     def _unfinished(self) -> list[Node]:
         """Return the nodes that still need a turn. One that has become a checker since its turn needs another."""
+        # A turn that has ended because its node went offline does not count.
         served = {node_id for node_id, record in self.turns.items() if record.state != "offline"}
         for name in self.unproved & self.services.keys():
             served -= {node.id for node in self._checkers(name) if not self._is_active(node)}

@@ -119,7 +119,7 @@ class ContentStore:
         changed_classes = {entry["class"] for name, entry in entries.items() if entry != stored.get(name)}
         classes = await self._describe_classes(file, changed_classes)
         resolved = await asyncio.to_thread(resolve_contents, entries, classes, file.sources, stored)
-        if not resolved.places:
+        if not resolved.places:  # No changed entry has a content.
             return resolved, Plan()
         try:
             await require_feature(self._bus, FEATURE, "a value of the type content")
@@ -140,6 +140,7 @@ class ContentStore:
 
     async def _describe_classes(self, file: ClusterFile, names: set[str]) -> dict[str, ClassDescription]:
         """Return one description of each of these classes that the file's controller settings or some node has."""
+        # A class that is not known yet may be on a node that has not reported its classes.
         if names - {*file.classes, *self._variants.table.variants()}:
             await self._variants.wait_for_reports()
         classes = {}
@@ -177,7 +178,7 @@ class ContentStore:
         """Return a copy of the changes for display, with each changed reference replaced by its content's text.
 
         A content that is binary or unreadable, or that exceeds what is left of `MAX_SHOWN_BYTES`, appears as its
-        reference and size instead.
+        reference and size instead. A deleted entry keeps its references.
         """
         sizes = await self._read_sizes() | {reference: len(data) for reference, data in self._staged.items()}
         shown = copy.deepcopy(list(changes))

@@ -159,6 +159,7 @@ def warn_about_secrets(resolved: Resolved, sources: Mapping[str, ContentSource])
     for place in resolved.places:
         holders = _holders(resolved.entries[place.name]).values()
         modes = [str(holder.get("Mode")) for holder in holders]
+        # `repr` lets one search cover the values beside the content, at any depth, such as a template's variables.
         if place.value in with_key or PRIVATE_KEY_PATTERN.search(repr(place.holder).encode()):
             reason = "it holds a private key"
         elif any(has_reference(list(holder.values())) for holder in holders):
