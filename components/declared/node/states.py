@@ -91,7 +91,7 @@ class Failure(_Stored, frozen=True):
 
 
 class Settled(_Stored, frozen=True, tag="settled"):
-    """No change is in progress. Next: `Changing`, or a later step if a turn checks a resource that matches already."""
+    """No change is in progress. Next: `Passed` or `Checking`, where each change opens, and from there its first step."""
 
 
 class Changing(_Stored, frozen=True, tag="changing"):
@@ -110,7 +110,9 @@ class Changing(_Stored, frozen=True, tag="changing"):
 
 
 class RunningActions(_Stored, frozen=True, tag="running_actions"):
-    """Step 2: these `actions` of `on_change` have not succeeded yet. Next: `Checking`, or `Failed`.
+    """Step 2: these `actions` of `on_change` have not succeeded yet.
+
+    Next: the first later step that has something to do, or `Failed`.
 
     `must_verify` means that step 4 is still to come.
     """

@@ -159,7 +159,7 @@ class NodeStatus:
         rollout = self._mirror.rollout
         # A parked removal has failed, and no turn includes it, whatever the state of the present rollout is.
         state = "halted" if name in rollout.parked else rollout.progress.state
-        # Once a removal is assigned and no turn is running, the node carries it out by itself.
+        # A removal depends on the rollout until it is assigned, and during a turn. Otherwise the node goes on alone.
         depends_on_rollout = self._is_in_turn or name not in self._workload.entries
         # A rollout is "waiting" while it needs an offline node, or the start of a failover service, to go on.
         if depends_on_rollout and state in (*FAILED_STATES, "waiting"):

@@ -59,7 +59,8 @@ class Workload:
     def assign(self, node_name: str, assignment: Assignment, since: float, applied: Mapping[str, str]) -> None:
         """Replace the declarations. A changed one needs a discovery that began at `since` or later.
 
-        `applied` has, by name, the digests of the declarations that an earlier run has applied.
+        `applied` has, by name, the digests of the declarations that an earlier run has applied. `add_classes` must have
+        been called with this assignment.
         """
         self.assignment = assignment
         self.node_name = node_name

@@ -250,6 +250,7 @@ class _Succession:
         if not has_wanted or name in node.awaiting:
             return _Position(version)  # It has yet to get the wanted version, or to apply a changed secret.
         has_passed_turn = present.turn_state(node) == "done" and not old.parked
+        # It has succeeded in its last turn, in an earlier rollout, or in a turn that a service's check has reopened.
         if has_passed_turn or node.id in old.done or name in present.kept(node):
             return _Position(version, "done")
         # The node has the wanted version but no outcome, so a failure still takes it back to its earlier one.

@@ -295,9 +295,10 @@ class ClusterQueries:
                 warnings += [f"node {name}: {reason}" for reason in _distinct_reasons(response)]
                 reported_ids = {entry.id for entry in response}
                 if _mark_unavailable(row for row in rows if row.node == node and row.id not in reported_ids):
-                    warnings.append(
-                        f"node {name}: last known values, its controller is not running; run `covey plugin ls` there"
-                    )
+                    cause = "its controller is not running"
+                    if cls in self.variants.table.cluster_classes:
+                        cause = "it is no longer the actor, or its first discovery has not succeeded"
+                    warnings.append(f"node {name}: last known values, {cause}; run `covey plugin ls` there")
         return warnings
 
     async def _fetch_values(

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 from covey.components.declared.model.declaration import Declaration, RolloutPolicy
 from covey.components.declared.node.changes import PlannedChange
 from covey.components.declared.node.comparison import assess
-from covey.components.declared.node.controller_view import ControllerView
+from covey.components.declared.node.controller_view import ControllerView, parse_key
 from covey.components.declared.node.declared_class import DeclaredClass
 from covey.components.declared.node.entries import Observation
 from covey.components.declared.node.planner import plan
@@ -43,3 +43,7 @@ def test_found_values_are_set_back_in_the_new_unit() -> None:
     after = Observation(with_unit("ms"), "", 3.0, lambda _: {"Timeout": 40_000})
     for now in (3.0, 4.0):
         assert (plan(now, planner, after).undos, record.undo.values) == ([entry.id], {"Timeout": 30_000})
+
+
+def test_a_key_may_equal_the_name_of_its_attribute() -> None:
+    assert parse_key(with_unit("s"), "Name") == parse_key(with_unit("s"), "Name=Name") == {"Name": "Name"}
