@@ -91,7 +91,7 @@ class Failure(_Stored, frozen=True):
 
 
 class Settled(_Stored, frozen=True, tag="settled"):
-    """No change is in progress. Next: `Passed` or `Checking`, where each change opens, and from there its first step."""
+    """No change is in progress. Next: `Passed` or `Checking`, where a change opens before its first step."""
 
 
 class Changing(_Stored, frozen=True, tag="changing"):
