@@ -17,7 +17,6 @@ import msgspec
 
 from ...bus.machine import Abandoned, Address, Asked, Effect, Notify, Received, Reply, Send
 from ...controllers.schema.catalog import FILE_CLASS, Catalog, Versions
-from ...controllers.schema.classes import resource_path
 from ...controllers.schema.selection import compile_selection
 from ...errors import CoveyError
 from ..interfaces.resources import ClassListing
@@ -41,7 +40,6 @@ from .messages import (
     ControllerRemoved,
     ControllersListed,
     ControllerStarted,
-    DefinitionExpected,
     DescribeClass,
     Described,
     DiscoverAll,
@@ -132,6 +130,7 @@ class ResourcesMachine:
         self._reported_steps: list[int] = []
         self._declared_classes: dict[str, tuple[float, str, bool] | None] = {}  # What was last announced.
         self._candidacies: dict[str, frozenset[str]] = {}  # Likewise.
+        self._rescoped: set[str] = set()  # The controllers whose discovery needs what an actor has stored until now.
 
     @property
     def deadline(self) -> float | None:
@@ -163,7 +162,7 @@ class ResourcesMachine:
                 effects += self._handle_message(now, source, message)
             case Withdrawn(run, reason):
                 effects += self.changes.withdraw(run, reason)
-            case TermBegun() | TermEnded() | DefinitionExpected():
+            case TermBegun() | TermEnded():
                 self._handle_takeover(now, input)
             case Abandoned(request):
                 self.watch_buffer.remove_watcher(request)
@@ -269,7 +268,7 @@ class ResourcesMachine:
                     follower.handle(now, event)
         return []
 
-    def _handle_takeover(self, now: float, event: TermBegun | TermEnded | DefinitionExpected) -> None:
+    def _handle_takeover(self, now: float, event: TermBegun | TermEnded) -> None:
         match event:
             case TermBegun(term, items) if term.controller in self.controllers:
                 self.writer.adopt(now, items)
@@ -278,8 +277,6 @@ class ResourcesMachine:
                 self.controllers[term.controller].begin_term(now, term)
             case TermEnded(name) if name in self.controllers:
                 self.controllers[name].end_term(now)
-            case DefinitionExpected(cls, identity) if supervisor := self.pending_requests.owner(cls):
-                supervisor.expect(now, cls, resource_path(cls, identity), {})
 
     def _handle_controller_event(
         self, now: float, event: ControllerStarted | ControllerAppeared | ControllerGone | ControllerRemoved
@@ -354,6 +351,7 @@ class ResourcesMachine:
                 if supervisor.handle_described(now, message, self.catalog):
                     if cluster_classes - supervisor.role.classes:  # An actor has replaced this node's own entries.
                         self.writer.reload(now)
+                        self._rescoped.add(supervisor.name)
                     return self._announce_versions()
             case Discovered():
                 supervisor.handle_discovered(now, message)
@@ -435,7 +433,7 @@ class ResourcesMachine:
 
     def _new_supervisor(self, name: str) -> ControllerSupervisor:
         poller = Poller(name, self.settings, self.next_id, self._on_resource_event, self.format_time)
-        return ControllerSupervisor(name, self.node, self.settings, self.next_id, poller, self.writer.value)
+        return ControllerSupervisor(name, self.node, self.settings, self.next_id, poller, self.writer.last_value)
 
     def _on_resource_event(self, now: float, kind: str, polled: PolledResource, names: Collection[str]) -> None:
         for follower in self.followers:
@@ -483,6 +481,9 @@ class ResourcesMachine:
 
         A dependency that no controller provides stops blocking once every controller has its classes or has failed.
         """
+        if supervisor.name in self._rescoped and self.writer.is_loading:
+            return False
+        self._rescoped.discard(supervisor.name)
         owners, missing = self.catalog.awaited(supervisor.name)
         awaited = [self.controllers[name] for name in owners]
         if missing:

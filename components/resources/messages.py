@@ -326,13 +326,6 @@ class DiscoverClass(msgspec.Struct, frozen=True):
     since: float
 
 
-class DefinitionExpected(msgspec.Struct, frozen=True):
-    """An earlier run or an earlier actor has begun to define a resource, which may be about to appear."""
-
-    cls: str
-    id: str
-
-
 class Withdrawn(msgspec.Struct, frozen=True):
     """The change with the id `run` is no longer wanted. It is dropped unless it has started."""
 

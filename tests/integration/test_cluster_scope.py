@@ -261,8 +261,8 @@ def test_a_change_of_scope_removes_nothing_and_keeps_set_values(backend, cluster
     apply(first, controllers=scoped("node"))
     wait(first, lambda: any("no node acts" in item["message"] for item in differences(nodes)))
     apply(first, resources=record("b"))
-    wait(first, lambda: [node.call("resources", "declared")["count"] for node in nodes] == [1, 1])
-    assert sorted(row["id"][:2] for row in rows(first)) == ["1-", "2-"]
+    assert [(row["name"], row["state"]) for row in rollout(first)["nodes"]] == [("n1", "done"), ("n2", "done")]
+    assert [(row["id"][:2], row["attributes"]["Remark"]) for row in rows(first)] == [("1-", "mine"), ("2-", "mine")]
     assert not backend.callers("undefine")
 
 

@@ -360,3 +360,18 @@ def test_a_refusal_names_the_node_and_the_version(cloud: Any, cluster: Start) ->
         apply(nodes[1], {"Size": 7})
     with pytest.raises(BadAttribute, match="in version 2 of the class, on n2"):
         nodes[1].call("resources", "define", cls="Bucket", values={"Name": "a", "Size": 7}, of_node=2)
+
+
+def test_a_new_actor_waits_for_the_late_changes_of_the_last(late: None, cloud: Any, cluster: Start) -> None:
+    cloud.extra["scope"] = "cluster"
+    nodes = cluster(controllers={"cloud": {}})
+    node = nodes.actor("cloud")
+    apply(node, {"Tier": "hot"})
+    nodes.take_over("cloud").clock.advance("50s")
+    assert (changes(cloud), rollout_state(node)) == (["define"], "complete")
+
+    apply(node, {"Tier": "cold"})
+    apply(nodes.take_over("cloud"), {"Tier": "hot"})
+    assert rollout_state(node) == "running"
+    node.clock.advance("70s")
+    assert (cloud.history[-1][1]["logs"]["Tier"], rollout_state(node)) == ("hot", "complete")

@@ -20,7 +20,7 @@ from ...interfaces.rollouts import FAILED_STATES
 from ...registry.client import read_prefix
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan, Stored
-from ..model.actors import ACTORS_PREFIX, Actors
+from ..model.actors import Actors
 from ..model.declaration import FEATURE, SECTION, Declaration, interpret, source_name
 from ..model.linked_secrets import with_shared_rollouts
 from ..rollouts.driver import next_rollout, read_cluster
@@ -35,6 +35,7 @@ from ..rollouts.stored import (
     decode_progress,
     encode_rollout,
 )
+from ..store.actors import with_actors
 from .effects import action_effects
 from .removal_plan import RemovalUpdate
 
@@ -58,10 +59,7 @@ async def plan_rollout(
     # A declaration can take a resource over only from one of the same class.
     identify = await _make_identifier(variants, replaced & {declaration.cls for declaration in changed.values()})
     why_unsupported = await _explain_missing_support(bus) if changed else ""
-    entries = await read_prefix(bus, CLUSTER_PREFIXES)
-    # The stored actors are replaced by those that this apply will store.
-    values = {entry.key: entry.value for entry in entries if not entry.key.startswith(ACTORS_PREFIX)}
-    values |= {ACTORS_PREFIX + cls: controller for cls, controller in actors.items()}
+    values = with_actors(await read_prefix(bus, CLUSTER_PREFIXES), actors)
     stored = Stored(prefix="", items=await read_prefix(bus, (PROGRESS_KEY, CHANGES_KEY)))
     progress = decode_progress(stored.values.get(PROGRESS_KEY))
     # With an older node, no rollout is started. An open one goes on, or its changes would reach all nodes at once.

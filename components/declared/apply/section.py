@@ -32,7 +32,7 @@ from ...sections.section import Section, SectionOwner
 from ..model.actors import assign_to_actors
 from ..model.declaration import GUARD_KEY, PREFIX, SECTION
 from ..rollouts.driver import RolloutDriver, list_online
-from ..store.actors import fetch_actors, plan_actors, store_actors, with_present_scopes
+from ..store.actors import fetch_actors, plan_actors, with_present_scopes
 from ..store.content_store import ContentStore
 from .cluster_check import ClusterCheck
 from .effects import declared_effects
@@ -65,6 +65,10 @@ class _Unfinished(NamedTuple):
     """Those of them that the file does not have, and that stay declared."""
     parked: set[str]
     """Those of the omitted ones that have failed. The apply does not retry them."""
+
+    def covered_by(self, file: ClusterFile, declared: Collection[str]) -> set[str]:
+        """Return those that a file is responsible for, given the names that are `declared` after it is applied."""
+        return self.names if file.prune else self.names.intersection(declared) - self.omitted
 
 
 class DeclarationSection(SectionOwner):
@@ -109,8 +113,9 @@ class DeclarationSection(SectionOwner):
         # But an apply that only drops entries may drop one that another entry names in its key `after`.
         may_break_order = bool(changes) and any("after" in entry for entry in after.values())
         if changed or may_break_order:
-            check = ClusterCheck(self._bus, self._variants, file, after, list(changed), actors)
-            problems += await check.run(nodes, former)
+            problems += await ClusterCheck(self._bus, self._variants, file, after, [*changed], actors).run(
+                nodes, former
+            )
         plan.findings = await asyncio.to_thread(parsed.findings, [*resolved.problems, *review.problems, *problems])
         if any(finding.severity == "error" for finding in plan.findings):
             return Plan(plan.findings)  # The refused values may be secret, or impossible to encode.
@@ -120,11 +125,13 @@ class DeclarationSection(SectionOwner):
         # Both sides have the same actors, so a class whose scope has changed releases no resource.
         old = assign_to_actors(as_declarations(stored.values), actors)
         new = assign_to_actors(as_declarations(after), actors)
+        enforced = assign_to_actors(as_declarations(stored.values), stored_actors)  # The rollout starts from these.
         unfinished = await self._find_unfinished(plan.kept.get(SECTION, ()))
         if not file.is_rollback:
-            # If the apply changes nothing, `applied` retries these: the unfinished declarations that the file covers.
-            own = unfinished.names if file.prune else (unfinished.names & after.keys()) - unfinished.omitted
-            plan.unfinished[SECTION] = sorted(own)
+            # If the apply changes nothing, `applied` retries these: the unfinished declarations that the file covers,
+            # and those whose class has changed its scope.
+            rescoped = {name for name in old.keys() & new.keys() if old[name] != enforced[name]}
+            plan.unfinished[SECTION] = sorted(unfinished.covered_by(file, after) | rescoped)
         online = list_online(self._variants.table, actors, file.classes)
         removals = await plan_removals(
             self._bus, file, plan, old, new, review.classes, online, unfinished.names, actors
@@ -140,7 +147,7 @@ class DeclarationSection(SectionOwner):
             plan.warnings.append("the declarations were not checked on the nodes; only an admin's plan does that")
         if changes:
             plan_actors(plan, stored_actors, actors)
-            await plan_rollout(self._bus, self._variants, file, plan, old, new, removals, actors)
+            await plan_rollout(self._bus, self._variants, file, plan, enforced, new, removals, actors)
         return plan
 
     def _find_disputes(self, changes: Sequence[Change], planned: Collection[str]) -> list[Problem]:
@@ -186,7 +193,9 @@ class DeclarationSection(SectionOwner):
         since one node with an outdated controller would otherwise be enough to cause it.
         """
         before = await fetch_actors(self._bus)
-        await store_actors(self._bus, before, with_present_scopes(before, self._variants.table))
+        after = with_present_scopes(before, self._variants.table)
+        if after != before:
+            await self._rollouts.reassign(after)
 
     async def start_over(self) -> None:
         """Make every node compare all its declarations again, and retry the failed ones. No response is awaited.

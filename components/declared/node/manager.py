@@ -140,6 +140,9 @@ class DeclaredResources:
         """Apply the declarations until cancelled."""
         await self._context.need("registry.writes")
         await self._journal.load()
+        for cls, records in self._journal.records.items():
+            if any(record.change for record in records.values()):
+                self._surroundings.interrupted_at[cls] = now()
         async with self._tasks:
             self._tasks.create_task(self.rollouts.run())
             self._tasks.create_task(self._follow_up())

@@ -14,7 +14,6 @@ from ....bus.rpc.wakeups import wait_for_event
 from ....controllers.schema.content import is_content_reference
 from ....errors import Busy, CoveyError
 from ...interfaces.dcm import call_dcm
-from ...resources.messages import DefinitionExpected
 from .changes import PlannedChange, secret_problem
 from .comparison import assess
 from .convergence import Convergence
@@ -56,11 +55,6 @@ class ClassReconciler:
         self._surroundings = surroundings
         self._sender = sender
         self._on_idle = on_idle
-        self._interrupted = [each for each, record in self.declared.records.items() if record.is_new]
-        """The ids of the resources whose creation an earlier run or actor has begun, and has not seen through.
-
-        The journal may have them in any step. Their `define` may have been sent without being visible yet.
-        """
 
     async def run(self) -> None:
         """Plan after each relevant event, until cancelled."""
@@ -79,6 +73,11 @@ class ClassReconciler:
         surroundings = self._surroundings
         observation = await self._observe()
         work = self._convergence.plan(now(), self._cls, observation)
+        settled_at = surroundings.settled_at(observation.description)
+        if settled_at > now():
+            work.plan_at(settled_at)
+        elif settled_at > observation.listed_at:
+            work.discover(settled_at)
         surroundings.progressed.set()  # The plan may have made an action, a check or an outcome due.
         if work.discover_since is not None:
             surroundings.discover(self._cls, work.discover_since)
@@ -102,22 +101,11 @@ class ClassReconciler:
         """
         observe = partial(self._surroundings.observe_with_secrets, self._cls, self.declared, store_units=True)
         observation = await observe()
-        if observation.description is not None:
-            self._expect_interrupted()
         if not self._may_need_new_settings(observation):
             return observation
         with suppress(CoveyError):
             await call_dcm(self._surroundings.bus, timeout=SETTINGS_TIMEOUT_SECONDS).controllers_catch_up()
         return await observe()
-
-    def _expect_interrupted(self) -> None:
-        """Tell the Resource Manager that the resources in `_interrupted` may be about to appear.
-
-        It then waits for each as long as the class's `settle` allows a change to become visible. Repeating the
-        definition any earlier could create a second copy.
-        """
-        while self._interrupted:
-            self._surroundings.runner.feed(DefinitionExpected(self._cls, self._interrupted.pop()))
 
     def _may_need_new_settings(self, observation: Observation) -> bool:
         """Return whether a declaration that has not been planned yet lacks a working class that fits it.

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +51,14 @@ class Surroundings:
     """Set whenever an action, a check, another class or an outcome may have become due."""
     actor: str = ""
     """The controller whose actor the declarations concern, or "" if they are the node's own."""
+    interrupted_at: dict[str, float] = field(default_factory=dict)
+    """When the journal was loaded, for each class of which an earlier run or actor has left a change unfinished."""
+
+    def settled_at(self, description: ClassDescription | None) -> float:
+        """Return from when on a discovery shows all that an earlier run or actor has sent to a late backend."""
+        if description is None or not description.settle:
+            return -math.inf
+        return self.interrupted_at.get(description.name, -math.inf) + description.settle
 
     def supervisor_of(self, cls: str) -> ControllerSupervisor | None:
         """Return the state of the local controller that has a class."""
@@ -79,10 +88,14 @@ class Surroundings:
             # If the nodes disagree about the class's scope or controller, that is the better explanation.
             problem = self.machine.versions.disputes.get(cls, f"the scope of {cls} leaves it to another node")
             return Observation(None, problem, managed=managed)
+        problem = self.machine.listing_problem(supervisor, cls)
+        if not problem and supervisor.listed_at < self.settled_at(description):
+            problem = "a change from before a restart or a takeover may still appear, within the class's `settle`"
+            is_expected = True
         resources = _LocalResources(supervisor, description)
         return Observation(
             description,
-            self.machine.listing_problem(supervisor, cls),
+            problem,
             supervisor.listed_at,
             resources.attributes,
             managed=managed,
@@ -122,7 +135,7 @@ class _LocalResources:
     def __init__(self, supervisor: ControllerSupervisor, description: ClassDescription) -> None:
         self._poller = supervisor.poller
         self._cls = description.name
-        self._nulls = {field.name: None for field in description.attributes if field.kind == "persistent"}
+        self._nulls = {each.name: None for each in description.attributes if each.kind == "persistent"}
         """A persistent attribute that a resource lacks is known to be unset, so it is reported as None."""
 
     def attributes(self, resource_id: str) -> Mapping[str, Any] | None:

@@ -37,8 +37,10 @@ from ...resources.actors.directory import ActorDirectory
 from ...resources.messages import SERVICE
 from ...resources.model.class_table import VersionTable
 from ...resources.rpc.change_router import audit
-from ..model.actors import Actors, actor_number, controller_of, read_actors
+from ..model.actors import Actors, actor_number, assign_to_actors, controller_of, read_actors
 from ..model.declaration import GUARD_KEY, Declaration, source_name
+from ..model.linked_secrets import with_shared_rollouts
+from ..store.actors import list_writes, with_actors
 from .mirror import DeclarationMirror
 from .services import Service, read_services
 from .state import Node, Progress, Report, Rollout, RolloutState
@@ -206,6 +208,23 @@ class RolloutDriver:
             if await self._store_rollout(revision, next_rollout(present, present.wanted, cluster, listed=names)):
                 return True
         raise Busy("the rollout keeps changing; nothing was retried", "try again")
+
+    async def reassign(self, actors: Actors) -> None:
+        """Store which classes are cluster-scoped, with a rollout of the declarations that so get other nodes.
+
+        Raises CoveyError, such as Busy.
+        """
+        for _attempt in range(MAX_RETRY_ATTEMPTS):
+            entries, _ = await asyncio.gather(read_prefix(self._bus, CLUSTER_PREFIXES), self._catch_up())
+            present = self._mirror.rollout
+            revision = self._mirror.revision(PROGRESS_KEY)
+            cluster = read_cluster(with_actors(entries, actors), self._table, present)
+            wanted = {**present.wanted, **with_shared_rollouts(assign_to_actors(self._mirror.written, actors))}
+            values, obsolete = list_writes(self._mirror.actors, actors)
+            values |= encode_rollout(next_rollout(present, wanted, cluster, listed=()))
+            if await self._store(revision, values, obsolete if CHANGES_KEY in values else [*obsolete, CHANGES_KEY]):
+                return
+        raise Busy("the rollout keeps changing, so the declarations have not followed their classes' scopes")
 
     async def roll_out_secrets(self) -> bool:
         """Start a rollout for the nodes with changed secrets, if this node needs one and none is running.

@@ -6,11 +6,12 @@ resources, and its journal is kept in the registry.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
 
 from ....bus.rpc.client import Client
 from ....controllers.schema.classes import from_wire
-from ...interfaces.registry import Operation, call_registry
+from ...interfaces.registry import Operation, RegistryEntry, call_registry
 from ...resources.model.class_table import VersionTable
 from ...sections.plan import Plan, PlannedClass
 from ...sections.service import read_stored
@@ -45,14 +46,20 @@ def with_present_scopes(
     return actors
 
 
+def with_actors(entries: Iterable[RegistryEntry], actors: Actors) -> dict[str, Any]:
+    """Return the values of some entries by key, as they will be once these are the stored actors."""
+    values = {entry.key: entry.value for entry in entries if not entry.key.startswith(ACTORS_PREFIX)}
+    return values | {ACTORS_PREFIX + cls: controller for cls, controller in actors.items()}
+
+
 def plan_actors(plan: Plan, before: Actors, after: Actors) -> None:
     """Add a change of the actors to the transaction of an apply."""
-    puts, deletions = _list_writes(before, after)
+    puts, deletions = list_writes(before, after)
     plan.put |= puts
     plan.delete += deletions
 
 
-def _list_writes(before: Actors, after: Actors) -> tuple[dict[str, str], list[str]]:
+def list_writes(before: Actors, after: Actors) -> tuple[dict[str, Any], list[str]]:
     """Return the values to put and the keys to delete. An actor without classes loses its journal."""
     puts = {ACTORS_PREFIX + cls: controller for cls, controller in after.items() if before.get(cls) != controller}
     deletions = [ACTORS_PREFIX + cls for cls in sorted(before.keys() - after.keys())]
@@ -62,7 +69,7 @@ def _list_writes(before: Actors, after: Actors) -> tuple[dict[str, str], list[st
 
 async def store_actors(bus: Client, before: Actors, after: Actors) -> None:
     """Store a change of the actors, if there is one. Raises CoveyError."""
-    puts, deletions = _list_writes(before, after)
+    puts, deletions = list_writes(before, after)
     operations: Collection[Operation] = (
         *(Operation("put", key, value) for key, value in puts.items()),
         *(Operation("delete", key) for key in deletions),

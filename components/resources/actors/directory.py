@@ -90,7 +90,7 @@ class ActorDirectory:
             with suppress(CoveyError):
                 if obstacle := (await self._ask(node, controller)).obstacle:
                     return obstacle
-        return "the controller is not running on any online node"
+        return "no online node runs the controller with a class that has `scope: cluster`"
 
     async def _ask(self, node: int, controller: str) -> CandidateStatus:
         peer = call_peer(self._bus, node=node, timeout=ASK_TIMEOUT_SECONDS)

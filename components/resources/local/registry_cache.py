@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from ....controllers.schema.classes import is_cluster_id, resource_id, resource_path
 from ..messages import PREFIX
 
 MAX_TRANSACTION_KEYS = 64
@@ -117,7 +118,10 @@ class StoredResources:
         self._items: dict[str, tuple[dict[str, Any], int]] = {}
         self._foreign_revisions: dict[str, int] = {}
         self._deletable_by_controller: defaultdict[str, OrderedDict[str, None]] = defaultdict(OrderedDict)
+        self._cluster_values: dict[str, dict[str, Any]] = {}  # Those with set values, by the path that this node has.
         for key, value, revision in sorted(items, key=lambda item: item[2]):
+            if isinstance(value, dict) and is_cluster_id(value.get("id", "")) and value.get("set"):
+                self._cluster_values[resource_path(value["class"], resource_id(node, value["key"]))] = value
             if isinstance(value, dict) and value.get("node") == node:
                 self._add(key, value, revision)
             else:
@@ -168,6 +172,10 @@ class StoredResources:
     def value(self, path: str) -> Mapping[str, Any]:
         """Return a resource's stored value, even if it is gone. Empty if it is unknown."""
         return self._items[path][0] if path in self._items else {}
+
+    def cluster_value(self, path: str) -> Mapping[str, Any]:
+        """Return what an actor has stored about the same resource while its class was cluster-scoped, or nothing."""
+        return self._cluster_values.get(path, {})
 
     def resources(self, controller: str) -> list[Resource]:
         """Return the resources of a controller, except those that are gone."""

@@ -77,9 +77,16 @@ class RegistryWriter:
         if self._pending_read is not None:  # Its response may be older than the adoption.
             self._pending_read = PendingRead(self._next_id(), now)
 
-    def value(self, path: str) -> Mapping[str, Any]:
-        """Return the cached registry value of a local resource."""
-        return self._stored.value(path) if self._stored is not None else {}
+    @property
+    def is_loading(self) -> bool:
+        """Whether the cache is being read again."""
+        return self._pending_read is not None
+
+    def last_value(self, path: str) -> Mapping[str, Any]:
+        """Return the cached registry value of a local resource, or else the one from when it was the cluster's."""
+        if self._stored is None:
+            return {}
+        return self._stored.value(path) or self._stored.cluster_value(path)
 
     def resources(self, controller: str) -> list[Resource]:
         """Return the stored resources of a controller, except those that are gone."""
