@@ -344,7 +344,7 @@ def _read_recording(file: str) -> list[Any]:
 def _render_condition(data: ConditionDetails) -> list[Block]:
     rows = [
         (
-            record.node_name,
+            record.node_name if record.node else None,
             f"{record.cls} {format_cell(record.key)}" if data.cls == "*" else record.key,
             transition.at,
             transition.what + (_qualifier(record) if transition is record.last[-1] else ""),

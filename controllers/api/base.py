@@ -200,6 +200,8 @@ class Controller:
     """
 
     description: ClassVar[str] = ""
+    reuses_threads: ClassVar[bool] = False
+    """Whether a plain method may run on the thread of an earlier call. That saves CPU with many resources."""
     options: Any
     node: Node
 

@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Hashable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from queue import Empty, SimpleQueue
@@ -81,7 +81,6 @@ class Executor:
         self._on_loop_thread: dict[int, Call] = {}  # The calls that have begun there.
         self.single_threaded = False
         self.linger_seconds = 0.0  # How long a call's thread waits for another call. With 0, each gets a new thread.
-        self.lingering_methods: Collection[str] | None = None  # The methods to which that applies, or None for all.
         self._idle_threads = threading.Semaphore(0)  # Counts the waiting threads for which no job is queued.
         self._thread_jobs: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._needs_check = asyncio.Event()  # Set while a call is abandoned, or memory or threads ran out.
@@ -188,9 +187,7 @@ class Executor:
 
         call = Call(label, time.monotonic(), asyncio.Event(), lambda: _frame_of_thread(call.thread), None)
         try:
-            if not self._may_share_thread(label):
-                threading.Thread(target=work, daemon=True).start()
-            elif self._idle_threads.acquire(blocking=False):
+            if self._idle_threads.acquire(blocking=False):
                 self._thread_jobs.put(work)
             else:
                 threading.Thread(target=self._run_thread, args=(work,), daemon=True).start()
@@ -200,14 +197,10 @@ class Executor:
             raise Failed(self._exhaustion_reason, "restart the controller") from error
         return call, lambda: None
 
-    def _may_share_thread(self, label: str) -> bool:
-        """Return whether a method may run on the thread of an earlier call, and leave its thread to a later one."""
-        if not self.linger_seconds:
-            return False
-        return self.lingering_methods is None or label in self.lingering_methods
-
     def _run_thread(self, job: Callable[[], None]) -> None:
         job()
+        if not self.linger_seconds:
+            return
         self._idle_threads.release()
         while True:
             try:

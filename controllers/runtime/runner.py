@@ -22,7 +22,6 @@ from ...errors import CoveyError, PluginError, Timeout
 from ...plugins import log_handlers
 from ...plugins.manager import PluginManager
 from ...plugins.tracebacks import find_plugin_root, format_traceback_tail
-from ..api.abilities import Previewable, Restorable
 from ..api.base import GROUP, Controller, Node
 from ..schema.description import description_files, load_builtin_description
 from ..schema.queries import Progress, query_resources
@@ -161,10 +160,8 @@ async def load_service(
     candidate = next((candidate for candidate in plugins.loadable(GROUP) if candidate.name == name), None)
     root = find_plugin_root(candidate.value.partition(":")[0]) if candidate else None
     executor = Executor(name, root or find_plugin_root(name))
-    executor.linger_seconds = thread_policy.get().linger_seconds
-    is_shipped = candidate is not None and candidate.shipped
-    if not is_shipped:  # The manual promises a plugin a new thread for each call, except for `_serial_methods`.
-        executor.lingering_methods = ()
+    if candidate and candidate.shipped:  # The manual promises a plugin a new thread for each call by default.
+        executor.linger_seconds = thread_policy.get().linger_seconds
     stack.callback(executor.close)
     dependencies = Dependencies(bus)
     stack.callback(dependencies.close)
@@ -190,8 +187,8 @@ async def load_service(
             return
         loaded[name] = bound
         executor.single_threaded = is_single_threaded(bound.controller)
-        if not is_shipped:
-            executor.lingering_methods = _serial_methods(bound.controller)
+        if bound.controller.reuses_threads:
+            executor.linger_seconds = thread_policy.get().linger_seconds
         controller = await executor.call(
             instantiate, name, bound.controller, local, dependencies, service.acting, deadline=LOAD_TIMEOUT_SECONDS
         )
@@ -220,12 +217,6 @@ async def load_service(
         if isinstance(error, Timeout):
             stack.callback(asyncio.create_task(_retry_slow_start(start, service, executor)).cancel)
     return service
-
-
-def _serial_methods(controller: type[Controller]) -> list[str]:
-    """Return the methods that covey calls for many resources in a row. Starting a thread costs more than most do."""
-    methods = {Restorable: "save", Previewable: "preview"}
-    return [method for ability, method in methods.items() if issubclass(controller, ability)]
 
 
 async def _try_start(start: Start, service: ControllerService, executor: Executor) -> CoveyError | None:

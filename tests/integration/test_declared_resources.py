@@ -606,10 +606,11 @@ def test_an_apply_parses_the_declarations_once_and_reports_their_syntax_errors(n
     assert [finding["code"] for finding in caught.value.details["findings"]] == ["cluster.duplicate_key"]
 
 
-def test_only_built_in_controllers_reuse_their_threads(world: Any, cluster: Start) -> None:
+@pytest.mark.parametrize("allows", [False, True])
+def test_a_plugin_reuses_its_threads_only_if_it_allows_that(world: Any, cluster: Start, allows: bool) -> None:
+    if allows:
+        world.Accounts.reuses_threads = True
     with patch.object(Executor, "call", autospec=True, side_effect=Executor.call) as calls:
         cluster(controllers={"accounts": {}, "host": {}})[1].clock.advance("2s")
-    executors = {each.args[0]._name: each.args[0] for each in calls.call_args_list}
-    assert executors["host"].linger_seconds > 0
-    assert executors["host"].lingering_methods is None
-    assert executors["accounts"].lingering_methods == []
+    reuses = {each.args[0]._name: each.args[0].linger_seconds > 0 for each in calls.call_args_list}
+    assert (reuses["host"], reuses["accounts"]) == (True, allows)

@@ -185,7 +185,9 @@ class NodePreview:
     async def _render(self, node: str, number: int, templates: _Declarations) -> dict[str, DeclaredChange]:
         """Return a row for each template that would change its file on a node, or that would fail there."""
         names = list(templates)
-        self._warn_unrendered(node, names[MAX_RENDERED_DIFFS:], f"a plan renders {MAX_RENDERED_DIFFS} at most")
+        # Other declarations lose only their diffs, since their preview has already said whether they would fail.
+        untried = [name for name in names[MAX_RENDERED_DIFFS:] if _has_content(templates[name])]
+        self._warn_unrendered(node, untried, f"a plan renders {MAX_RENDERED_DIFFS} at most")
         templates = {name: templates[name] for name in names[:MAX_RENDERED_DIFFS]}
         if not templates:
             return {}
@@ -269,6 +271,10 @@ def _merge_rows(rows_by_node: Mapping[str, Sequence[DeclaredChange]]) -> list[No
                 )
             merged[identity].nodes.append(node)
     return [merged[identity] for identity in sorted(merged)]
+
+
+def _has_content(declaration: Declaration) -> bool:
+    return any(map(is_content_reference, declaration.values.values()))
 
 
 def _concerning(node: str, declarations: Mapping[str, Declaration]) -> _Declarations:

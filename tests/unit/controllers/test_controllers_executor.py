@@ -340,21 +340,6 @@ async def test_each_call_gets_a_new_thread_by_default(executor: Executor) -> Non
     assert len(set(threads)) == 20
 
 
-async def test_only_the_lingering_methods_share_threads(executor: Executor) -> None:
-    def preview() -> threading.Thread:
-        return threading.current_thread()
-
-    executor.linger_seconds = 0.25
-    executor.lingering_methods = ["preview"]
-    shared, own = set(), set()
-    for _ in range(50):
-        shared.add(await executor.call(preview, deadline=LONG_DEADLINE_SECONDS))
-        own.add(await executor.call(threading.current_thread, deadline=LONG_DEADLINE_SECONDS))
-    assert len(shared) < 50
-    assert len(own - shared) == 50
-    await wait_until(lambda: not any(thread.is_alive() for thread in shared))
-
-
 async def test_lingering_threads_are_reused_and_then_end(executor: Executor) -> None:
     executor.linger_seconds = LONG_DEADLINE_SECONDS
     threads = [await executor.call(threading.current_thread, deadline=LONG_DEADLINE_SECONDS) for _ in range(50)]

@@ -31,6 +31,7 @@ class Notes(Controller, Restorable, Previewable):
     """Notes of this node."""
 
     description = "notes.yaml"
+    reuses_threads = True  # No method keeps anything in its thread.
 
     def __init__(self) -> None:
         folder = os.environ.get("COVEY_NOTES", "~/.covey-notes")
