@@ -18,7 +18,7 @@ NEWEST := $(VENV)/newest
 ANSIBLE := $(VENV)/ansible
 STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py
 
-.PHONY: pythons-test newest-python-test scale-test network-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: pythons-test newest-python-test scale-test network-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test actor-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -55,6 +55,7 @@ help:
 	@echo "make ansible-test  run the example playbook against four hosts in namespaces (needs root; minutes)"
 	@echo "make template-test render templates with ansible-core and with covey, and compare the bytes (minutes)"
 	@echo "make ha-test       put PostgreSQL on three hosts with systemd through seeded faults and admins' mistakes (root; ROUNDS=, SEED=, SERIES=, FAULTS=, CASES=, WORKERS=; hours)"
+	@echo "make actor-test    put the actor of a shared PostgreSQL through seeded faults and upgrades (ROUNDS=, SEED=, FAULTS=; 25 minutes)"
 	@echo "make monitoring-test  check that faults reach a receiver through Prometheus and the webhook (root; 15 minutes)"
 	@echo "make sim           simulate random registry faults, one minute per seed (SEEDS=, FIRST=)"
 	@echo "make sim-long      the same without pytest; lists every failure, writes totals to $(VENV)/storms.txt"
@@ -306,6 +307,11 @@ ha-test: $(INSTALLED) | $(COMPILED)
 		COVEY_HA_SERIES="$(SERIES)" COVEY_HA_FAULTS="$(FAULTS)" \
 		$(BIN)/pytest -v --tb=short -n $(WORKERS) $(HA_ROUNDS) $(HA_CASES) \
 		$(if $(filter-out all,$(CASES)),-k "fault_rounds or ($(CASES))")
+
+# FAULTS selects rounds by name, as in FAULTS="partition kill_daemon".
+actor-test: $(INSTALLED) | $(COMPILED)
+	COVEY_ACTOR_ROUNDS=$(ROUNDS) COVEY_ACTOR_SEED=$(SEED) COVEY_ACTOR_FAULTS="$(FAULTS)" \
+		COVEY_HA_LOGS="$(CURDIR)/$(VENV)/actor-logs" $(BIN)/pytest -v --tb=short tests/cluster/actor_faults.py
 
 monitoring-test: $(INSTALLED) | $(COMPILED)
 	$(BIN)/pytest -v --tb=short tests/cluster/monitoring_faults.py

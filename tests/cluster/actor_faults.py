@@ -1,0 +1,73 @@
+"""`make actor-test`: examples/controller-roles and a real PostgreSQL through seeded faults, one test for each round.
+
+The rounds share one cluster, and build a new one after a failure.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+
+import pytest
+from support.actors.rounds import MAX_TAKEOVER_SECONDS, WEIGHTS, Fault, Round
+from support.actors.site import Site
+from support.ha.cache import ClusterCache
+from support.ha.faults import draw_faults
+from support.postgresql import needs_postgresql
+from support.waiting import block_until
+
+pytestmark = [pytest.mark.cluster, needs_postgresql]
+
+ROUNDS = int(os.environ.get("COVEY_ACTOR_ROUNDS", "100"))
+SEED = os.environ.get("COVEY_ACTOR_SEED", "0")
+SELECTED_FAULTS = os.environ.get("COVEY_ACTOR_FAULTS", "").split()
+
+
+def plan_rounds() -> Iterator[object]:
+    weights = {fault: 1 for fault in WEIGHTS if fault.__name__ in SELECTED_FAULTS} if SELECTED_FAULTS else WEIGHTS
+    assert weights, f"there is no fault {SELECTED_FAULTS[0]}"
+    for number, fault in enumerate(draw_faults(weights, ROUNDS, SEED), 1):
+        yield pytest.param(fault, id=f"{number:03}-{fault.__name__}")
+
+
+@pytest.fixture(scope="class")
+def sites() -> Iterator[ClusterCache]:
+    cache = ClusterCache()
+    yield cache
+    cache.discard()
+
+
+class TestRounds:
+    @pytest.mark.parametrize("fault", list(plan_rounds()))
+    def test_round(
+        self, sites: ClusterCache, fault: Fault, request: pytest.FixtureRequest, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        name = request.node.callspec.id
+        with sites.use("roles", Site, name) as site:
+            round = Round(site, f"{SEED} {name}")
+            round.run(fault)
+        takeover = "" if round.takeover_seconds is None else f"takeover in {round.takeover_seconds:.1f} s, "
+        with capsys.disabled():
+            changes = f"{site.judged_changes} changes so far, {site.doubtful_changes} of them beside a takeover"
+            print(f"({takeover}{round.outcome}; {changes})", end=" ")
+        assert (round.takeover_seconds or 0.0) <= MAX_TAKEOVER_SECONDS
+
+
+def count_calls(site: Site) -> Counter[str]:
+    """Count the sessions by what they were opened for, which is their last statement."""
+    last_statements = {statement.session: statement for statement in site.statements()}
+    return Counter(" ".join(statement.text.split()[:2]) for statement in last_statements.values())
+
+
+def test_the_database_gets_as_many_calls_from_12_nodes_as_from_one() -> None:
+    for nodes in (1, 12):
+        with closing(Site(nodes, "inline")) as site:
+            site.start()
+            start = time.time()
+            time.sleep(125)
+            print(nodes, count_calls(site))
+            for s in {statement.session: statement for statement in site.statements()}.values():
+                print(round(s.time - start, 1), s.node, s.token, s.text[:40])

@@ -1,0 +1,1 @@
+"""The actor of examples/controller-roles on real daemons: the site, the faults and the checks of `make actor-test`."""
