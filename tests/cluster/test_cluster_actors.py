@@ -102,7 +102,8 @@ def test_commands_work_on_a_node_that_is_not_the_actor(zone_nodes: Cluster, back
 
     file = tmp_path / "cluster.yaml"
     file.write_text("{covey: 1, resources: {mail: {class: Record, values: {Name: mail, Target: c}}}}")
-    assert "actor:zones: done" in run("cluster", "apply", str(file), "--wait")
+    output = run("cluster", "apply", str(file), "--wait")
+    assert "actor:zones" in output and "the rollout is complete" in output
     assert (backend / "mail.record").read_text() == "c"
 
     file.write_text("{covey: 1, resources: {}}")
@@ -132,3 +133,4 @@ def test_a_change_that_ignores_its_cancellation_is_ended_before_the_next_actor_b
                 manager.resume()
         assert calls[0] == {"node": other.name, "method": "discover", "hung": []}
         assert change.result().code != 0
+    assert "unless set stops now, its process is ended" in actor.log.read_text()
