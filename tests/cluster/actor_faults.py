@@ -9,7 +9,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import pytest
 from support.actors.rounds import MAX_TAKEOVER_SECONDS, WEIGHTS, Fault, Round
@@ -56,18 +56,30 @@ class TestRounds:
         assert (round.takeover_seconds or 0.0) <= MAX_TAKEOVER_SECONDS
 
 
-def count_calls(site: Site) -> Counter[str]:
-    """Count the sessions by what they were opened for, which is their last statement."""
-    last_statements = {statement.session: statement for statement in site.statements()}
-    return Counter(" ".join(statement.text.split()[:2]) for statement in last_statements.values())
+def count_calls(nodes: int) -> dict[str, Counter[str]]:
+    """Count the calls of an apply, and those of the minute from its last discovery to the next one."""
+
+    def discoveries(since: float) -> list[float]:
+        return [statement.time for statement in site.statements(since) if statement.call == "discoveries"]
+
+    def count(since: float, until: float, calls: tuple[str, ...]) -> Counter[str]:
+        return Counter(each.call for each in site.statements() if since < each.time <= until and each.call in calls)
+
+    with closing(Site(nodes, isolation="inline")) as site:
+        site.start_nodes()
+        began_at = time.time()
+        site.declare()
+        applied_at = discoveries(began_at)[-1]
+        ended_at = block_until(lambda: discoveries(applied_at + 50), "a periodic discovery")[0]
+        assert len({statement.node for statement in site.statements()}) == 1
+        return {
+            "apply": count(began_at, applied_at, ("changes", "discoveries")),  # A poll may or may not fall into it.
+            "minute": count(applied_at, ended_at, ("changes", "discoveries", "reads")),
+        }
 
 
-def test_the_database_gets_as_many_calls_from_12_nodes_as_from_one() -> None:
-    for nodes in (1, 12):
-        with closing(Site(nodes, "inline")) as site:
-            site.start()
-            start = time.time()
-            time.sleep(125)
-            print(nodes, count_calls(site))
-            for s in {statement.session: statement for statement in site.statements()}.values():
-                print(round(s.time - start, 1), s.node, s.token, s.text[:40])
+def test_the_database_gets_as_many_calls_from_12_nodes_as_from_one(capsys: pytest.CaptureFixture[str]) -> None:
+    from_one = count_calls(1)
+    assert count_calls(12) == from_one
+    with capsys.disabled():
+        print({period: dict(calls) for period, calls in from_one.items()}, end=" ")

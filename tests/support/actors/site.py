@@ -43,18 +43,19 @@ SERVER_SETTINGS = """\
 max_connections = 60
 fsync = off
 log_statement = all
-log_line_prefix = '%n|%c|%a|'
+log_line_prefix = '%n|%a|'
 """
 
-LOGGED_STATEMENT = re.compile(rb"^([\d.]+)\|([\w.]+)\|covey (\d+) (\w+)\|LOG:  (?:statement|execute \S+): (.*)", re.M)
+LOGGED_STATEMENT = re.compile(
+    r"^([\d.]+)\|covey (\d+) (\w+)\|LOG:  (?:statement|execute \S+): (.*(?:\n\t.*)*)", re.MULTILINE
+)
 
 
 @dataclass(frozen=True)
 class Statement:
-    """The first line of what a controller has sent, with the time at which the server began to run it."""
+    """What a controller has sent, with the time at which the server began to run it."""
 
     time: float
-    session: str
     token: int
     node: str
     text: str
@@ -62,6 +63,17 @@ class Statement:
     @property
     def is_change(self) -> bool:
         return self.text.startswith(("CREATE", "ALTER", "DROP", "GRANT", "REVOKE"))
+
+    @property
+    def call(self) -> str:
+        """The kind of call that has this statement exactly once, or "" for the other statements."""
+        if self.is_change:
+            return "changes"
+        if "aclexplode" in self.text:
+            return "discoveries"
+        if "pg_database_size" in self.text:
+            return "reads"
+        return ""
 
 
 class Site:
@@ -88,6 +100,10 @@ class Site:
         self._log_offset = 0
 
     def start(self) -> None:
+        self.start_nodes()
+        self.declare()
+
+    def start_nodes(self) -> None:
         self._start_server()
         server = f"host={self.server.address} port={self.server.port} user=app dbname=postgres"
         for node in self.nodes:
@@ -100,6 +116,9 @@ class Site:
         self._stack.callback(self.terms.close)
         self.terms.start(self.nodes[:3])
         self.wait_for_candidates()
+
+    def declare(self) -> None:
+        """Apply the lasting declarations, and give each database a table."""
         self.apply(self.nodes[0], self.declarations(limit=0, owner="shop"))
         assert self.wait_for_rollout(self.nodes[0])["state"] == "complete"
         for name in DATABASES:
@@ -204,10 +223,8 @@ class Site:
             file.seek(self._log_offset)
             lines, newline, _ = file.read().rpartition(b"\n")
         self._log_offset += len(lines + newline)
-        for moment, session, token, node, text in LOGGED_STATEMENT.findall(lines):
-            self._statements.append(
-                Statement(float(moment), session.decode(), int(token), node.decode(), text.decode())
-            )
+        for moment, token, node, text in LOGGED_STATEMENT.findall(lines.decode()):
+            self._statements.append(Statement(float(moment), int(token), node, text))
         return [statement for statement in self._statements if statement.time >= since]
 
     def changes(self, since: float) -> list[Statement]:
