@@ -7,6 +7,8 @@ import sys
 import covey
 import pytest
 import yaml
+from covey.components.declared.node import turn
+from covey.components.registry.locks.client import Lock
 from covey.components.resources.actors import candidacy
 from covey.errors import Refused
 from covey.testing import clock, cluster
@@ -198,6 +200,20 @@ def test_a_turn_goes_on_after_a_takeover_and_can_be_undone_there(nodes, backend,
     status = rollout(first)
     assert (status["state"], backend.records) == (state, {"www": target})
     assert ("the previous values are back" in status["message"]) == (state == "halted")
+
+
+def test_an_actor_that_has_not_noticed_the_loss_of_its_lock_cannot_report_on_a_turn(backend, cluster, monkeypatch):
+    """A Resource Manager that thaws sees its calls time out before it sees that the lock has passed on."""
+    monkeypatch.setattr(Lock, "lost", lambda _: asyncio.Event().wait())
+    monkeypatch.setattr(turn, "UNKNOWN_GRACE_SECONDS", 1.0)
+    nodes = cluster(2, controllers=ZONES)
+    first = nodes.actor("zones")
+    second = nodes.take_over("zones")
+    backend.unreachable_from.add(first.name)
+    backend.hanging_on.add(second.name)
+    apply(second, resources=record("b"))
+    second.clock.advance("5s")
+    assert [row["state"] for row in second.call("resources", "rollout_status")["nodes"]] == ["applying"]
 
 
 def test_the_nodes_wait_for_a_change_of_the_actor_that_they_come_after(backend, cluster, tmp_path):

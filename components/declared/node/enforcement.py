@@ -17,6 +17,7 @@ from ....bus.rpc.component_context import ComponentContext
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.queries import AssignedResources, Row
 from ....errors import Retry
+from ...interfaces.registry import Comparison
 from ...interfaces.resources import ActionOutcome, DeclaredDifference, DeclaredStatus, DeclaredValues
 from ...resources.actors.directory import ActorDirectory
 from ...resources.effects import EffectRunner
@@ -93,7 +94,7 @@ class Enforcement:
     async def serve_term(self, term: Term) -> None:
         """Enforce the declarations of a controller's actor, until cancelled."""
         name = term.controller
-        identity = Identity(actor_number(name), actor_name(name), name)
+        identity = Identity(actor_number(name), actor_name(name), name, (Comparison(*term.guard),))
         declared = self._as_actor[name] = self._new(identity, RegistryJournal(self._context.bus, term))
         try:
             await declared.run()

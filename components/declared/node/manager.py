@@ -18,6 +18,7 @@ from ....controllers.api.base import Node
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.queries import Row
 from ....errors import CoveyError, Timeout
+from ...interfaces.registry import Comparison
 from ...interfaces.resources import (
     ActionOutcome,
     DeclaredChange,
@@ -72,6 +73,8 @@ class Identity(NamedTuple):
     definition_id: str
     """Identifies a node for good, since numbers are reused and names change. An actor uses its name."""
     controller: str = ""
+    guards: tuple[Comparison, ...] = ()
+    """The comparisons that hold only while this node has that identity."""
 
 
 class DeclaredResources:
@@ -99,7 +102,7 @@ class DeclaredResources:
         self._on_new_classes = on_new_classes
         self._identity = identity
         self._node_name = actor_name(identity.controller) if identity.controller else local.node_name
-        self._mirror = DeclarationMirror(bus, identity.number, identity.definition_id)
+        self._mirror = DeclarationMirror(bus, identity.number, identity.definition_id, identity.guards)
         self._journal = journal
         self._progressed = asyncio.Event()
         """Wakes `_follow_up`."""

@@ -373,7 +373,7 @@ class RolloutDriver:
         """Write `values` and delete the `obsolete` keys if the progress still has `revision`. Return whether it had."""
         puts = [Operation("put", key, value) for key, value in values.items()]
         deletions = [Operation("delete", key) for key in obsolete]
-        compare = (Comparison(PROGRESS_KEY, revision),)
+        compare = (Comparison(PROGRESS_KEY, revision), *self._mirror.guards)
         result = await call_registry(self._bus).txn(compare=compare, then=(*puts, *deletions))
         return result.succeeded
 

@@ -13,8 +13,9 @@ from typing import Any
 import msgspec
 
 from ....bus.rpc.client import Client
+from ....errors import ChangedMeanwhile
 from ...interfaces.hold import HOLD_KEY, REMOVALS_KEY
-from ...interfaces.registry import RegistryEntry, call_registry
+from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from ...registry.client import read_prefix
 from ...registry.mirror import RegistryMirror
 from ...registry.watch import RegistryBatch, RegistryWatch
@@ -48,7 +49,9 @@ POLL_SECONDS = 30.0
 class DeclarationMirror:
     """The declarations, the failover services, and what this node has applied."""
 
-    def __init__(self, bus: Client, node: int, definition_id: str) -> None:
+    def __init__(self, bus: Client, node: int, definition_id: str, guards: tuple[Comparison, ...] = ()) -> None:
+        self.guards = guards
+        """What each write in this node's name requires. An actor's writes end with its lock, even if it is unaware."""
         self.declarations: dict[str, Declaration] = {}
         """Those of cluster-scoped classes concern only their actors."""
         self.actors: dict[str, str] = {}
@@ -178,7 +181,9 @@ class DeclarationMirror:
         async with self._save_lock:
             if (applied := current()) != self.applied:
                 value = {"node": self._node, **msgspec.structs.asdict(applied)}
-                await call_registry(self._bus).put(key=self._applied_key, value=value)
+                put = Operation("put", self._applied_key, value)
+                if not (await call_registry(self._bus).txn(compare=self.guards, then=(put,))).succeeded:
+                    raise ChangedMeanwhile("this node is no longer the actor")
                 self.applied = applied
 
     def _update_rollout(self, batch: RegistryBatch) -> bool:
