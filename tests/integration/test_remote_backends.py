@@ -271,8 +271,19 @@ def test_a_guarded_turn_waits_out_a_pause(cloud: Any, node: HostedNode) -> None:
     cloud.limited["define"] = 20
     apply(node, {}, rollout={"timeout": "1m"})
     cloud.limited.clear()
-    node.clock.advance("30s")
+    states = set()
+    for _ in range(30):
+        states.add(rollout_state(node))
+        node.clock.advance("1s")
+    assert states == {"running", "complete"}
     assert (changes(cloud), drift(node), rollout_state(node)) == (["define", "define"], [], "complete")
+
+
+def test_a_guarded_turn_fails_if_a_pause_outlasts_its_timeout(cloud: Any, node: HostedNode) -> None:
+    cloud.limited["define"] = 600
+    apply(node, {}, rollout={"timeout": "30s"})
+    node.clock.advance("1m")
+    assert rollout_state(node) == "halted"
 
 
 # --- values that do not match the class ---

@@ -68,6 +68,8 @@ class LocalTurn:
         self._waited = 0.0
         """The seconds that do not count towards the timeout. See `_count_waiting`."""
         self._waiting_since: float | None = None
+        self._quiet_until = now
+        """Until then a problem is put down to a backend's rate limit, and is not reported."""
         self._scheduled: set[str] = set()
         """The declarations that `_schedule_actions_and_checks` has dealt with, which it does once per turn."""
         self._reported: Outcome | None = None
@@ -91,6 +93,9 @@ class LocalTurn:
     def advance(self, now: float) -> None:
         """Look for a failure of a guarded turn. Have all its changes undone after one, and else schedule its checks."""
         self._count_waiting(now)
+        if self.is_guarded and any(self._workload.observe(cls).is_paused for cls in self._needed_classes()):
+            # The timeout ends this wait. The grace is for the discovery or the retry that follows the pause.
+            self._quiet_until = now + UNKNOWN_GRACE_SECONDS
         if self.is_guarded and self.failure is None:
             self.failure = self._find_failure(now)
         if self.failure is None:
@@ -254,6 +259,8 @@ class LocalTurn:
             entry = self._workload.entries.get(problem.name)
             may_recover = entry is not None and entry.standing == "unknown"
             if may_recover and now < self._started_at + UNKNOWN_GRACE_SECONDS:
+                return None
+            if now < self._quiet_until:
                 return None
             return Outcome(*problem)
         if unfinished := self._find_unfinished_step():

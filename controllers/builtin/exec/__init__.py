@@ -294,11 +294,18 @@ class Exec(Controller):
         if result.code != 0:
             raise Failed(f"{command[0]}: {result.reason}")
         other_key = parse_other_key(cls, resource.key, result) if method == "define" else None
-        if other_key and self._find(resource) is None:
+        if other_key and self._is_real_key(resource, other_key):
             return other_key
         ends_at = started_at + cls.change_deadline
         self._verify_until_settled(command[0], resource, None if method == "undefine" else values, ends_at)
         return None
+
+    def _is_real_key(self, resource: Resource, printed: dict[str, Any]) -> bool:
+        """Return whether a key that `define` has printed is that of the new resource, and not unrelated output.
+
+        A backend that ignores case finds the resource under both keys.
+        """
+        return self._find(resource) is None or self._find(replace(resource, key=printed)) is not None
 
     def _verify_until_settled(
         self, program: str, resource: Resource, wanted: Mapping[str, Any] | None, ends_at: float

@@ -110,6 +110,16 @@ def test_define_can_print_another_key(tmp_path: Path) -> None:
     assert controller.define(NOTE, {"Text": "x"}) == {"Name": "b"}
 
 
+def test_a_printed_key_counts_if_get_finds_the_resource_under_both_keys(tmp_path: Path) -> None:
+    any_case = {"get": ["sh", "-c", "[ ! -e A ] || echo Text=x"], "define": ["sh", "-c", "touch A; echo Name=A"]}
+    assert start(tmp_path, COMMANDS | any_case).define(NOTE, {"Text": "x"}) == {"Name": "A"}
+
+
+def test_a_printed_key_that_names_no_resource_is_unrelated_output(tmp_path: Path) -> None:
+    chatty = {"define": ["sh", "-c", "echo x > a; echo Name=b"]}
+    assert start(tmp_path, COMMANDS | chatty).define(NOTE, {"Text": "x"}) is None
+
+
 def test_a_command_can_ask_for_a_pause(tmp_path: Path) -> None:
     limited = ["sh", "-c", "echo Retry-After: 30 >&2; exit 75"]
     with pytest.raises(Retry) as raised:
