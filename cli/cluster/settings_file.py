@@ -89,7 +89,9 @@ def _render_result(data: Applied, source: str) -> Iterator[Block]:
     counts = Counter[str](change.action for change in data.changes)
     if counts and isinstance(data.current_version, int):
         yield f"the settings are {'still' if data.plan else 'now'} at version {data.current_version}"
-    if not counts:
+    if not counts and data.node_changes:
+        yield f"no changes: the settings already match {source}, but the resources above may not"
+    elif not counts:
         yield f"no changes: the cluster already matches {source}"
     elif data.plan:
         yield "plan: " + ", ".join(f"{counts[action]} to {action}" for action in ACTION_SIGNS) + "; nothing was written"

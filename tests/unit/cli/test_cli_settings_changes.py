@@ -7,8 +7,8 @@ from typing import Any
 import click
 import pytest
 from covey.cli.cluster.history import VERSION
-from covey.cli.cluster.settings_file import render_changes
-from covey.components.interfaces.cluster_file import Change
+from covey.cli.cluster.settings_file import _render_result, render_changes
+from covey.components.interfaces.cluster_file import Applied, Change, NodeChange
 from covey.config.text_diff import differing_excerpts
 
 
@@ -53,3 +53,10 @@ def test_excerpts_of_long_texts_show_the_difference() -> None:
 def test_an_invalid_version_points_to_the_history(text: str) -> None:
     with pytest.raises(click.BadParameter, match="they start at 1, and `covey cluster history` lists them"):
         VERSION.convert(text, None, None)
+
+
+def test_an_unchanged_file_is_not_said_to_match_resources_that_are_unknown() -> None:
+    unknown = NodeChange("resources", "www", ["n1"], "Record", "www", "unknown", "the backend is down")
+    result = Applied(plan=False, changed=False, changes=[], node_changes=[unknown], kept={}, revision=None)
+    *_, summary = _render_result(result, "the file")
+    assert summary == "no changes: the settings already match the file, but the resources above may not"
