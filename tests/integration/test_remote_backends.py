@@ -88,6 +88,8 @@ class Cloud(covey.Controller):
     async def set(self, resource, values):
         call("set")
         change(resource.key["Name"], values)
+        if loses_reply:
+            raise covey.Failed("gateway timeout")
 
     async def undefine(self, resource):
         call("undefine")
@@ -199,6 +201,30 @@ def test_a_failed_define_may_still_appear(late: None, cloud: Any, node: HostedNo
     cloud.loses_reply = True
     apply(node, {}, "60s")
     assert (changes(cloud), drift(node)) == (["define"], [])
+
+
+def test_a_failed_define_that_appears_after_its_prune_is_removed(late: None, cloud: Any, node: HostedNode) -> None:
+    cloud.loses_reply = True
+    apply(node, {})
+    prune = {"text": "covey: 1\nresources: {}", "file": "c.yaml", "prune": True}
+    [row] = node.call("dcm", "cluster_apply", plan=True, **prune)["node_changes"]
+    assert (row["key"], row["action"]) == ("logs", "release")
+    node.call("dcm", "cluster_apply", undefine=[("Bucket", "logs", "n1")], **prune)
+    node.clock.advance("70s")
+    assert (changes(cloud), cloud.visible(), rollout_state(node)) == (["define", "undefine"], {}, "complete")
+
+
+def test_a_failed_set_that_appears_later_is_undone(late: None, cloud: Any, node: HostedNode) -> None:
+    apply(node, {"Tier": "hot"}, "45s")
+    cloud.loses_reply = True
+    apply(node, {"Tier": "cold"}, rollout={"timeout": "1m"})
+    cloud.loses_reply = False
+    for _ in range(100):
+        if rollout_state(node) == "halted":
+            break
+        node.clock.advance("1s")
+    assert rollout_state(node) == "halted"
+    assert (changes(cloud), cloud.visible()["logs"]["Tier"]) == (["define", "set", "set"], "hot")
 
 
 def test_late_discoveries_do_not_take_back_single_commands(late: None, cloud: Any, node: HostedNode) -> None:

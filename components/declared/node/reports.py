@@ -233,7 +233,7 @@ def _describe_action(found: Assessment) -> tuple[str, str]:
 
 
 def preview_releases(before: DeclaredClass, after: DeclaredClass, observation: Observation) -> Iterator[DeclaredChange]:
-    """Yield a row for each resource that `before` declares and `after` does not, if it exists or cannot be checked."""
+    """Yield a row for each resource that `before` declares and `after` does not, unless it is known to be absent."""
     for name, entry in before.entries.items():
         # Without a target, the key is not known, because the class is missing or the declaration is invalid. Only the
         # names of the declarations can be compared then.
@@ -244,7 +244,7 @@ def preview_releases(before: DeclaredClass, after: DeclaredClass, observation: O
         cls = entry.declaration.cls
         if observation.problem:
             yield DeclaredChange(name, cls, entry.key, "unknown", f"it cannot be checked: {observation.problem}")
-        elif is_identified and observation.attributes(entry.id) is not None:
+        elif is_identified and (observation.attributes(entry.id) is not None or observation.is_settling(entry.id)):
             record = after.records.get(entry.id, Record(name=name))
             is_failed = record.is_new and record.has_failed  # A failed change has defined it, and it has stayed.
             is_adopted = not (record.is_created or record.is_new)  # covey has found it, and has not created it.

@@ -154,13 +154,16 @@ class _Review:
         """Begin the undo of a failed change, or give up at once if the resource is as it was before.
 
         A change that has failed during the controller's call may have done anything or nothing. Its undo waits for a
-        discovery that began after the failure, unless the class cannot be discovered.
+        discovery that began after the failure, unless the class cannot be discovered. With a backend that is late, it
+        also waits until the change appears or the class's `settle` time has passed.
         """
         record, observation = self._record, self._observation
         is_effect_unknown = state.was_changing and (record.has_something_to_undo or record.is_new)
         if is_effect_unknown and not observation.problem:
             if observation.listed_at < record.attempts.since:
                 self._work.discover(record.attempts.since)
+                return
+            if observation.is_settling(self._id):
                 return
             if observation.is_gone(self._id):
                 record.handle(self._now, NeverCreated())  # This turns an `Undefine` into an empty `SetBack`.

@@ -45,6 +45,7 @@ from ..messages import CallFailed, Change, Changed, ChangeRequest, ChangeState
 from ..model.class_table import VersionTable
 from ..settings import Settings
 from .registry_cache import Resource
+from .settling import Values
 from .supervision import ControllerSupervisor
 from .validation import validate_change_result
 
@@ -168,7 +169,7 @@ class ChangeQueue:
         elif message.code == OtherKey.code:
             supervisor.discover_since(now, now)
         elif not message.is_unavailable:
-            _expect_if_defined(now, change, supervisor)
+            _expect_despite_failure(now, change, supervisor)
         is_missing = message.is_unavailable and message.code == NoService.code
         if is_missing or message.code == ServiceDied.code:
             supervisor.handle_gone(now, message.reason)
@@ -193,7 +194,7 @@ class ChangeQueue:
                 effects += self._finish(change, self._build_row(now, change, supervisor))
             elif change.state in ("calling", "writing") and change.expires_at <= now:
                 if change.state == "calling" and supervisor is not None:
-                    _expect_if_defined(now, change, supervisor)
+                    _expect_despite_failure(now, change, supervisor)
                 effects += self._time_out(change)
             if change.state != "over":
                 busy.add(change.path)
@@ -380,10 +381,11 @@ def was_unavailable(error: CoveyError) -> bool:
     return "unavailable" in error.details
 
 
-def _expect_if_defined(now: float, change: PendingChange, supervisor: ControllerSupervisor) -> None:
-    """A `define` that has failed may have reached the backend, where a repetition could create a second copy."""
-    if change.query.what == "define":
-        supervisor.expect(now, change.query.cls, change.path, {})
+def _expect_despite_failure(now: float, change: PendingChange, supervisor: ControllerSupervisor) -> None:
+    """A change that has failed may have reached the backend, so it is too early to repeat or to undo it."""
+    expected: dict[str, Values] = {"define": {}, "set": change.values, "undefine": None}
+    if change.query.what in expected:
+        supervisor.expect(now, change.query.cls, change.path, expected[change.query.what])
 
 
 def _unstored_error(change: PendingChange) -> Timeout:
