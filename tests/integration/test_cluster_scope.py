@@ -3,12 +3,14 @@
 import asyncio
 import importlib
 import sys
+from types import SimpleNamespace
 
 import covey
 import pytest
 import yaml
 from covey.components.declared.node import turn
 from covey.components.registry.locks.client import Lock
+from covey.components.registry.locks.lease_machine import default_margin
 from covey.components.resources.actors import candidacy
 from covey.errors import Refused
 from covey.testing import clock, cluster
@@ -158,6 +160,23 @@ def test_a_controller_that_keeps_failing_hands_over(nodes, backend):
     wait(first, lambda: backend.callers() != {first.name}, seconds=30)
     assert nodes.actor("zones") is not first
     wait(first, lambda: first.call("resources", "controllers")[0]["state"] == "running")
+
+
+def test_a_term_ends_with_the_last_grant_that_a_frozen_controller_has_confirmed(nodes, monkeypatch):
+    """The term must not outlast a discovery's timeout, which would make a rollout stuck just before the takeover."""
+
+    def call_frozen_controller(bus, service, timeout):
+        async def time_out(**_):
+            await asyncio.sleep(timeout)
+            raise covey.Timeout(f"{service} did not respond")
+
+        return SimpleNamespace(act=time_out, resign=time_out)
+
+    actor = nodes.actor("zones")
+    with monkeypatch.context() as patch:
+        patch.setattr(candidacy, "call_controller", call_frozen_controller)
+        actor.clock.advance(candidacy.LEASE_SECONDS - default_margin(candidacy.LEASE_SECONDS))
+        assert actor.call("resources", "actors")[0].get("node") is None
 
 
 def test_a_change_is_cancelled_when_the_lock_is_lost(nodes, backend):

@@ -106,6 +106,7 @@ class _Candidacy:
         self._classes_changed = asyncio.Event()
         self._renewed = asyncio.Event()
         self._granted_until = -math.inf  # When the controller's code has certainly stopped, on the lease clock.
+        self._confirmed_deadline = -math.inf  # The last deadline that the controller is known to have received.
         self._patience = FIRST_PATIENCE_SECONDS
 
     def set_classes(self, classes: frozenset[str]) -> None:
@@ -154,7 +155,7 @@ class _Candidacy:
     async def _serve(self, lock: Lock, term: Term) -> None:
         entries = await adopt_resources(self._bus, term, self._node)
         await self._duties.prepare(term)
-        warning = "" if await self._grant(lock) else UNSTOPPABLE_WARNING
+        warning = "" if await self._grant(lock, until=lock.deadline) else UNSTOPPABLE_WARNING
         self._feed(TermBegun(term, tuple((entry.key, entry.value, entry.mod_revision) for entry in entries)))
         self.status = CandidateStatus(is_acting=True, warning=warning)
         log.info("controller %s: this node is the actor, with the fencing token %d", self._controller, term.token)
@@ -162,15 +163,19 @@ class _Candidacy:
             log.warning("controller %s: %s", self._controller, warning)
         await _first_to_end(self._duties.serve(term), self._extend_grants(lock), self._wait_to_hand_over(lock))
 
-    async def _grant(self, lock: Lock) -> bool:
+    async def _grant(self, lock: Lock, until: float) -> bool:
         """Pass the lock's deadline to the controller. Return whether it can stop any change. Raises CoveyError."""
         self._renewed.clear()
         self._granted_until = lock.expires  # The request may arrive even if its response does not.
-        return await self._call_controller(lock.deadline).act(token=lock.token, deadline=lock.deadline)
+        deadline = lock.deadline
+        can_stop_changes = await self._call_controller(until).act(token=lock.token, deadline=deadline)
+        self._confirmed_deadline = deadline
+        return can_stop_changes
 
     async def _extend_grants(self, lock: Lock) -> None:
         while await self._renewed.wait():
-            await self._grant(lock)
+            # The controller refuses to extend a grant that has run out, so the term is over by then.
+            await self._grant(lock, until=self._confirmed_deadline)
 
     async def _wait_to_hand_over(self, lock: Lock) -> None:
         """Return once the controller has been failing for too long, and another node waits for the lock."""
