@@ -27,7 +27,7 @@ def methods_with_wait(service: Any) -> list[Verb]:
 
 @pytest.mark.parametrize("service", [RegistryService, GroupsService, ResourcesService])
 def test_wait_must_be_a_non_negative_number(service: Any) -> None:
-    given = {"prefix": "/", "group": "g", "cls": "c", "select": "", "run": "r", "after": 0, "token": 1}
+    given = {"prefix": "/", "group": "g", "cls": "c", "select": "", "run": "r", "after": 0, "token": "", "since": 0}
     assert methods_with_wait(service)
     for verb in methods_with_wait(service):
         names = verb.signature.arguments.__struct_fields__
