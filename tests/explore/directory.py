@@ -13,6 +13,9 @@ ENTRIES = "entries"
 CALLS = "entry-calls"
 """Each call appends its node and its fencing token to this file."""
 
+UNREACHABLE = "the directory cannot be reached from this host"
+"""The failure that a step provokes. A failed discovery is logged with its traceback, which is no crash."""
+
 _TEXT = {"type": "string", "kind": "persistent"}
 _ENTRY = {
     "version": 1,
@@ -38,7 +41,7 @@ class SharedDirectory(covey.Controller):
             with self._calls.open("a") as calls:
                 calls.write(f"{self._host.name} {token}\n")
         if self._host.has("no-directory"):
-            raise covey.Failed("the directory cannot be reached from this host")
+            raise covey.Failed(UNREACHABLE)
 
     async def discover(self) -> list[covey.Found]:
         self._note_call()

@@ -13,6 +13,7 @@ import psutil
 from covey.components.diagnostics.readiness import find_obstacles
 from covey.components.interfaces.dcm import call_dcm
 
+from ..directory import UNREACHABLE
 from ..sites import NODES
 from ..steps import step
 from ..world import Area, Unsettled, World
@@ -64,7 +65,8 @@ class Nodes(Area):
         for path in self.world.site.logs():
             with suppress(FileNotFoundError):
                 for error in _TRACEBACK.findall(path.read_text(errors="replace")):
-                    self.world.report(f"crash/{error.partition(':')[0]}", f"{path.name}: {error}")
+                    if not error.endswith(UNREACHABLE):
+                        self.world.report(f"crash/{error.partition(':')[0]}", f"{path.name}: {error}")
 
     async def wind_down(self) -> None:
         self._wound_down = True
