@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 
 from ....bus.rpc.client import Client
 from ....errors import CoveyError, Retry
@@ -87,9 +86,13 @@ class ActorDirectory:
     async def _explain_vacancy(self, controller: str, classes: list[str]) -> str:
         """Return why nobody queues for a lock, according to one node that has the controller."""
         for node in self._table.nodes_with(classes[0])[:1] if classes else ():
-            with suppress(CoveyError):
-                if obstacle := (await self._ask(node, controller)).obstacle:
-                    return obstacle
+            try:
+                candidate = await self._ask(node, controller)
+            except CoveyError as error:
+                name = self._table.names.get(node, node)
+                return f"nobody has the lock, and {name} does not respond: {error.message}"
+            if candidate.obstacle:
+                return candidate.obstacle
         return "no online node runs the controller with a class that has `scope: cluster`"
 
     async def _ask(self, node: int, controller: str) -> CandidateStatus:
