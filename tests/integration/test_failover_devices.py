@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 from covey.components.cluster_file.trial_reads import READS_TIMEOUT_SECONDS
 from covey.components.failover.component import mirror
+from covey.components.resources.effects import EffectRunner
+from covey.components.resources.messages import Describe
 from covey.controllers.runtime.standalone_resources import StandaloneResource
 from covey.errors import InvalidFile
 from covey.testing import HostedNode, clock, cluster
@@ -117,11 +119,30 @@ def test_a_device_protects_a_service_that_the_same_file_defines(pumps, cluster, 
         assert ("no way to kill" in str(warnings)) == is_warned
 
 
+def exec_settings() -> str:
+    classes = CLASS.partition("controller: exec\n")[2].replace("\n", "\n      ").replace("flag.sh", "-c, 'true'")
+    return f"covey: 1\ncontrollers:\n  exec:\n    options:\n      {classes}\n"
+
+
+@pytest.mark.usefixtures("instant_threads")
+def test_a_class_can_be_used_as_soon_as_the_apply_that_adds_it_has_ended(cluster, monkeypatch) -> None:
+    node = cluster(1, controllers={"exec": {}})[1]
+    call = EffectRunner._call
+
+    async def describe_slowly(self, to, message, cause):
+        if isinstance(message, Describe):
+            await asyncio.sleep(1)
+        return await call(self, to, message, cause)
+
+    monkeypatch.setattr(EffectRunner, "_call", describe_slowly)
+    node.call("dcm", "cluster_apply", text=exec_settings(), timeout=60)
+    assert "Flag" in [each["class"] for each in node.call("resources", "classes")["items"]]
+
+
 @pytest.mark.usefixtures("instant_threads")
 def test_an_exec_class_of_a_service_must_stay_readable(cluster, monkeypatch) -> None:
     node = cluster(1, controllers={"exec": {}})[1]
-    classes = CLASS.partition("controller: exec\n")[2].replace("\n", "\n      ").replace("flag.sh", "-c, 'true'")
-    text = f"covey: 1\ncontrollers:\n  exec:\n    options:\n      {classes}\n"
+    text = exec_settings()
     misspelt = text.replace("command: [sh,", "command: [shh,")
     node.call("dcm", "cluster_apply", text=text, timeout=60)
     assert node.call("dcm", "cluster_apply", text=misspelt, plan=True)["changed"], "no service uses it yet"

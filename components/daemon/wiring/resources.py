@@ -94,11 +94,16 @@ class ResourcesService(ResourceHandlers, ConditionHandlers, DeclaredHandlers):
 
     @verb(Role.COMPONENT)
     async def misfits(self, *, controller: str) -> list[str]:
-        """Return a message for each declaration and condition that does not fit a controller's present classes."""
+        """Return a message for each declaration and condition that does not fit a controller's present classes.
+
+        An apply or a reload that has restarted the controller ends with this call. So it also waits until this node
+        lists the classes, and the user's next command finds them.
+        """
         classes: dict[str, ClassDescription | None] = dict.fromkeys(self._declared.own.stored_classes(controller))
         # The controller itself is asked, because the Resource Manager may not have noticed its restart yet.
-        for wire in await call_controller(self._bus, service=f"controller.{controller}").classes():
-            classes[wire["name"]] = from_wire(wire)
+        present = list(map(from_wire, await call_controller(self._bus, service=f"controller.{controller}").classes()))
+        await self._cluster.variants.wait_for_own(present)
+        classes |= {description.name: description for description in present}
         own = self._declared.own
         messages = [message for cls in sorted(classes) for message in own.find_misfits(cls, classes[cls])]
         return messages + await self._find_misfit_conditions(classes)

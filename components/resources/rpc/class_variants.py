@@ -35,6 +35,11 @@ CLASS_REPORT_TIMEOUT_SECONDS = 5.0
 
 CLASS_REPORT_POLL_SECONDS = 0.1
 
+OWN_CLASSES_TIMEOUT_SECONDS = 3.0
+"""How long this node may take to notice that a controller has started. Its caller waits for 5 s."""
+
+OWN_CLASSES_POLL_SECONDS = 0.02
+
 
 class Variant(NamedTuple):
     """One description of a class, and the nodes that use it."""
@@ -63,6 +68,17 @@ class ClassVariants:
             async with asyncio.timeout(CLASS_REPORT_TIMEOUT_SECONDS):
                 while self.table.unreported_nodes:  # noqa: ASYNC110  (the table has no event)
                     await asyncio.sleep(CLASS_REPORT_POLL_SECONDS)
+
+    async def wait_for_own(self, descriptions: Collection[ClassDescription]) -> None:
+        """Give this node a moment to list the classes that one of its controllers has just started with."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(OWN_CLASSES_TIMEOUT_SECONDS):
+                while not all(map(self._is_listed_here, descriptions)):  # noqa: ASYNC110  (the table has no event)
+                    await asyncio.sleep(OWN_CLASSES_POLL_SECONDS)
+
+    def _is_listed_here(self, description: ClassDescription) -> bool:
+        variants = self.table.variants().get(description.name, {})
+        return self._node in variants.get((description.version, description.fingerprint), ())
 
     def require_nodes(self, cls: str) -> list[int]:
         """Like `nodes`, but raise ResourceNotFound if there are none."""
