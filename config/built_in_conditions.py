@@ -49,6 +49,11 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "event": 'Moved != ""',
         "summary": "A failover service has moved after a failure.",
     },
+    "service-recovered": {
+        "class": "FailoverService",
+        "event": 'Recovered != ""',
+        "summary": "A failover service was restarted in place, or a second copy of it was stopped.",
+    },
     "service-unprotected": {
         "class": "FailoverService",
         "event": 'Unprotected != ""',

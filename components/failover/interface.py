@@ -63,7 +63,8 @@ class Service(Result, frozen=True, kw_only=True):
     """A service and where it runs. `reason` explains any state but *running*, and a lack of copies.
 
     `stalled` means that it counts as down while it is *starting* or *stopping*, because it has failed or is too slow.
-    `moved` describes a move after a failure in the last ten minutes. `unprotected` says why no other node could take
+    `moved` describes a move after a failure in the last ten minutes, and `recovered` a restart in place or the stop of
+    a second copy. Their times are `moved_at` and `recovered_at`. `unprotected` says why no other node could take
     it over, unless that is on purpose. `pending_fencing` says what delays the fencing of a node for a failed stop.
     An `outdated` entry has what a node without quorum last knew.
     """
@@ -86,6 +87,9 @@ class Service(Result, frozen=True, kw_only=True):
     instances: Maybe[list[ServiceInstance]] = UNSET
     replication: Maybe[ServiceReplication] = UNSET
     moved: Maybe[str] = UNSET
+    moved_at: Maybe[Time | None] = UNSET
+    recovered: Maybe[str] = UNSET
+    recovered_at: Maybe[Time | None] = UNSET
     unprotected: Maybe[str] = UNSET
     pending_fencing: Maybe[str] = UNSET
     outdated: Maybe[bool] = UNSET

@@ -130,8 +130,8 @@ class World:
         """The hosts that a fault or a command has taken out of service."""
         self.dismissed = Timeline(self.now)
         """Those of them that were asked to hand their services over."""
-        self.has_recent_move = False
-        """Whether `service-moved` may still be firing."""
+        self.recent_incidents: set[str] = set()
+        """Which of `service-moved` and `service-recovered` may still be firing."""
         self.slowed = Timeline(self.now)
         """The hosts with slow disks, which may delay anything but must not stop it."""
         self.recovered = Timeline(self.now)

@@ -102,7 +102,7 @@ def test_a_lost_requirement_is_the_cause_of_a_stop_and_of_an_alert(start_flags, 
     flags.wait(first, "running", "n1")
     stops = [each["detail"] for each in first.call("failover", "history") if each["event"] == "stopped"]
     assert [detail.partition(", ")[2] for detail in stops] == ["because an operator moved it", cause]
-    monkeypatch.setattr(mirror, "RECENT_MOVE_SECONDS", 1.0)
+    monkeypatch.setattr(mirror, "RECENT_SECONDS", 1.0)
     until(first, lambda: not fired(first, "service-moved"))
 
 

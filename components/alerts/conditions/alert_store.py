@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping
+from typing import Any
 
 import msgspec
 
@@ -73,6 +74,13 @@ class Alert(msgspec.Struct):
     write: PendingWrite | None = None
     record_after_write: Record | None = None
     transition_in_write: Transition | None = None
+
+    @property
+    def reported_values(self) -> Mapping[str, Any]:
+        """The values of the last transition, even if that is not stored yet."""
+        if self.transition is not None:
+            return self.transition.values
+        return self.record.last[-1].values if self.record.last else {}
 
     def state(self, rules_digest: str) -> Status:
         """Return the alert's state, which resets when the definition digest `rules_digest` changes."""

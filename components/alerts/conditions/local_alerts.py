@@ -32,7 +32,7 @@ from ..definitions import BUILT_IN_CONDITIONS, Condition, Record, Response, Stor
 from ..messages import ConditionsChanged, ResponsesFinished
 from .alert_store import Alert, AlertStore
 from .delivery import Attempt
-from .recipients import DOUBT_SECONDS, RECOVERED_REASON
+from .recipients import DOUBT_SECONDS, RECOVERED_REASON, UNSAVED_REASON
 from .responses import Responder, log_transition
 
 log = logging.getLogger(__name__)
@@ -41,7 +41,6 @@ T = TypeVar("T")
 
 FILE_NAME = "alerts.json"
 MARK_NAME = "alerts.unsaved"
-UNSAVED_REASON = "the node could not record its alerts before it restarted"
 
 SAVE_TIMEOUT_SECONDS = 2.0
 """How long a notification waits for the file to be written."""

@@ -30,6 +30,7 @@ CLOCK_CHECK_SECONDS = 60.0
 """The longest wait between two checks of the silences' expiry, in case the wall clock is stepped."""
 
 RECOVERED_REASON = "the registry was restored or recovered"
+UNSAVED_REASON = "the node could not record its alerts before it restarted"
 
 
 class Recipients:
@@ -88,8 +89,11 @@ class Recipients:
         if transition.status not in UNRESOLVED:
             due += tracking
         else:
-            if transition.status == record.status(condition.rules_digest):  # It only restates the alert.
+            is_repeated = transition.status == record.status(condition.rules_digest)
+            if is_repeated and transition.reason in (RECOVERED_REASON, UNSAVED_REASON):  # It only restates the alert.
                 due = [name for name in due if name in tracking]
+            elif is_repeated and is_silenced(self._silences, record, transition.values):
+                due = []
             due += self._lacking_start(record, condition, transition.values)
         transition = replace(transition, number=record.number + 1, due=tuple(dict.fromkeys(due)), tries=1 if due else 0)
         if is_in_doubt:

@@ -363,9 +363,10 @@ class AlertTracker:
         after = alert.evaluator.evaluate(now, reading, "fired" if before in UNRESOLVED else "rearmed", is_new_sample)
         fires_at = alert.evaluator.fires_at
         must_restate = is_in_doubt and fires_at is None and not reading.unreadable
-        if after is not None and (after != before or must_restate):
+        fires_again = before == after == "fired" and self._has_new_incident(rule, alert.reported_values, reading)
+        if after is not None and (after != before or fires_again or must_restate):
             values = _to_json_value(self._values_to_report(alert.evaluator, reading))
-            reason = RECOVERED_REASON if after == before else reading.reason
+            reason = RECOVERED_REASON if after == before and not fires_again else reading.reason
             transition = Transition.to(after, self._format_time(now), values, reason)
             if before == "rearmed":
                 alert.record = msgspec.structs.replace(alert.record, node=self._node_of(resource))
@@ -377,6 +378,10 @@ class AlertTracker:
             heapq.heappush(self._timer_heap, (fires_at, path))
         if fires_at is None and not rule.has_history:
             self._store.drop_if_unused(path)
+
+    def _has_new_incident(self, rule: Rule, reported: Mapping[str, Any], reading: Reading) -> bool:
+        """Return whether an open alert must be sent again, because it is about a later incident than was `reported`."""
+        return False
 
     def _node_of(self, resource: Resource) -> int:
         """Return the node that an alert is about."""

@@ -7,14 +7,17 @@ from typing import Any
 
 from ....controllers.schema.classes import CLUSTER_SCOPE
 from ...resources.local.registry_cache import Resource
-from ...resources.model.health_classes import FINDING
+from ...resources.model.health_classes import FAILOVER_SERVICE, FINDING
 from ...resources.settings import Settings
-from ..conditions.evaluation import Evaluator, Reading
+from ..conditions.evaluation import Evaluator, Reading, Rule
 from ..conditions.transitions import AlertTracker, CompiledClass
 from ..definitions import BUILT_IN_CONDITIONS, Condition, Record, Status
 from .table import HealthTable
 
 _BRIEF_EVENTS = {"false", *(each.event for each in BUILT_IN_CONDITIONS.values() if each.cls == FINDING)}
+
+_TIME_BY_INCIDENT = {"Moved": "MovedAt", "Recovered": "RecoveredAt"}
+"""The attributes of a service that describe the last incident of a kind, and those that have its time."""
 
 
 def needs_all_findings(condition: Condition) -> bool:
@@ -48,6 +51,18 @@ class ClusterAlertTracker(AlertTracker):
         if table.listing.is_brief and needs_all_findings(self._store.definition(record)[0]):
             return None
         return "rearmed"
+
+    def _has_new_incident(self, rule: Rule, reported: Mapping[str, Any], reading: Reading) -> bool:
+        if rule.condition.cls != FAILOVER_SERVICE:
+            return False
+        for text, time in _TIME_BY_INCIDENT.items():
+            if text not in rule.event.names or not reading.attributes.get(text):
+                continue
+            # An older release lists and records no time. Then only the text tells two incidents apart.
+            name = time if reported.get(time) and reading.attributes.get(time) else text
+            if reading.attributes[name] != reported.get(name):
+                return True
+        return False
 
     def _node_of(self, resource: Resource) -> int:
         return self._tables[resource.cls].node_of(resource.id)

@@ -38,6 +38,9 @@ classes:
       Failures: {type: uint32, kind: dynamic, summary: Recent failures on that node.}
       Reason:   {type: string, kind: dynamic, summary: 'Why it is not running, which copies it lacks, or what is wrong with them.'}
       Moved:    {type: string, kind: dynamic, summary: 'Its last move after a failure within ten minutes, or an empty string.'}
+      MovedAt:  {type: string, kind: dynamic, summary: 'The time of that move, or an empty string.'}
+      Recovered:   {type: string, kind: dynamic, summary: 'Its last restart in place or stop of a second copy within ten minutes, with the cause, or an empty string.'}
+      RecoveredAt: {type: string, kind: dynamic, summary: 'The time of that recovery, or an empty string.'}
       Unprotected: {type: string, kind: dynamic, summary: 'Why no other node could take it over, or an empty string if one could or none is meant to.'}
     poll: {every: 10s}
   Finding:

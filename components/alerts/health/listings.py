@@ -96,6 +96,9 @@ def service_listing(services: Collection[Service], numbers: Mapping[str, int]) -
             "Failures": service.failures,
             "Reason": service.reason[:MAX_TEXT_LENGTH],
             "Moved": (service.moved or "")[:MAX_TEXT_LENGTH],
+            "MovedAt": service.moved_at or "",
+            "Recovered": (service.recovered or "")[:MAX_TEXT_LENGTH],
+            "RecoveredAt": service.recovered_at or "",
             "Unprotected": (service.unprotected or "")[:MAX_TEXT_LENGTH],
         }
         rows.append(Row(service.name, numbers.get(node), values))

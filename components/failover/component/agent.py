@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from ...interfaces.registry import call_registry
 from ..model.fencing import RETRY_SECONDS
-from ..model.messages import LOCKS, Order, Plan, State
+from ..model.messages import LOCKS, RECOVERED, Order, Plan, State
 from .fencer import Fencer
 from .guard_link import GuardLink
 from .history import History
@@ -173,7 +173,11 @@ class Agent:
         if before.restart and not state.restart:
             await shared.refresh_plan(self.name)
         state = state.following(before, covey.now().timestamp())
-        if await shared.mirror.write(self.name, state, compare) and before.active and before.owner != state.owner:
+        if not await shared.mirror.write(self.name, state, compare):
+            return
+        if cause := state.cause_of_restart(before):
+            shared.history.record(self.name, RECOVERED, f"it was restarted, because {cause}")
+        if before.active and before.owner != state.owner:
             shared.history.record(self.name, "took over", f"from {before.owner}, which did not confirm a stop")
 
     async def _acquire(self, lease: str | None) -> None:

@@ -246,6 +246,11 @@ def _format_time(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
+def format_timestamp(seconds: float) -> str:
+    """Return a Unix time in the form of a result's `Time`."""
+    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
 def _summarize_stopped(situation: Situation) -> Summary:
     """The service must not run, but it is *stopped* only when the nodes have confirmed that."""
     cause = situation.stop_reason
@@ -263,6 +268,7 @@ def row(situation: Situation, essential: Collection[str] | None = None, absent_s
     """Return a service's entry in the listing. See `sentences` for `essential`."""
     definition, (state, node, reason) = situation.definition, summary(situation)
     status, pending_fencing = situation.status(node), _describe_pending_fencing(situation)
+    recovery = situation.recent_recovery
     service = Service(
         name=situation.name,
         state=state,
@@ -280,6 +286,9 @@ def row(situation: Situation, essential: Collection[str] | None = None, absent_s
         pending_restart=list(status.outdated) if status else [],
         stalled=_is_stalled(situation),
         moved=situation.recent_move,
+        moved_at=format_timestamp(situation.state.moved_at) if situation.recent_move else None,
+        recovered=f"on {recovery.node}, {recovery.detail}" if recovery else "",
+        recovered_at=format_timestamp(recovery.at) if recovery else None,
         pending_fencing=pending_fencing,
         unprotected=_exposure(situation, node, essential or (), absent_servers) if state in RUNNING_STATES else "",
     )
@@ -393,6 +402,8 @@ def _explain_activity(situation: Situation, state: str, node: str, reason: str) 
     yield f"{situation.name} is {state} on {node}{placement}."
     if situation.recent_move:
         yield f"It has recently moved {situation.recent_move}."
+    if recovery := situation.recent_recovery:
+        yield f"It has recently recovered: on {recovery.node}, {recovery.detail}."
     if reason.startswith(("it ", "its ", "an ")):  # Any other reason begins with the name of a node.
         yield f"{reason[0].upper()}{reason[1:]}."
     elif reason:

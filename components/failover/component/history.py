@@ -12,7 +12,7 @@ from functools import partial
 import covey
 import msgspec
 
-from ..model.messages import HISTORY, SERVICES, Event, Status
+from ..model.messages import HISTORY, RECOVERED, RECOVERIES, SERVICES, Event, Recovery, Status
 from .mirror import RETRY
 
 log = logging.getLogger(__name__)
@@ -72,9 +72,13 @@ async def append_event(bus: covey.Connection, service: str, event: Event) -> Non
         if event in events:
             return
         events = sorted([*events, event], key=lambda each: each.at)[-MAX_EVENTS:]
+        if event not in events:  # It is older than all that are kept.
+            return
         compare = [definition.guard, {"key": HISTORY + service, "mod_revision": revision}]
-        put = {"op": "put", "key": HISTORY + service, "value": msgspec.to_builtins(events)}
-        if await bus.registry.txn(compare, [put]):
+        puts = [{"op": "put", "key": HISTORY + service, "value": msgspec.to_builtins(events)}]
+        if event.event == RECOVERED:
+            puts.append({"op": "put", "key": RECOVERIES + service, "value": msgspec.to_builtins(event)})
+        if await bus.registry.txn(compare, puts):
             return
 
 
@@ -103,8 +107,18 @@ class History:
         """Queue an event. A fence command that fails again and again is recorded once."""
         repeated = event == "failed" and self._last.get(service) == (event, detail)
         self._last[service] = event, detail
-        if not repeated and len(self._unwritten) < MAX_UNWRITTEN_EVENTS:
-            self._unwritten.append((service, new_event(self._node, event, detail)))
+        if not repeated:
+            self._queue(service, new_event(self._node, event, detail))
+
+    def record_recovery(self, service: str, recovery: Recovery) -> None:
+        """Queue a guard's recovery. It keeps the guard's time, so a restarted component does not add it again."""
+        self._last.pop(service, None)
+        detail = recovery.detail[:MAX_DETAIL_LENGTH]
+        self._queue(service, Event(round(recovery.at, 3), self._node, RECOVERED, detail))
+
+    def _queue(self, service: str, event: Event) -> None:
+        if len(self._unwritten) < MAX_UNWRITTEN_EVENTS:
+            self._unwritten.append((service, event))
             self._queued.set()
             self._written.clear()
 

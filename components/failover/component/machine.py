@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ...interfaces.shutdown import SHUTDOWN
-from ..model.messages import ONLY_A_STOP, VERSION, Member, Mode, State, Status
+from ..model.messages import ONLY_A_STOP, ORDERED, VERSION, Member, Mode, State, Status
 from ..model.placement import Situation
 
 PREPARE_TIMEOUT_SECONDS = 1.0
@@ -199,7 +199,8 @@ class ServiceMachine:
             is_verified = not (state.unguarded and status.missing)
             if is_verified:
                 is_planned = state.unguarded or situation.stop_reason or situation.held
-                failure = status.stop_cause or f"{self._me} was restarted"
+                cause = self.cause.text if status.stop_cause == ORDERED else status.stop_cause
+                failure = cause or f"{self._me} was restarted"
                 return Decision("keep", "write", state.ended("" if is_planned else failure))
             if not situation.defined:  # Nothing would probe an undefined service again.
                 return Decision("keep", "write", state.blocking(self._me, status.missing, ()))

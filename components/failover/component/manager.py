@@ -240,6 +240,8 @@ class Manager:
                 before = announced.get(name)
                 for event, detail in describe_change(before, status) if before else ():
                     self._history.record(name, event, detail)
+                if status.recovery and status.recovery != (before and before.recovery):
+                    self._history.record_recovery(name, status.recovery)
                 if before is None or (before.phase, before.problem) != (status.phase, status.problem):
                     await self._publish_change(name, status, before.problem if before else "")
             announced = statuses

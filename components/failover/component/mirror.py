@@ -22,11 +22,13 @@ from ..model.messages import (
     LOCKS,
     MEMBERS,
     PREFIX,
+    RECOVERIES,
     SERVICES,
     STANDBY,
     STATES,
     Definition,
     Device,
+    Event,
     Member,
     ResourceRef,
     State,
@@ -48,8 +50,8 @@ RETRY = (0.2, 1.0)
 RESTART_OVERDUE_SECONDS = 120.0
 """How long a service may be paused for a restart before it counts as down, if its node does not report."""
 
-RECENT_MOVE_SECONDS = 600.0
-"""How long a move after a failure is reported."""
+RECENT_SECONDS = 600.0
+"""How long a recovery, or a move after a failure, is reported."""
 
 MARKERS = (HOLD_KEY, ROSTERS_KEY, SHUTDOWN_KEY)
 """The keys outside `PREFIX` of which only the existence or the revision matters."""
@@ -71,6 +73,7 @@ class Mirror:
         self._devices = covey.RegistryMirror[Device](DEVICES, Device)
         self._members = covey.RegistryMirror[Member](MEMBERS, Member)
         self._standby = covey.RegistryMirror[dict[str, Any]](STANDBY, dict)
+        self._recoveries = covey.RegistryMirror[Event](RECOVERIES, Event)
         self._markers = covey.RegistryMirror[Any](MARKERS)
         self.definitions: dict[str, Definition] = {}
         self.states: dict[str, State] = {}
@@ -146,6 +149,7 @@ class Mirror:
         standby = frozenset(self.standby)
         wall_time = covey.now().timestamp()
         is_overdue = bool(state.paused_at) and wall_time > state.paused_at + RESTART_OVERDUE_SECONDS
+        recovery = self._recoveries.values.get(name)
         return Situation(
             name,
             definition,
@@ -161,7 +165,8 @@ class Mirror:
             held=self.held,
             addresses=self._addresses,
             generation=self.generation,
-            recent_move=state.moved if abs(wall_time - state.moved_at) < RECENT_MOVE_SECONDS else "",
+            recent_move=state.moved if abs(wall_time - state.moved_at) < RECENT_SECONDS else "",
+            recent_recovery=recovery if recovery and abs(wall_time - recovery.at) < RECENT_SECONDS else None,
             shutting_down=SHUTDOWN_KEY in self._markers.revisions,
             other_clusters=self._other_clusters,
         )
@@ -247,6 +252,7 @@ class Mirror:
             if mirror.apply(batch) and mirror is self._states:
                 self._users = None
             mirror.require_decoded()
+        self._recoveries.apply(batch)  # No decision depends on these.
         self.definitions = self._definitions.values
         self.states = self._states.values
         self.devices = self._devices.values

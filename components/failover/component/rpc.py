@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 from typing import Any
 
 import covey
@@ -31,7 +30,7 @@ from ..interface import (
     UndefinedService,
     call_failover,
 )
-from ..model.messages import HISTORY, SERVICES, STANDBY, STATES, VERSION, Definition, Device, State, Status
+from ..model.messages import HISTORY, RECOVERIES, SERVICES, STANDBY, STATES, VERSION, Definition, Device, State, Status
 from ..model.placement import Situation
 from ..model.settings import depends_on
 from . import explain, planned_stops
@@ -139,7 +138,7 @@ class FailoverService:
         names = [name] if name is not None else sorted(mirror.definitions)
         events = [(event, each) for each in names for event in (await read_history(self._bus, each))[0]]
         return [
-            ServiceEvent(service, _format_time(event.at), event.node, event.event, event.detail)
+            ServiceEvent(service, explain.format_timestamp(event.at), event.node, event.event, event.detail)
             for event, service in sorted(events, key=lambda pair: pair[0].at)
         ]
 
@@ -508,7 +507,7 @@ class FailoverService:
             _check_defined(mirror.situation(name))
             if mirror.held and mirror.situation(name).active_nodes:
                 raise covey.Refused(f"{name} is active, and {HELD}", f"`covey failover stop {name}` stops it then")
-            then = [{"op": "delete", "key": SERVICES + name}, {"op": "delete", "key": HISTORY + name}]
+            then = [{"op": "delete", "key": prefix + name} for prefix in (SERVICES, HISTORY, RECOVERIES)]
             if retained := mirror.situation(name).state.retired():
                 then.append({"op": "put", "key": STATES + name, "value": msgspec.to_builtins(retained)})
             else:
@@ -644,10 +643,6 @@ def _check_not_fenced(service: Service, before: State, after: State) -> None:
         outcome = f"it is {service.state}" + (f" on {service.node}" if service.node else "")
         message = f"the stop of {service.name} failed, so {after.fenced} was fenced; {outcome}"
         raise covey.Failed(message, f"see `covey failover history {service.name}`")
-
-
-def _format_time(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _service_names(mirror: Mirror) -> list[str]:

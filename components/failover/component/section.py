@@ -12,7 +12,7 @@ import msgspec
 from ...interfaces.registry import call_registry
 from ...interfaces.resources import call_resources
 from ..interface import Inspection, describe_loss
-from ..model.messages import HISTORY, OTHER_UNIT_SUFFIXES, SERVICES, STATES, Definition, Hazard, ResourceRef
+from ..model.messages import HISTORY, OTHER_UNIT_SUFFIXES, RECOVERIES, SERVICES, STATES, Definition, Hazard, ResourceRef
 from ..model.resources import is_agent, is_unit, state_attribute
 from ..model.settings import compare_settings
 from .definition import MAX_SERVICES, ServiceEntry, as_file_entry, lease_fits, shortest_lease
@@ -249,6 +249,7 @@ def _retire(draft: covey.SectionDraft, mirror: Mirror, names: Iterable[str]) -> 
         else:
             draft.delete(STATES + name)
         draft.delete(HISTORY + name)
+        draft.delete(RECOVERIES + name)
 
 
 def _service_on_silent_node(mirror: Mirror, name: str, ref: ResourceRef) -> str:

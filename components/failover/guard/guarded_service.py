@@ -30,6 +30,7 @@ from ..model.worker_messages import Observation, Result
 from .files import GuardFiles
 from .instance_source import KEPT_SETTINGS, InstanceSource
 from .launcher import Launcher
+from .recoveries import Recoveries
 from .replica import ACTIVITIES, Replica
 from .runner import Runner
 from .service_workers import ServiceWorkers
@@ -80,6 +81,7 @@ class GuardedService:
         self._corrections: dict[ResourceRef, Source | None] = {}  # The settings of the last retry of a stop.
         self._unrunnable_stops: set[ResourceRef] = set()
         self._recovered = False
+        self._recoveries = Recoveries(was_active=inherited)
         self._preparation: asyncio.Future[Any] | None = None
         self._daemons_before: dict[ResourceRef, set[int]] = {}  # What was running when each resource was started.
         self._sessions: dict[ResourceRef, set[int]] = {}  # Those of the daemons that each start has left.
@@ -112,7 +114,9 @@ class GuardedService:
             self._wake()
         self._update_record(previous_phase)
         self._prepare_or_release_worker()
-        self._log_changes(self._add_instance(now, self.runner.status(now)))
+        status, failed_at = self.runner.status(now), max(self.runner.failures.times, default=None)
+        self._recoveries.observe(covey.now().timestamp(), self.runner.order, status, failed_at)
+        self._log_changes(self._add_instance(now, status))
 
     def wake_at(self, now: float) -> float | None:
         """Return when to call `advance` again."""
@@ -163,6 +167,7 @@ class GuardedService:
             slow_start=start if status.phase == "starting" and now >= report_at else None,
             misconfigured=status.phase == "blocked" and self._is_misconfigured(),
             recovered=status.phase == "stopped" and self._recovered,
+            recovery=self._recoveries.last,
             prepared=self._preparation is not None and self._preparation.done(),
         )
 

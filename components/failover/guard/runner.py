@@ -40,6 +40,9 @@ ABSENT = ("stopped", "missing")
 """What is known about a resource that needs no stop."""
 
 NO_RENEWAL = "its lease was not renewed in time"
+FOUND_FAILED = "a probe found it failed"
+FOUND_ACTIVE = "it was found active, but may not run here"
+UNAVAILABLE = "a resource is not available"
 
 
 class Runner:
@@ -410,11 +413,11 @@ class Runner:
         if self.order.mode == "leave":
             return
         if "failed" in self._known.values():
-            self._begin_stop(now, "a probe found it failed")
+            self._begin_stop(now, FOUND_FAILED)
         elif self._may_start(now):
             self._begin_start()
         elif not (self.order.mode == "keep" and self._is_before_deadline(now)):
-            self._begin_stop(now, "it was found active, but may not run here")
+            self._begin_stop(now, FOUND_ACTIVE)
 
     def _when_active(self, now: float) -> None:
         if self.order.mode == "leave":
@@ -423,7 +426,7 @@ class Runner:
         elif cause := self._reason_to_stop(now):
             self._begin_stop(now, cause)
         elif self._unavailable:
-            self._begin_stop(now, "a resource is not available")
+            self._begin_stop(now, UNAVAILABLE)
         elif (failed := self._tripped) is not None:
             self._fail(now, failed, self._monitors[failed].problem)
         elif self._pending is not None or self._next_to_start(now) is not None:

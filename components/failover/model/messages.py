@@ -23,6 +23,8 @@ STANDBY = PREFIX + "standby/"
 """An empty value for each node in standby."""
 DEVICES = PREFIX + "devices/"
 """A `Device` for each entry of the section `fencing`."""
+RECOVERIES = PREFIX + "recoveries/"
+"""For each service, the last `Event` of the kind `RECOVERED`."""
 HISTORY = "/failover-history/"
 """A list of `Event` for each service. This prefix and the next three are outside `PREFIX`, which every node watches."""
 VERSIONS = "/failover-versions/"
@@ -275,6 +277,11 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
         moved = f"from {before.owner} to {self.owner}, because {failure}"
         return msgspec.structs.replace(self, moved=moved, moved_at=wall_time)
 
+    def cause_of_restart(self, before: State) -> str:
+        """Return why the owner's last run has ended unplanned, if this state is its next claim. Otherwise return ""."""
+        is_claimed_again = self.is_owned_by(before.owner) and not before.active
+        return before.failure if is_claimed_again else ""
+
     def unblocked(self) -> State:
         """Return the state without its failed stops."""
         resources = self.resources if self.active else ()
@@ -343,6 +350,13 @@ class Wait(msgspec.Struct, frozen=True):
     until: float
 
 
+class Recovery(msgspec.Struct, frozen=True):
+    """A restart in place after an unplanned stop, or the stop of a second copy. `at` is a Unix time."""
+
+    at: float
+    detail: str
+
+
 class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
     """One node's instance of a replicated resource. See `covey.InstanceStatus` for the first fields.
 
@@ -399,6 +413,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     a reason that is no fault of the host, and `recovered` that it has succeeded with corrected settings. `prepared`
     means that a node that is expected to take the service over has loaded its controllers. `fence_problem` says
     why the node could not fence another. It is repeated in `failed`, so that all versions pass over the node.
+    `recovery` is the last one that this guard has made.
     """
 
     phase: Phase = "probing"
@@ -428,6 +443,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     prepared: bool = False
     fence_problem: str = ""
     instance: Instance | None = None
+    recovery: Recovery | None = None
 
     @property
     def has_replica(self) -> bool:
@@ -467,6 +483,9 @@ class Event(msgspec.Struct, frozen=True):
     event: str
     detail: str = ""
 
+
+RECOVERED = "recovered"
+"""The `event` that records a `Recovery`."""
 
 ORDERED = "it was ordered to"
 """The `stop_cause` that a guard reports for a *stop* order. Its component knows the reason for that order."""
@@ -514,6 +533,7 @@ class Order(msgspec.Struct, frozen=True):
     followed by a kill. `proven` is that of the state. A `witness` neither owns the service nor is one of its `nodes`.
     `expected` means that the service is about to be handed over to this node. Without an `assignment`, a replica is
     stopped. `has_spare` means that another node's copy could serve instead of this one.
+    `has_other_owner` means that another node has claimed the service.
     """
 
     mode: Mode
@@ -527,6 +547,7 @@ class Order(msgspec.Struct, frozen=True):
     expected: bool = False
     assignment: Assignment | None = None
     has_spare: bool = False
+    has_other_owner: bool = False
 
 
 Source = dict[str, Any]

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from ...interfaces.shutdown import SHUTDOWN
-from .messages import ONLY_A_STOP, Definition, Member, Mode, Order, State, Status
+from .messages import ONLY_A_STOP, Definition, Event, Member, Mode, Order, State, Status
 from .replication import Replication
 
 ACTIVITY = {
@@ -33,6 +33,7 @@ class Situation:
     that a pause for a restart has lasted longer than a restart should. While the cluster is `held` after a restore, the
     definition and the state may be out of date, so they cause no start, stop or fencing. `addresses` and
     `generation` are those of `Replication`. `recent_move` is the state's `moved`, unless that was long ago.
+    `recent_recovery` is the last recovery, with the same limit.
     The cluster is `shutting_down` from `covey cluster offline` until shortly after its quorum has returned.
     `other_clusters` has the cluster of each node that is in another one.
     """
@@ -54,6 +55,7 @@ class Situation:
     recent_move: str = ""
     other_clusters: dict[str, str] = field(default_factory=dict)
     shutting_down: bool = False
+    recent_recovery: Event | None = None
 
     @property
     def stop_reason(self) -> str:
@@ -133,6 +135,7 @@ class Situation:
             expected=is_wanted and not is_owner and self.choice == node,
             assignment=self.replication.assignment(node) if self.replication else None,
             has_spare=is_owner and self.replication is not None and bool(self.spares(node)),
+            has_other_owner=state.active and not is_owner,
         )
 
     def spares(self, owner: str) -> list[str]:

@@ -13,6 +13,7 @@ from .files import Files
 from .floods import Floods
 from .hazards import Hazards
 from .holds import Holds
+from .interruptions import Interruptions
 from .keys import Keys
 from .locks import Locks
 from .moves import Moves
@@ -34,6 +35,7 @@ AREAS = (
     Edits,
     Services,
     Hazards,
+    Interruptions,
     Replicas,
     Declared,
     Rollouts,

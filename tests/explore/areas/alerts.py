@@ -13,6 +13,7 @@ from ..sites import NODES, InProcess
 from ..steps import step
 from ..world import Area, Timeline, Unsettled, World
 from .faults import DURATIONS, Faults
+from .interruptions import INCIDENT_CONDITIONS
 
 Alert = tuple[str, str]
 """The condition and the resource's name."""
@@ -127,9 +128,11 @@ class Alerts(Area):
                 )
 
     async def reports_nothing(self) -> bool:
-        """Return whether no alert fires, apart from those of the sensors."""
+        """Return whether no alert fires, apart from those of the sensors and of past incidents."""
         firing = await self.firing(routed_only=False)
-        return firing is not None and all(condition in (*SENSOR_CONDITIONS, "service-moved") for condition, _ in firing)
+        return firing is not None and all(
+            condition in (*SENSOR_CONDITIONS, *INCIDENT_CONDITIONS) for condition, _ in firing
+        )
 
     async def wind_down(self) -> None:
         for host in self.world.hosts.values():
@@ -162,7 +165,7 @@ class Alerts(Area):
             yield Unsettled(f"alert-not-sent{self._explain(alert, 0)}", f"{alert} has not arrived", 45)
         hot = {name for name, host in self.world.hosts.items() if host.has("hot")}
         for condition, name in firing:
-            if condition == "service-moved" and self.world.has_recent_move:
+            if condition in self.world.recent_incidents:
                 continue
             if name not in hot or condition not in SENSOR_CONDITIONS:
                 yield Unsettled(f"alert-without-cause/{condition}", f"{condition} still fires for {name}", 420)

@@ -1,18 +1,17 @@
-"""The promises that a command announces the outages that it causes, and that an unplanned move raises an alert."""
+"""The promise that a command announces the outages that it causes."""
 
 from __future__ import annotations
 
 import asyncio
-import math
 import random
 import re
 
 from ..sites import NODES, SERVERS
 from ..steps import step
-from ..world import GRACE_SECONDS, Area, World
+from ..world import GRACE_SECONDS, Area
 from .commands import Commands
 from .nodes import Nodes
-from .services import Entry, Services, units_of
+from .services import Services, units_of
 
 LINES = (
     *(f"failover standby {node}" for node in NODES),
@@ -22,8 +21,6 @@ LINES = (
 )
 
 TAKES_EFFECT_SECONDS = 30.0
-ALERT_WITHIN_SECONDS = 40.0
-ALERT_LASTS_SECONDS = 600.0
 
 
 def _draw_lines(rng: random.Random) -> list[list[str]]:
@@ -32,14 +29,6 @@ def _draw_lines(rng: random.Random) -> list[list[str]]:
 
 
 class Hazards(Area):
-    def __init__(self, world: World) -> None:
-        super().__init__(world)
-        self._judged = 0
-        self._last_entries: dict[str, Entry] = {}
-        self._moved_at = -math.inf
-
-    # --- predictions ---
-
     def _serving(self) -> set[str]:
         services = self.world.area(Services)
         return {name for name, each in services.definitions.items() if units_of(each) and services.serves(name)}
@@ -85,42 +74,3 @@ class Hazards(Area):
         announced = set(re.findall(r"(\w+) on \w+ \w+ (?:make commits wait|stop)", hazards))
         if unannounced := await self._waiting() - waiting - announced:
             world.report("commits-wait-unannounced", f"after `{line}`, the commits of {unannounced} wait")
-
-    # --- moves ---
-
-    async def check(self) -> None:
-        entries = self.world.area(Services).entries()
-        for entry in entries[self._judged :]:
-            before, self._last_entries[entry.subject] = self._last_entries.get(entry.subject), entry
-            if entry.event == "start" and before and before.host != entry.host:
-                self._moved_at = entry.at
-                if name := self._unplanned_move(before):
-                    self.world.spawn(self._expect_alert(name, entry.at))
-        self._judged = len(entries)
-        # The journal has no entries for a replicated resource.
-        is_replicated = any("replicated" in each for each in self.world.area(Services).definitions.values())
-        is_recent = self.world.now() < self._moved_at + ALERT_LASTS_SECONDS + GRACE_SECONDS
-        self.world.has_recent_move = is_replicated or is_recent
-
-    def _unplanned_move(self, end: Entry) -> str:
-        """Return the service whose first unit has ended so on its former host, unless that may have been planned."""
-        world, services, since = self.world, self.world.area(Services), end.at - GRACE_SECONDS
-        name = next((name for name, each in services.definitions.items() if units_of(each)[:1] == [end.subject]), "")
-        is_edited = any(end.subject in timeline.since(since) for timeline in services.edited.values())
-        if not name or is_edited or end.subject in services.announced.since(since) or world.recovered.since(since):
-            return ""
-        may_have_left = end.host in world.dismissed.since(since)
-        return "" if may_have_left or services.definitions[name].get("failback") else name
-
-    async def _expect_alert(self, name: str, since: float) -> None:
-        world = self.world
-        while world.now() < since + ALERT_WITHIN_SECONDS or not world.is_calm():
-            alert = await world.query("resources", "condition_show", name="service-moved") or {"records": []}
-            if any(each["key"] == {"Name": name} and each["state"] == "fired" for each in alert["records"]):
-                world.log.info("the move of %s has an alert", name)
-                return
-            is_obsolete = name not in world.area(Services).definitions or world.recovered.since(since)
-            if is_obsolete or world.now() > since + ALERT_LASTS_SECONDS / 2:
-                return
-            await asyncio.sleep(3)
-        world.report("move-without-alert", f"{name} has moved after a failure")

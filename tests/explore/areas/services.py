@@ -257,7 +257,8 @@ class Services(Area):
             return
         if not self._should_serve(name) or self.serves(name):
             return
-        conditions = [each for each in conditions if each["name"] not in ("service-moved", "service-unprotected")]
+        unrelated = ("service-moved", "service-recovered", "service-unprotected")
+        conditions = [each for each in conditions if each["name"] not in unrelated]
         if not any(alert["key"] == {"Name": name} for condition in conditions for alert in condition["fired"]):
             row = self._rows[name]
             hung = any(host.has(f"hung.{unit}") for host in world.hosts.values() for unit in units_of(row))

@@ -1,0 +1,60 @@
+"""Notices the faults that a guard repairs by itself, which would otherwise raise no alert. Pure: no I/O.
+
+A *recovery* is a restart under the same lock after an unplanned stop, or the stop of a second copy. Once the order to
+run has ended, the cause of a stop is in the service's state instead, and the next node to claim the service reports it.
+"""
+
+from __future__ import annotations
+
+from ..model.messages import Order, Recovery, Status
+from .runner import FOUND_ACTIVE, FOUND_FAILED, NO_RENEWAL, UNAVAILABLE
+
+UNPLANNED_STOP_CAUSES = (NO_RENEWAL, FOUND_FAILED, UNAVAILABLE)
+"""The causes of the unplanned stops that do not count as failures."""
+
+
+class Recoveries:
+    """Follows the statuses of one service. `last` is the latest recovery."""
+
+    def __init__(self, *, was_active: bool) -> None:
+        """`was_active` means that an earlier guard has left the service running."""
+        self.last: Recovery | None = None
+        self._expects_running = was_active
+        self._phase = "probing"
+        self._failed_at: float | None = None
+        self._interruption = ""  # Why the service needs a restart.
+        self._is_stopping_copy = False
+
+    def observe(self, wall_time: float, order: Order, status: Status, failed_at: float | None) -> None:
+        """Take the status after each step of the runner. `failed_at` is the time of its last counted failure."""
+        if cause := self._new_interruption(status, failed_at):
+            self._interruption = cause
+        if status.phase == "stopping" and self._phase != "stopping":
+            self._is_stopping_copy = _is_second_copy(order, status)
+        self._phase = status.phase
+        self._failed_at = failed_at or self._failed_at
+        if status.phase not in ("probing", "found") or order.mode == "leave":
+            self._expects_running = False
+
+        if order.mode != "run":
+            self._interruption = ""
+        if self._interruption and status.phase == "running":
+            self.last = Recovery(wall_time, f"it was restarted, because {self._interruption}")
+            self._interruption = ""
+        if self._is_stopping_copy and status.phase == "stopped":
+            self.last = Recovery(wall_time, "a second copy was found active, and was stopped")
+            self._is_stopping_copy = False
+
+    def _new_interruption(self, status: Status, failed_at: float | None) -> str:
+        if failed_at is not None and failed_at > (self._failed_at or 0.0):
+            return f"it failed ({status.problem})"
+        if status.phase == "stopping" and status.stop_cause in UNPLANNED_STOP_CAUSES:
+            return status.stop_cause
+        if self._expects_running and status.phase in ("stopped", "starting"):
+            return "it was found stopped after a restart of its host or its guard"
+        return ""
+
+
+def _is_second_copy(order: Order, status: Status) -> bool:
+    """Resources that an edit has just added may be active anywhere, and their stops are part of that edit."""
+    return status.stop_cause == FOUND_ACTIVE and order.has_other_owner and order.fingerprint == status.fingerprint
