@@ -255,6 +255,7 @@ class ClusterFileHandlers:
                 classes=combined.classes,
                 removed_classes=combined.removed_classes,
                 has_untried_controllers=combined.has_untried_controllers,
+                changed_declarations=[each.name for each in combined.changes if each.section == "resources"],
             )
             try:
                 combined.merge(await owner.plan(file))

@@ -77,6 +77,8 @@ class ClusterFile(msgspec.Struct, frozen=True):
     """The version that a rollback applies."""
     has_untried_controllers: bool = False
     """Whether `classes` is unknown, because the caller may not try the file's controller settings, nor apply them."""
+    changed_declarations: list[str] = []
+    """The names of the entries of the section `resources` that the file creates, changes or deletes."""
 
 
 def hidden_sections(offered_by: Mapping[str, str]) -> dict[str, str]:

@@ -73,7 +73,7 @@ class SectionDraft:
         self._section = section
         self._file = ClusterFile("")
         self._plan = Plan()
-        self._declarations: list[DeclarationEntry] | None = None
+        self._declarations: dict[str, DeclarationEntry] | None = None
         self._problems: list[Problem] = []
 
     def error(self, path: Sequence[str | int], message: str, hint: str = "") -> None:
@@ -120,18 +120,27 @@ class SectionDraft:
 
     async def declares(self, description: Mapping[str, Any], key: str) -> bool:
         """Return whether the same file declares a resource of this class, which may not exist yet."""
+        entries = [entry for entry in (await self._read_declarations()).values() if entry.cls == description["name"]]
+        all_values = [entry.values | own for entry in entries for own in ({}, *entry.per_node.values())]
+        return any(
+            names_resource(key, "", {name: each.get(name) for name in description["key"]}) for each in all_values
+        )
+
+    async def changed_declarations(self) -> dict[str, dict[str, Any]]:
+        """Return the entries of `resources` that the same file creates or changes, by name and with their defaults."""
+        changed = set(self._file.changed_declarations)
+        entries = await self._read_declarations() if changed else {}
+        return {name: entry.model_dump(by_alias=True) for name, entry in entries.items() if name in changed}
+
+    async def _read_declarations(self) -> dict[str, DeclarationEntry]:
         from ...config.cluster_file import Sections
         from ...config.declared_resources import DeclarationEntry
 
         if self._declarations is None:
             models = {"resources": DeclarationEntry}
             parsed = await asyncio.to_thread(Sections, self._file.text, self._file.name, models)
-            self._declarations = list(parsed.entries["resources"].values())
-        entries = [entry for entry in self._declarations if entry.cls == description["name"]]
-        all_values = [entry.values | own for entry in entries for own in ({}, *entry.per_node.values())]
-        return any(
-            names_resource(key, "", {name: each.get(name) for name in description["key"]}) for each in all_values
-        )
+            self._declarations = dict(parsed.entries["resources"])
+        return self._declarations
 
     async def former_node_names(self, bus: Client, nodes: Collection[str]) -> set[str]:
         """Return the names in `nodes` and `per_node` of the entries that are not among `nodes`, but once were nodes.

@@ -324,6 +324,7 @@ def files_that_name(lab: Lab, path: Path) -> list[dict[str, Any]]:
     """Return a cluster file for each setting that can name a file, a program or a URL."""
     name, secret = str(path), {"file": str(path)}
     spool = {"class": "Spool", "values": {"Path": "spool"}}
+    unit = {"class": "Service", "key": "a"}
     return [
         {"controllers": {"exec": {"options": {"files": [name]}}}},
         {"controllers": {"exec": {"options": {"files": [f"/$UNSET/..{name}"]}}}},
@@ -334,6 +335,7 @@ def files_that_name(lab: Lab, path: Path) -> list[dict[str, Any]]:
         {"resources": {"a": spool | {"rollout": {"check": [name]}}}},
         {"fencing": {"a": {"nodes": ["n2"], "agent": name, "parameters": {"password": secret}}}},
         {"backups": {"a": {"directory": name}}},
+        {"failover": {"a": {"resources": [unit], "requires": [unit | {"key": "b", "check": [name]}]}}},
         *({"responses": {"a": response}} for response in responses(lab, path)),
     ]
 

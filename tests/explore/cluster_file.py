@@ -194,7 +194,13 @@ def set_nodes(nodes: list[str], file: Document, initial: Document) -> None:
     _first_service(file)["nodes"] = nodes
 
 
-@_edit("failover", failback={"failback": True}, lease={"lease": "20s"}, monitor={"monitor": "3s"})
+@_edit(
+    "failover",
+    failback={"failback": True},
+    lease={"lease": "20s"},
+    monitor={"monitor": "3s"},
+    start_timeout={"start_timeout": "15s"},
+)
 def set_option(options: Document, file: Document, initial: Document) -> None:
     _first_service(file).update(options)
 

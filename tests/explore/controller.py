@@ -89,14 +89,14 @@ class SimulatedHost(covey.Controller):
         if resource.class_name == "Sensor":
             return {"Level": 99 if self._host.has("hot") else 20}
         if resource.class_name == "Unit":
-            await self._wait_while_hung(name)
+            await self._wait_while(f"hung.{name}")
             return {"Running": self._host.runs(name)}
         return {}
 
     async def run(self, resource: covey.Resource, action: str, arguments: dict[str, Any]) -> None:
         unit = resource.key["Name"]
         if action == "Start":
-            self._start(unit)
+            await self._start(unit)
         elif action == "Stop":
             await self._stop(unit)
         elif action == "Reload":
@@ -138,7 +138,8 @@ class SimulatedHost(covey.Controller):
         self._host.record("reload", "web", "changes")
         self._host.load()
 
-    def _start(self, unit: str) -> None:
+    async def _start(self, unit: str) -> None:
+        await self._wait_while(f"start-hangs.{unit}")
         if unit == "broken" or self._host.has(f"cannot-start.{unit}") or not self._host.has("power"):
             raise covey.Failed(f"{unit} does not start")
         self._host.start_unit(unit)
@@ -146,12 +147,12 @@ class SimulatedHost(covey.Controller):
     async def _stop(self, unit: str) -> None:
         if self._host.has(f"hung.{unit}"):
             self._host.record("failed-stop", unit)
-            await self._wait_while_hung(unit)
+            await self._wait_while(f"hung.{unit}")
         if self._host.runs(unit) and self._host.has(f"cannot-stop.{unit}"):
             self._host.record("failed-stop", unit)
             raise covey.Failed(f"{unit} does not stop")
         self._host.end_unit(unit, "stop")
 
-    async def _wait_while_hung(self, unit: str) -> None:
-        while self._host.has(f"hung.{unit}"):  # noqa: ASYNC110 (another process ends the hang)
+    async def _wait_while(self, flag: str) -> None:
+        while self._host.has(flag):  # noqa: ASYNC110 (another process ends the hang)
             await asyncio.sleep(0.5)

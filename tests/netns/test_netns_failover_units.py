@@ -3,42 +3,15 @@
 from __future__ import annotations
 
 import json
-import shutil
-from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from support.failover.site import unavailable
-from support.nodes.systemd_hosts import systemd_hosts
-from support.nodes.systemd_shell import SystemdShell, systemd_shell
+from support.nodes.systemd_shell import SystemdShell, systemd_shell, two_hosts
 from support.waiting import block_until
 
-__all__ = ["systemd_shell"]  # fixtures
+__all__ = ["systemd_shell", "two_hosts"]  # fixtures
 
 DAEMON = "[Service]\nExecStart=/bin/sleep 1000\n"
-
-
-@pytest.fixture
-def two_hosts(tmp_path: Path) -> Iterator[list[SystemdShell]]:
-    """Two hosts whose nodes form a cluster."""
-    if unavailable() or not shutil.which("systemctl"):
-        pytest.skip(unavailable() or "needs systemd")
-    with ExitStack() as stack:
-        try:
-            pids = stack.enter_context(systemd_hosts(tmp_path, ["n1", "n2"]))
-        except OSError as error:
-            pytest.skip(f"no systemd can be booted here: {error}")
-        first, second = hosts = [SystemdShell(pid, tmp_path / name) for name, pid in pids.items()]
-        for host in hosts:
-            host.run("covey --state /run/covey node init node.yaml --adapter eth0")
-            host.run("covey node install node.yaml --unit /run/systemd/system/covey.service")
-            host.run("systemctl daemon-reload; systemctl start covey")
-        block_until(lambda: first.succeeds("covey cluster define test --if-absent --wait"), "the cluster")
-        block_until(lambda: second.succeeds("covey node prepare --ls"), "the second daemon")
-        first.run(f"covey node define 10.0.0.2 --wait --timeout 90s --token {second.run('covey node prepare')}")
-        first.run("covey cluster wait-for ready")
-        yield hosts
 
 
 def start_service(shell: SystemdShell, *units: str) -> None:

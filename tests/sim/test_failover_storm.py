@@ -162,7 +162,7 @@ class Host:
     def fence(self, node: str) -> None:
         world = self.world
         target = Target(node, (world.situation(),), {})
-        if (attempt := FenceMachine(self.name).for_service(target, "web")) and attempt.methods:
+        if (attempt := FenceMachine(self.name).for_service(world.now, target, "web")) and attempt.methods:
             world.hosts[node].power_off()
             world.fenced_after_failed_stop += node in world.state.blocked
             world.state = dict(released_services(target, target, attempt.methods[0]))["web"]

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from random import Random
 
 import pytest
@@ -69,7 +68,9 @@ class Host:
             return
         self.seen_at = world.now
         world.members[self.name] = Member({name: self.status(name) for name in LEASES})
-        self.fencer.observe(world.now, [name for name, host in world.hosts.items() if host.is_seen(VIEW_SECONDS)])
+        self.fencer.observe(
+            world.now, {name: "boot" for name, host in world.hosts.items() if host.is_seen(VIEW_SECONDS)}
+        )
         for name in LEASES:
             self.manage(name)
         for node in NODES:
@@ -103,7 +104,7 @@ class Host:
         elif decision.action == "write":
             world.states[name] = decision.state
         elif decision.action == "fence":
-            self.begin_fencing(decision.node, partial(self.fencer.for_service, name=name))
+            self.begin_fencing(decision.node, lambda target: self.fencer.for_service(world.now, target, name))
 
     def begin_fencing(self, node: str, decide: Callable[[Target], Attempt | None]) -> None:
         world = self.world

@@ -99,6 +99,13 @@ class ServiceEntry(StrictModel):
     stop_timeout: Annotated[covey.Duration, covey.between("1s", "1h"), PUBLIC] = Field(
         default=_DEFAULT.stop_timeout, description="Time that stopping all resources can take."
     )
+    start_timeout: Annotated[
+        Annotated[covey.Duration, covey.between("1s", "1d")] | None, covey.Setting(public=True, since="failover.6")
+    ] = Field(
+        default=None,
+        description="Time that starting all resources, or the restart of a required unit, can take before the service "
+        "moves. Default: the start actions' own deadlines, and 1 min for a required unit.",
+    )
     lease: Annotated[Annotated[covey.Duration, covey.between("1s", "1d")] | None, PUBLIC] = Field(
         default=None, description="Time after which another node takes over from a silent one."
     )

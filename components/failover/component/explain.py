@@ -197,7 +197,10 @@ def _summarize_holder(situation: Situation) -> Summary:
         return Summary("unknown", holder, reason)
     if state.active and state.owner != holder:
         if situation.can_fence(state.owner):
-            return Summary("waiting", reason=_with_fence_problem(situation, f"{holder} is fencing {state.owner}"))
+            reason = f"{holder} is fencing {state.owner}"
+            if state.owner in situation.awaited:
+                reason += f", unless {state.owner}, which is online, reports in time"
+            return Summary("waiting", reason=_with_fence_problem(situation, reason))
         return Summary("starting", holder)
     if status.phase == "running" and status.failing:
         return Summary("failing", holder, status.failing)
@@ -228,7 +231,13 @@ def _is_stalled(situation: Situation) -> bool:
     """Whether a service counts as down although it is only starting or stopping."""
     state, node, _ = summary(situation)
     status = situation.status(node)
-    return state in ("starting", "stopping") and status is not None and bool(status.stalled)
+    if state not in ("starting", "stopping") or status is None:
+        return False
+    if status.stalled:
+        return True
+    # Each node times only its own start, so a service that fails to start on one after another would never be slow.
+    reports = filter(None, map(situation.status, situation.members))
+    return state == "starting" and any(each.failed or each.retry for each in reports)
 
 
 def _describe_start(start: SlowStart) -> str:
@@ -494,6 +503,8 @@ def _explain_candidates(
             yield f"{other} cannot run it: {reason}.{retry}"
         elif other != node and status is not None:
             yield f"{other} {_describe_candidate(situation, other, status, node, survivable)}."
+            if seconds := situation.hold_down(other):
+                yield f"{other} has lost a requirement, so a failback waits until it has met them for {seconds:g} s."
             differences = _differing_settings(situation, other, node, optional=True)
             yield from (f"On {other}, {difference.message}; {difference.hint}." for difference in differences)
         if status is not None and 0 < status.failures <= definition.restarts and not status.failed:
@@ -551,6 +562,8 @@ def _placement_reason(situation: Situation, node: str) -> str:
         return f", and is about to move to {successor}"
     if node == situation.state.target:
         return ", because an operator moved it there"
+    if held_down := [other for other in ranking if situation.hold_down(other)]:
+        return f", while {held_down[0]} is held down"
     if ranking[:1] in ([node], []):
         return f", the first node {'in its list' if preferred else 'by name'} that can run it"
     return f", where it stays although {ranking[0]} comes first, because `failback` is off"

@@ -99,7 +99,7 @@ class Fencer:
 
     async def for_service(self, node: str, service: str) -> None:
         """Fence a node that holds up a service, unless that is in progress or no longer needed. Raises Failed."""
-        await self._fence_if_due(node, lambda target: self._machine.for_service(target, service))
+        await self._fence_if_due(node, lambda target: self._machine.for_service(covey.lease_clock(), target, service))
 
     async def by_hand(self, node: str) -> tuple[str, ...]:
         """Turn a node off, and return the devices that did. Raises Refused, Busy or Failed."""
@@ -137,14 +137,15 @@ class Fencer:
         mirror, name = self._mirror, self._context.local.node_name
         if name != self._machine.me:
             self._machine = FenceMachine(name)
-        status = await call_liveness(self._bus).status() if mirror.devices else None
-        online = {member.name for member in status.view.members} if status and status.view else set()
+        can_fence = mirror.devices or any(definition.fence for definition in mirror.definitions.values())
+        status = await call_liveness(self._bus).status() if can_fence else None
+        online = {member.name: member.boot_id for member in status.view.members} if status and status.view else {}
         if self._machine.observe(covey.lease_clock(), online):
             self.changed()
         if status is None or not status.quorate:
             return set()
         owners = {state.owner for state in mirror.states.values() if state.active}
-        return (owners & mirror.fenceable) - online
+        return (owners & mirror.fenceable) - online.keys()
 
     async def _for_absence(self, node: str) -> None:
         try:
@@ -198,7 +199,12 @@ class Fencer:
                 again = decide(replace((await current.load()).target(node), other_cluster=other_cluster))
                 return again is not None and again.action == attempt.action
 
-            outcome = await self.run_while(self._try_methods(before, attempt), is_needed)
+            async def fence_if_needed() -> tuple[Method, bool] | None:
+                """The node may have reported during the calls so far, and a power-off cannot be taken back."""
+                await self._wait_for_checks(before)
+                return await self._try_methods(before, attempt) if await is_needed() else None
+
+            outcome = await self.run_while(fence_if_needed(), is_needed)
             if outcome is None:
                 log.warning("fencing %s is no longer needed", node)
                 return None
@@ -260,7 +266,6 @@ class Fencer:
 
     async def _try_methods(self, target: Target, attempt: Attempt) -> tuple[Method, bool]:
         """Return the first method that succeeds, and whether it has confirmed that the power is off."""
-        await self._wait_for_checks(target)
         problems = []
         for method in attempt.methods:
             try:

@@ -18,6 +18,7 @@ from ...interfaces.hold import HELD, ServiceStep
 from ...interfaces.registry import call_registry
 from ...interfaces.resources import call_resources
 from ...interfaces.shutdown import Remainder
+from ..host.check_command import run_check
 from ..interface import (
     Dependent,
     DeviceProblem,
@@ -155,6 +156,11 @@ class FailoverService:
         return Inspection(VERSION, hazards, dict(zip(services, digests, strict=True)))
 
     @covey.verb(covey.Role.COMPONENT)
+    async def try_checks(self, *, commands: list[list[str]]) -> list[str]:
+        """Run the checks of new requirements once. Return why each has failed, or "" for one that has passed."""
+        return await asyncio.gather(*map(run_check, commands))
+
+    @covey.verb(covey.Role.COMPONENT)
     async def inspect_devices(self, *, devices: dict[str, Device]) -> list[DeviceProblem]:
         """Check fence devices against this node's agents and secret files. No device is contacted."""
         return await inspect_devices(devices)
@@ -226,7 +232,10 @@ class FailoverService:
             _check_movable(situation, node)
             planned_stops.check_move(situation, node)
             stays = situation.holder == node and not situation.definition.failback
-            return replace(situation.state, target="" if stays else node)
+            state = replace(situation.state, target="" if stays else node)
+            if situation.hold_down(node):  # A new epoch ends the hold-down, as after `clear`.
+                return replace(state, epoch=state.epoch + 1)
+            return state
 
         def arrived(situation: Situation) -> bool:
             _, where, _ = explain.summary(situation)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -24,8 +25,14 @@ from .hazards import missing_check
 from .inspection import inspect_nodes
 from .mirror import UNDEFINED, Mirror
 from .requirements import read_requirement, suggest_requirement
+from .trial_checks import Trial, try_new_checks
 
 Path = Sequence[str | int]
+
+_CREDENTIAL_ARGUMENT = re.compile(
+    r"(^| )(-[a-zA-Z]*u ?|--user[ =])[^\s:]+:[^\s/]|--password \S|(?i:authorization: *\w+ \w)"
+)
+"""The ways to pass a password to curl or wget besides a URL."""
 
 
 class FailoverSection(covey.Section):
@@ -70,7 +77,7 @@ class FailoverSection(covey.Section):
         _retire(draft, mirror, draft.before.keys() - draft.after.keys())
         changed = [name for name in draft.changed if name in draft.entries]
         if not changed:
-            await self._announce_effects(draft, mirror, {})
+            await self._announce_effects(draft, mirror, {}, ())
             return
         await call_registry(self._bus).lease_check()
         definitions = {name: msgspec.convert(value, Definition) for name, value in draft.after.items()}
@@ -79,11 +86,15 @@ class FailoverSection(covey.Section):
         owners = {ref.identity: name for name in definitions.keys() - changed for ref in definitions[name].resources}
         await mirror.load_cluster()
         inspections: dict[str, Inspection | None] = {}
-        if draft.role < self.role:  # The nodes look for the units and the programs that the file names.
+        failed_trials: Collection[Trial] = ()
+        if draft.role < self.role:  # The nodes look for the units that the file names, and run its checks.
             draft.warn("the services were not checked on the nodes, which needs the role admin")
         else:
-            inspections = await inspect_nodes(self._bus, mirror, {name: definitions[name] for name in changed})
-        await self._announce_effects(draft, mirror, inspections)
+            new = {name: definitions[name] for name in changed}
+            inspections = await inspect_nodes(self._bus, mirror, new)
+            responding = [node for node, each in inspections.items() if each and each.version]
+            failed_trials = await try_new_checks(self._bus, draft, mirror, new, responding)
+        await self._announce_effects(draft, mirror, inspections, failed_trials)
         fenceable = {node for device in (await draft.entries_of(FencingSection)).values() for node in device.nodes}
         node_names = [*mirror.nodes, *await draft.former_node_names(self._bus, mirror.nodes)]
         for name in changed:
@@ -117,7 +128,11 @@ class FailoverSection(covey.Section):
                     draft.unverified((*path, "class"), f"the class '{ref.cls}'", _suggestion(ref.cls, [*draft.classes]))
 
     async def _announce_effects(
-        self, draft: covey.SectionDraft, mirror: Mirror, inspections: Mapping[str, Inspection | None]
+        self,
+        draft: covey.SectionDraft,
+        mirror: Mirror,
+        inspections: Mapping[str, Inspection | None],
+        failed_trials: Collection[Trial],
     ) -> None:
         """Say which services will stop, restart, move or start."""
         for name in draft.changed:
@@ -125,7 +140,7 @@ class FailoverSection(covey.Section):
             formers = {other for ref in definition.resources for other in mirror.users(ref)} - {name}
             current = mirror.situation(name)
             planned = replace(current, definition=definition, formers=tuple(formers))
-            doubt = ""
+            doubt = failure = ""
             for ref in set(definition.requires).difference(current.definition.requires) if current.holder else ():
                 names = (await mirror.load_cluster()).node_names()
                 met = {names.get(node): each for node, each in (await read_requirement(self._bus, ref)).items()}
@@ -137,14 +152,16 @@ class FailoverSection(covey.Section):
                     for node, each in inspections.items()
                     if each and missing_check(ref) in each.hazards.get(name, ())
                 ]
-                planned = with_unmet(planned, unmet, ref)
+                if failing := [node for node in sorted(planned.members) if Trial(name, ref, node) in failed_trials]:
+                    failure = f"the new check of {ref} fails on {', '.join(failing)}"
+                planned = with_unmet(planned, unmet + failing, ref)
             for each in predict(current, planned):
                 draft.effect(
                     name,
                     each.node,
                     each.action,
                     certain=each.certain and not doubt,
-                    note=", and ".join(filter(None, [each.note, doubt])),
+                    note=", and ".join(filter(None, [each.note, failure, doubt])),
                     to=each.to,
                     is_hazard=each.is_hazard,
                 )
@@ -285,6 +302,20 @@ def _check_settings(draft: covey.SectionDraft, name: str, definition: Definition
             f"a stop time of {definition.stop_timeout:g}s does not fit in a lease of {definition.ttl:g}s",
             f"use a lease of at least {shortest_lease(definition)}s, or a shorter stop_timeout",
         )
+    _check_credentials(draft, name, definition)
+
+
+def _check_credentials(draft: covey.SectionDraft, name: str, definition: Definition) -> None:
+    """Warn of a password in a command, without repeating it."""
+    commands = [(f"the check of {ref}", ref.check) for ref in definition.requires]
+    commands.append(("the fence command", definition.fence))
+    for subject, words in commands:
+        line = " ".join(words)
+        if covey.is_literal_secret("command", line) or _CREDENTIAL_ARGUMENT.search(line):
+            draft.warn(
+                f"{name}: {subject} has a password, which every local user can read; keep it in a file that only the "
+                "daemon's user can read, as in `[curl, -fsS, --netrc-file, /etc/covey/netrc, URL]`, or in a script"
+            )
 
 
 def _check_actions(draft: covey.SectionDraft, path: Path, ref: ResourceRef, described: Mapping[str, Any]) -> None:

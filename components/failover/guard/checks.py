@@ -1,4 +1,4 @@
-"""Counts failed checks, and decides how long to wait after a failure. Pure: no I/O."""
+"""Counts failed checks, and decides how long to wait after a failure or the loss of a requirement. Pure: no I/O."""
 
 from __future__ import annotations
 
@@ -15,6 +15,15 @@ TOLERANCE_SECONDS = 10.0
 RECHECK_SECONDS = 2.0
 """The longest time between checks during that tolerance, and between evaluations of a requirement."""
 
+STALLED_START_SECONDS = 30.0
+"""How long a start, or the restart of a required unit, may take before the service counts as down."""
+
+TRANSITION_SECONDS = 60.0
+"""How long a running service waits for a required unit that is in transition, unless it has a `start_timeout`."""
+
+HOLD_DOWN_SECONDS = (10.0, 300.0)
+"""The first and the longest hold-down."""
+
 RESTART_DELAY_SECONDS = (2.0, 30.0)
 """The first and the longest delay. The first restart is immediate."""
 
@@ -23,7 +32,11 @@ RETRY_DELAY_SECONDS = (30.0, 300.0)
 
 
 class Check:
-    """A recurring read of one resource. `problem` is that of the last result, and `tripped` calls for a reaction."""
+    """A recurring read of one resource. `problem` is that of the last result, and `tripped` calls for a reaction.
+
+    A required unit is *in transition* from when systemd begins to start or stop it until it passes a check.
+    `transition` describes that. It keeps a service from starting, but is at first no problem for one that runs.
+    """
 
     def __init__(self, operation: Operation, ref: ResourceRef, due_at: float) -> None:
         self.due_at = due_at
@@ -31,6 +44,8 @@ class Check:
         self.has_result = False
         self.problem = ""
         self.tripped = False
+        self.transition = ""
+        self._transition_since = 0.0
         self._operation, self._ref = operation, ref
         self._began_at = self._failing_since = 0.0
         self._failures = 0
@@ -46,9 +61,10 @@ class Check:
         self.pending, self.has_result = None, True
         interval = definition.monitor if self._operation == "monitor" else min(definition.monitor, RECHECK_SECONDS)
         if outcome == "unknown" and self._operation == "require":
-            pass  # A unit is restarting. That must not hide a crash loop, so the earlier failures still count.
+            self._record_transition(now, problem, definition.start_timeout or TRANSITION_SECONDS)
         elif outcome in ("running", "unknown"):
             self._failures, self.problem, self.tripped = 0, "", False
+            self.transition = ""
         else:
             self._failing_since = self._failing_since if self._failures else self._began_at
             self._failures, self.problem = self._failures + 1, problem
@@ -60,6 +76,18 @@ class Check:
                 self.tripped = definite or now - self._failing_since >= TOLERANCE_SECONDS
                 interval = min(interval, RECHECK_SECONDS)
         self.due_at = now + interval
+
+    def _record_transition(self, now: float, transition: str, limit_seconds: float) -> None:
+        """A restart must not hide a crash loop, so the earlier failures still count."""
+        if not self.transition:
+            self._transition_since = now
+        self.transition = transition
+        seconds = now - self._transition_since
+        if seconds >= limit_seconds:
+            self.problem = f"{transition}, and has not worked for {limit_seconds:g} s"
+            self.tripped = True
+        elif seconds >= STALLED_START_SECONDS:
+            self.problem = f"{transition}, and has not worked for more than {STALLED_START_SECONDS:g} s"
 
     def health_problem(self, now: float) -> str:
         """Return why the resource is not known to be healthy, or ""."""
@@ -115,6 +143,44 @@ class Failures:
         if self.exhausted(definition):
             return self.times[-1] + covey.backoff(*RETRY_DELAY_SECONDS, max(0, count - definition.restarts - 1))
         return self.times[-1] + covey.backoff(*RESTART_DELAY_SECONDS, count - 2) if count > 1 else 0.0
+
+
+class HoldDown:
+    """Keeps a service from returning to a node whose requirements flap, until the node has met them for some time.
+
+    That time doubles whenever a lost requirement drives the service away. It begins again after any other loss.
+    """
+
+    def __init__(self) -> None:
+        self._losses = 0
+        self._met_since: float | None = None
+
+    def observe(self, now: float, definition: Definition, *, is_met: bool, is_active: bool) -> None:
+        """Take note of whether the requirements are met, and whether the service is active on this node."""
+        if self.ends_at is not None and now >= self.ends_at + definition.failure_window:
+            self._losses = 0
+        if is_met and self._met_since is None:
+            self._met_since = now
+        elif not is_met and self._met_since is not None:
+            self._met_since = None
+            if is_active:
+                self._losses += 1
+
+    def seconds(self, now: float) -> float:
+        """Return the whole length of the hold-down in progress, or 0."""
+        is_in_progress = self.ends_at is not None and now < self.ends_at
+        return self._length if is_in_progress else 0.0
+
+    @property
+    def ends_at(self) -> float | None:
+        """When the last hold-down ends, or None if none has begun."""
+        if not self._losses or self._met_since is None:
+            return None
+        return self._met_since + self._length
+
+    @property
+    def _length(self) -> float:
+        return covey.backoff(*HOLD_DOWN_SECONDS, self._losses - 1)
 
 
 class AdditionFailure:

@@ -17,7 +17,7 @@ import msgspec
 
 from ..model.messages import ORDERED, Definition, Order, Phase, ResourceRef, Status, common_prefix
 from ..model.steps import Effect, Kill, Operation, Outcome, Step
-from .checks import AdditionFailure, Check, Failures
+from .checks import STALLED_START_SECONDS, AdditionFailure, Check, Failures, HoldDown
 from .replica import Duty
 from .stopping import RECOVERY_STOP_SECONDS, StopSequence
 
@@ -30,7 +30,7 @@ MISSING_PROBE_SECONDS = 5.0
 STALLED_STOP_SECONDS = 20.0
 """How long a planned stop may take before the service counts as down, unless its `stop_timeout` is longer."""
 
-STALLED_START_SECONDS = 10.0
+STALLED_PRIMARY_SECONDS = 10.0
 """How long a replicated service may fail to serve on its node before it counts as down."""
 
 PROMOTION_SECONDS = 30.0
@@ -61,6 +61,7 @@ class Runner:
         *,
         inherited: bool = False,
         failures: Failures | None = None,
+        hold_down: HoldDown | None = None,
         stopped: Collection[ResourceRef] = (),
     ) -> None:
         """`inherited` means that a previous guard may have left it active, so a missing resource is not stopped."""
@@ -90,13 +91,15 @@ class Runner:
         self._has_run = False  # Whether the service has been running since it was last stopped as a whole.
         self._checked: set[ResourceRef] = set()  # The resources that have passed a check.
         self._addition_failure = AdditionFailure()
-        self._outage_since: float | None = None  # Since when a replicated service should serve here, and does not.
+        self._outage_since: float | None = None  # Since when the service should be running here, and is not.
+        self._start_began_at: float | None = None  # When the first action of the start in progress began.
+        self._hold_down = hold_down or HoldDown()
 
     def replacement(self, definition: Definition) -> Runner:
         """Return a runner that probes a changed service again, and remembers its failures and what was stopped."""
         absent = {ref.identity for ref, outcome in self._known.items() if outcome in ABSENT}
         stopped = [ref for ref in definition.resources if ref.identity in absent]
-        return Runner(definition, self.order, failures=self.failures, stopped=stopped)
+        return Runner(definition, self.order, failures=self.failures, hold_down=self._hold_down, stopped=stopped)
 
     # --- inputs -----------------------------------------------------------------------------------------------
 
@@ -162,8 +165,7 @@ class Runner:
         failures, definition = self.failures, self.definition
         may_retry = failures.exhausted(definition) and now >= failures.next_start_at(definition)
         recovered = may_retry and self.phase in ("starting", "running")
-        # Further attempts to start an addition are no change of the service's phase.
-        phase = "running" if self._addition_failure.problem and self._serves else self.phase
+        phase = self._reported_phase
         problems = (check.health_problem(now) for check in self._checks) if phase == "running" else ()
         return Status(
             phase,
@@ -182,6 +184,7 @@ class Runner:
             proven=self._proven if phase == "running" else (),
             unstarted=self._addition_failure.problem,
             stalled=self._slow_stop(now) if phase == "stopping" else self._slow_start(now),
+            hold_down=self._hold_down.seconds(now),
         )
 
     @property
@@ -221,9 +224,9 @@ class Runner:
         times = [self.order.deadline, self._next_probe_at, self.failures.next_start_at(self.definition)]
         times += [at + self.definition.failure_window for at in self.failures.times[:1]]
         times += [check.wake_at for check in self._checks]
-        times += [self._addition_failure.retry_at, self._stalls_at]
+        times += [self._addition_failure.retry_at, self._stalls_at, self._start_deadline, self._hold_down.ends_at]
         if self._outage_since is not None:
-            times += [self._outage_since + STALLED_START_SECONDS, self._outage_since + PROMOTION_SECONDS]
+            times += [self._outage_since + self._stalled_start_seconds, self._outage_since + PROMOTION_SECONDS]
         times += self._stop.wake_times(self.definition, self.order) if self._stop else []
         return min((at for at in times if at is not None and at > now), default=None)
 
@@ -257,6 +260,16 @@ class Runner:
         return self._is_supervised and all(self._known.get(ref) == "running" for ref in essential)
 
     @property
+    def _reported_phase(self) -> Phase:
+        """Further attempts to start an addition are no change of the service's phase."""
+        return "running" if self._addition_failure.problem and self._serves else self.phase
+
+    @property
+    def _is_active(self) -> bool:
+        """Whether the service runs here, or is being started or partly restarted."""
+        return self.phase in ("starting", "running") or self._is_partly_stopping
+
+    @property
     def _unavailable(self) -> str:
         """Why a resource rules this node out, or ""."""
         return next((problem for ref, problem in self._missing.items() if ref not in self.additions), "")
@@ -275,15 +288,33 @@ class Runner:
         return ""
 
     def _slow_start(self, now: float) -> str:
-        is_slow = self._outage_since is not None and now >= self._outage_since + STALLED_START_SECONDS
-        return f"it has not served for more than {STALLED_START_SECONDS:g} s" if is_slow else ""
+        seconds = self._stalled_start_seconds
+        if self._outage_since is None or now < self._outage_since + seconds:
+            return ""
+        if self._serves:
+            return f"an addition has been starting for more than {seconds:g} s"
+        return f"it has not served for more than {seconds:g} s"
+
+    @property
+    def _stalled_start_seconds(self) -> float:
+        if self.definition.replicated and not self._serves:
+            return STALLED_PRIMARY_SECONDS
+        return STALLED_START_SECONDS
+
+    @property
+    def _start_deadline(self) -> float | None:
+        """When the start in progress has used up the service's `start_timeout`."""
+        if self._start_began_at is None or self.definition.start_timeout is None:
+            return None
+        return self._start_began_at + self.definition.start_timeout
 
     @property
     def _unmet(self) -> str:
-        """Why a requirement rules this node out, or "". A running service is given the tolerance of any other check."""
-        tolerant = self.phase in ("starting", "running") or self._is_partly_stopping
-        unmet = (check.problem for check in self._requirements.values() if check.tripped or not tolerant)
-        return next(filter(None, unmet), "")
+        """Why a requirement rules this node out, or "". Only an active service tolerates errors and restarts."""
+        checks = self._requirements.values()
+        if self._is_active:
+            return next((check.problem for check in checks if check.tripped), "")
+        return next(filter(None, (check.problem or check.transition for check in checks)), "")
 
     @property
     def _requirements_known(self) -> bool:
@@ -300,6 +331,7 @@ class Runner:
             self._follow_epoch()
             self._follow_definition(now)
             self._update_checks(now)
+            self._track_requirements(now)
             self._limit_outage(now)
             if self._stop is not None:
                 effects += self._stop.advance(now, self.definition, self.order)
@@ -310,6 +342,7 @@ class Runner:
     def _follow_epoch(self) -> None:
         if self.failures.epoch != self.order.epoch and self.phase != "stopping":
             self.failures = Failures(self.order.epoch)
+            self._hold_down = HoldDown()
             self._addition_failure.retry_at = 0.0
             if self.phase not in ("starting", "running"):
                 self._begin("probing", self.definition.resources)
@@ -342,14 +375,19 @@ class Runner:
         required += [("locate", ref) for ref in definition.checks]
         self._requirements = {key: self._requirements.get(key) or Check(*key, now) for key in required}
 
+    def _track_requirements(self, now: float) -> None:
+        if self._requirements_known:
+            self._hold_down.observe(now, self.definition, is_met=not self._unmet, is_active=self._is_active)
+
     def _limit_outage(self, now: float) -> None:
-        """Give up a start, a recovery or a promotion that takes long, if another copy could serve."""
+        """Note since when the service is not running. Give up a slow promotion, if another copy could serve."""
         ref = self.definition.replicated
-        if ref is None or self.order.mode != "run" or self._serves:
+        is_up = self._serves and self._reported_phase != "starting"
+        if self.order.mode != "run" or is_up:
             self._outage_since = None
         elif self._outage_since is None:
             self._outage_since = now
-        elif now >= self._outage_since + PROMOTION_SECONDS and self._may_give_up:
+        elif ref is not None and now >= self._outage_since + PROMOTION_SECONDS and self._may_give_up:
             self._outage_since = now
             problem = f"{ref} has not become the primary in {PROMOTION_SECONDS:g} s"
             self.failures.record(now, ref, problem, final=True)
@@ -429,11 +467,19 @@ class Runner:
             self._begin_stop(now, UNAVAILABLE)
         elif (failed := self._tripped) is not None:
             self._fail(now, failed, self._monitors[failed].problem)
+        elif (overdue := self._overdue_start(now)) is not None:
+            reason = f"it has exceeded the start_timeout of {self.definition.start_timeout:g} s"
+            self._fail(now, overdue.ref, overdue.describe("failed", reason), final=True)
         elif self._pending is not None or self._next_to_start(now) is not None:
             self.phase = "starting"
         elif self.phase == "starting":
             self._has_run = True
             self._advance_to(now, "running")
+
+    def _overdue_start(self, now: float) -> Step | None:
+        """Return the step that is in progress after the `start_timeout`."""
+        deadline = self._start_deadline
+        return self._pending if deadline is not None and now >= deadline else None
 
     def _when_stopping(self, now: float, stop: StopSequence) -> None:
         has_escalated = bool(stop.kill_reason or stop.errors) and self.order.mode != "leave"
@@ -488,6 +534,7 @@ class Runner:
     def _begin(self, phase: Phase, queue: Sequence[ResourceRef] = ()) -> None:
         """Enter a phase. The result of a probe in progress no longer matters."""
         self.phase, self._queue, self._pending = phase, list(queue), None
+        self._start_began_at = None
 
     def _begin_start(self) -> None:
         self._kill_reason = ""
@@ -503,14 +550,17 @@ class Runner:
     def _schedule_probe(self, now: float) -> None:
         self._next_probe_at = now + (MISSING_PROBE_SECONDS if self._missing else STANDBY_PROBE_SECONDS)
 
-    def _fail(self, now: float, ref: ResourceRef, problem: str) -> None:
-        """Stop a resource and those after it. One that is only checked may stand for any, so all are stopped."""
+    def _fail(self, now: float, ref: ResourceRef, problem: str, *, final: bool = False) -> None:
+        """Stop a resource and those after it. One that is only checked may stand for any, so all are stopped.
+
+        A `final` failure uses up the restarts.
+        """
         resources = self.definition.resources
         earlier = resources[: resources.index(ref)] if ref in resources else ()
         if ref in self.additions:
             self._addition_failure.record(now, ref, problem)
         else:
-            self.failures.record(now, ref, problem)
+            self.failures.record(now, ref, problem, final=final)
             if self.failures.exhausted(self.definition):
                 # A primary runs on until the service is handed over, since there may be no node to take it.
                 earlier = tuple(each for each in earlier if each.replicated)
@@ -587,6 +637,8 @@ class Runner:
             return None
         if self._known.get(ref, "missing") == "missing":
             return Step("probe", ref)  # A resource that cannot be read could not be verified as stopped either.
+        if self._start_began_at is None:
+            self._start_began_at = now
         self._known[ref] = "failed"  # Until it has started, it needs a stop all the same.
         return Step("start", ref, assignment=self.order.assignment)
 

@@ -11,7 +11,7 @@ early.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import groupby, takewhile
 from typing import Literal
@@ -21,6 +21,9 @@ from .placement import Situation
 
 RETRY_SECONDS = 5.0
 """How long a node waits after a failed attempt. It leaves the services to the other nodes meanwhile."""
+
+REJOIN_SECONDS = 30.0
+"""How long a node that has rejoined the view may take to report its services, before it is fenced for its silence."""
 
 
 @dataclass(frozen=True)
@@ -112,26 +115,49 @@ class FenceMachine:
 
     def __init__(self, me: str) -> None:
         self.me = me
-        self._online: frozenset[str] = frozenset()
+        self._online: dict[str, str] = {}
+        self._rejoined_at: dict[str, float] = {}
+        self._first_rejoins: dict[str, tuple[int, float]] = {}  # By service: a claim's token, and when its node did.
         self._removed_at: dict[str, float] = {}
         self._failures: dict[tuple[str, Attempt], tuple[float, str]] = {}
 
-    def observe(self, now: float, online: Collection[str]) -> bool:
-        """Take note of the view, and return whether it has changed.
+    def observe(self, now: float, online: Mapping[str, str]) -> bool:
+        """Take note of the view, which has a boot id for each node's daemon. Return whether it has changed.
 
         The view is empty while this node is outside it, which says nothing about the others.
         """
-        previous, self._online = self._online, frozenset(online)
+        previous, self._online = self._online, dict(online)
+        self._rejoined_at = {node: at for node, at in self._rejoined_at.items() if node in online}
+        if previous:
+            self._rejoined_at |= {node: now for node, boot_id in online.items() if previous.get(node) != boot_id}
         removed_at = self._removed_at | dict.fromkeys(previous, now)
         self._removed_at = {node: at for node, at in removed_at.items() if online and node not in online}
         return self._online != previous
 
-    def for_service(self, target: Target, name: str) -> Attempt | None:
+    def for_service(self, now: float, target: Target, name: str) -> Attempt | None:
         """Decide for a service whose lock this node holds: the target's lease has expired, or its stop has failed."""
         for service in target.services:
             if service.name == name and _waits_for_fencing(service, target.node):
+                if self._awaits_report(now, service):
+                    return None
                 return target.attempt(target.command(service))
         return None
+
+    def _awaits_report(self, now: float, service: Situation) -> bool:
+        """Whether the silent owner has just rejoined. Its guard has normally stopped the service, and it will say so.
+
+        Only the first rejoin counts for a claim, or a daemon that keeps crashing would never be fenced.
+        """
+        state = service.state
+        if state.blocked or state.owner not in self._rejoined_at:
+            return False
+        token, rejoined_at = self._first_rejoins.get(service.name, (None, 0.0))
+        if token != state.token:
+            rejoined_at = self._rejoined_at[state.owner]
+        if now >= rejoined_at + REJOIN_SECONDS:
+            return False
+        self._first_rejoins[service.name] = state.token, rejoined_at
+        return True
 
     def for_absence(self, now: float, target: Target) -> Attempt | None:
         """Decide for a node outside the view, whose leases may not have expired yet."""

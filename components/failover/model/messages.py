@@ -40,7 +40,7 @@ FENCING = "fence:"
 CHECKING = "check:"
 """After `LOCKS` and before a device's name: the lock under which that device is checked."""
 
-VERSION = 5
+VERSION = 6
 """The version of the registry values and of the guard's protocol. Each only adds fields, which older ones drop.
 
 A node advertises the feature `failover.N` for each version N that it understands.
@@ -112,6 +112,7 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     kill: bool = True
     copies: int | None = None
     max_lag: int = 1024 * 1024
+    start_timeout: float | None = None
 
     @property
     def replicated(self) -> ResourceRef | None:
@@ -414,6 +415,8 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     means that a node that is expected to take the service over has loaded its controllers. `fence_problem` says
     why the node could not fence another. It is repeated in `failed`, so that all versions pass over the node.
     `recovery` is the last one that this guard has made.
+
+    During a *hold-down*, the node meets requirements that it has lost before, but not yet for `hold_down` seconds.
     """
 
     phase: Phase = "probing"
@@ -444,6 +447,7 @@ class Status(msgspec.Struct, frozen=True, omit_defaults=True):
     fence_problem: str = ""
     instance: Instance | None = None
     recovery: Recovery | None = None
+    hold_down: float = 0.0
 
     @property
     def has_replica(self) -> bool:

@@ -176,14 +176,30 @@ class Situation:
     def ranking(self) -> list[str]:
         """The nodes that can run the service: the target of a move first, then by preference.
 
-        Nodes on which it has failed get another try only if there are no others.
+        Nodes on which it has failed get another try only if there are no others. Those that are held down come last.
         """
         nodes = self.definition.nodes or sorted(self.members)
         fit = [node for node in nodes if not self.unfit(node)]
         fit = fit or [node for node in nodes if not self.unfit(node, retrying=True)]
         if self.replication:
-            return self.replication.rank(fit, self.state.target)
-        return sorted(fit, key=lambda node: node != self.state.target)
+            return self._rank_copies(self.replication, fit)
+        return sorted(fit, key=lambda node: (bool(self.hold_down(node)), node != self.state.target))
+
+    def _rank_copies(self, replication: Replication, nodes: list[str]) -> list[str]:
+        """A hold-down only lowers a node's preference, so it never makes a less complete copy the choice."""
+        target = "" if self.hold_down(self.state.target) else self.state.target
+        return replication.rank(sorted(nodes, key=lambda node: bool(self.hold_down(node))), target)
+
+    def hold_down(self, node: str) -> float:
+        """Return for how many seconds a node must have met its requirements before a failback, or 0 if it has.
+
+        A node of version 5 would rank the nodes differently, and two nodes could then wait for each other.
+        """
+        if not self.definition.failback or self.state.is_owned_by(node):
+            return 0.0
+        if any(member.version < 6 for member in self.members.values()):
+            return 0.0
+        return self._report(node).hold_down
 
     @property
     def choice(self) -> str:

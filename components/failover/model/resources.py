@@ -137,12 +137,15 @@ def interpret(ref: ResourceRef, description: Values, values: Values, operation: 
 
 
 def _read_unit_requirement(values: Values) -> tuple[Outcome, str]:
-    """Only a unit that has failed is certainly lost, because a restart passes through all other states."""
+    """Only a unit that has failed is certainly lost, because a restart passes through all other states.
+
+    The outcome is *unknown* while systemd is starting or stopping the unit.
+    """
     state = values["ActiveState"]
     if state in RUNNING:
         return "running", ""
     if state in ("activating", "deactivating") and values["SubState"] != "auto-restart":
-        return "unknown", ""
+        return "unknown", f"it is {state}"
     return "stopped" if state == "failed" else "failed", f"it is {state} ({values['SubState']})"
 
 

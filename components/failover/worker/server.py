@@ -18,6 +18,7 @@ from pathlib import Path
 import covey
 import msgspec
 
+from ..host.check_command import run_check
 from ..host.processes import enter_cgroup
 from ..lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, encode_line, read_lines
 from ..model.resources import interpret, is_unit, mount_point, observe_unit
@@ -36,9 +37,6 @@ RETRY_TIMEOUT_SECONDS = 20.0
 TEARDOWN_TIMEOUT_SECONDS = 5.0
 
 HELPER_TIMEOUT_SECONDS = 5.0
-
-CHECK_TIMEOUT_SECONDS = 5.0
-"""How long the `check` of a requirement may take."""
 
 MAX_REQUEST_BYTES = 64
 
@@ -140,10 +138,8 @@ class Worker:
             return Result(request.number, "stopped")
         values = await resource.read(probe=operation in ("probe", "verify"))
         outcome, reason = interpret(ref, resource.description, values, operation)
-        if outcome == "running" and ref.check:
-            result = await asyncio.to_thread(covey.run_command, ref.check, timeout=CHECK_TIMEOUT_SECONDS)
-            if result.code:
-                return Result(request.number, "failed", f"its check failed with {result.reason}")
+        if outcome == "running" and ref.check and (problem := await run_check(ref.check)):
+            return Result(request.number, "failed", problem)
         if is_unit(ref):
             observation = observe_unit(ref, values)
         else:

@@ -118,6 +118,14 @@ class Services(Area):
     async def break_unit(self, node: str, fault: str, unit: str, seconds: float | None) -> None:
         self._set_flag(await self.world.resolve(node), fault, unit, seconds)
 
+    @step("units", unit=("db", "app"), seconds=DURATIONS)
+    async def hang_restart(self, unit: str, seconds: float | None) -> None:
+        """Crash a unit, and let its next start on that host hang."""
+        for name, host in self.world.hosts.items():
+            if host.runs(unit):
+                self._set_flag(name, "start-hangs", unit, seconds)
+                host.end_unit(unit, "crash")
+
     @step("units", weight=0, unit=FAULTY_UNITS)
     async def start_everywhere(self, unit: str) -> None:
         """Break a promise behind covey's back, to test the checks. This is never drawn."""

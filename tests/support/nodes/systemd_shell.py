@@ -1,4 +1,4 @@
-"""A shell on one host with a real systemd, as the fixture `systemd_shell`."""
+"""Shells on hosts with a real systemd, as the fixtures `systemd_shell` and `two_hosts`."""
 
 from __future__ import annotations
 
@@ -82,3 +82,25 @@ def systemd_shell(tmp_path: Path) -> Iterator[SystemdShell]:
         except OSError as error:
             pytest.skip(f"no systemd can be booted here: {error}")
         yield SystemdShell(pids["n1"], tmp_path)
+
+
+@pytest.fixture
+def two_hosts(tmp_path: Path) -> Iterator[list[SystemdShell]]:
+    """Two hosts whose nodes form a cluster."""
+    if unavailable() or not shutil.which("systemctl"):
+        pytest.skip(unavailable() or "needs systemd")
+    with ExitStack() as stack:
+        try:
+            pids = stack.enter_context(systemd_hosts(tmp_path, ["n1", "n2"]))
+        except OSError as error:
+            pytest.skip(f"no systemd can be booted here: {error}")
+        first, second = hosts = [SystemdShell(pid, tmp_path / name) for name, pid in pids.items()]
+        for host in hosts:
+            host.run("covey --state /run/covey node init node.yaml --adapter eth0")
+            host.run("covey node install node.yaml --unit /run/systemd/system/covey.service")
+            host.run("systemctl daemon-reload; systemctl start covey")
+        block_until(lambda: first.succeeds("covey cluster define test --if-absent --wait"), "the cluster")
+        block_until(lambda: second.succeeds("covey node prepare --ls"), "the second daemon")
+        first.run(f"covey node define 10.0.0.2 --wait --timeout 90s --token {second.run('covey node prepare')}")
+        first.run("covey cluster wait-for ready")
+        yield hosts

@@ -10,6 +10,7 @@ from covey.components.failover.component.machine import ServiceMachine
 from covey.components.failover.component.mirror import Mirror
 from covey.components.failover.model.fencing import FenceMachine, Target, released_services
 from covey.components.failover.model.messages import Definition, Member, ResourceRef, State, Status
+from covey.components.failover.model.placement import Situation
 from msgspec.structs import replace
 from support.status import cluster_status, node_status, registry_summary, server_status
 
@@ -34,7 +35,7 @@ async def test_the_next_node_takes_the_lock_and_fences_the_one_whose_stop_failed
     decision = machine.decide(0, situation, STOPPED, 8)
     assert (decision.mode, decision.action, decision.node) == ("keep", "fence", "n1")
     target = Target("n1", (situation,), {})
-    (command,) = FenceMachine("n2").for_service(target, "db").methods
+    (command,) = FenceMachine("n2").for_service(0, target, "db").methods
     state = dict(released_services(target, target, command))["db"]
     assert (state.active, state.blocked, state.fenced) == (False, {}, "n1")
 
@@ -65,3 +66,24 @@ async def test_fencing_is_allowed_again_once_the_service_has_run_for_a_failure_w
     situation, machine = (await mirror_with(state)).situation("db"), ServiceMachine("n2")
     decisions = [machine.decide(now, situation, replace(STOPPED, phase="running"), 8) for now in (1, 600, 601)]
     assert [decision.state for decision in decisions] == [None, None, replace(state, fenced="")]
+
+
+def silent_owner(token=7):
+    state = State("n1", token, DB.fingerprint, active=True)
+    return Target("n1", (Situation("db", DB, state, {"n2": Member({"db": STOPPED})}, holder="n2"),), {})
+
+
+@pytest.mark.parametrize("meanwhile", [{"n2": "b"}, {"n1": "a", "n2": "b"}])
+def test_a_node_that_has_rejoined_gets_time_to_report_once_for_each_claim(meanwhile):
+    machine = FenceMachine("n2")
+    machine.observe(0, {"n1": "a", "n2": "b"})
+    machine.observe(4, meanwhile)
+    assert machine.for_service(5, silent_owner(), "db")
+    machine.observe(8, {"n1": "second", "n2": "b"})
+    assert not machine.for_service(10, silent_owner(), "db")
+    machine.observe(30, {"n1": "third", "n2": "b"})
+    assert not machine.for_service(37, silent_owner(), "db")
+    assert machine.for_service(38, silent_owner(), "db")
+    assert not machine.for_service(38, silent_owner(token=9), "db")
+    machine.observe(39, {"n2": "b"})
+    assert machine.for_service(39, silent_owner(token=9), "db"), "it has left again"

@@ -39,8 +39,8 @@ def test_a_node_that_leaves_during_a_hold_stops_what_is_active() -> None:
 
 def test_an_absent_owner_is_not_fenced_during_a_hold() -> None:
     machine, devices = FenceMachine("n2"), {"bmc": Device(("n1",), "fence_dummy", after=0)}
-    machine.observe(0, {"n1", "n2"})
-    machine.observe(1, {"n2"})
+    machine.observe(0, {"n1": "a", "n2": "b"})
+    machine.observe(1, {"n2": "b"})
     situation = held(OWNED, n2="stopped")
     assert machine.for_absence(2, Target("n1", (situation,), devices)) is None
     assert machine.for_absence(2, Target("n1", (Situation("db", DB, OWNED, situation.members),), devices))

@@ -308,3 +308,69 @@ def test_the_restart_of_another_resource_is_no_new_failure_of_an_addition():
     runner.done(2, stop, "stopped")
     assert "query" in before.unstarted and during.phase == "stopping"
     assert list(describe_change(during, settle(runner, 2))) == [("started", "")]
+
+
+def test_a_node_is_no_candidate_while_a_required_unit_starts():
+    runner = Runner(replace(WEB, requires=(LINK,)), FOREVER)
+    status = settle(runner, 0, eth0="unknown")
+    assert (status.phase, "Adapter eth0" in status.unmet) == ("stopped", True)
+    assert settle(runner, 2).phase == "running"
+
+
+@pytest.mark.parametrize(("start_timeout", "failing_at", "lost_at"), [(None, 32, 62), (10, 12, 12), (100, 32, 102)])
+def test_the_owner_waits_for_the_restart_of_a_required_unit_but_not_for_ever(start_timeout, failing_at, lost_at):
+    runner = running(replace(WEB, requires=(LINK,), start_timeout=start_timeout), FOREVER)
+    for now in range(2, 110, 2):
+        status = settle(runner, now, eth0="unknown")
+        assert (bool(status.failing), bool(status.unmet)) == (now >= failing_at, now >= lost_at)
+    status = settle(runner, 110)
+    assert (status.failing, status.unmet) == ("", "")
+
+
+def test_the_hold_down_doubles_with_each_loss_and_is_forgotten_after_the_failure_window():
+    runner, now = running(replace(WEB, requires=(LINK,)), FOREVER), 0
+    for pause, seconds in [(2, 10), (2, 20), (2, 40), (2, 80), (2, 160), (2, 300), (2, 300), (602, 10)]:
+        now += pause
+        assert settle(runner, now, eth0="stopped").unmet
+        runner.obey(STOP)
+        assert settle(runner, now + 2).hold_down == seconds
+        assert settle(runner, now + 4, eth0="stopped").unmet
+        assert settle(runner, now + 6).hold_down == seconds, "a loss on a spare begins it again"
+        assert settle(runner, now + 5 + seconds).hold_down == seconds
+        now += 8 + seconds
+        runner.obey(FOREVER)
+        status = settle(runner, now)
+        assert (status.phase, status.hold_down) == ("running", 0)
+
+
+def test_a_start_that_hangs_counts_as_an_outage_and_goes_on():
+    runner = Runner(WEB, FOREVER)
+    complete(runner, 0, "stopped", "stopped", "running")
+    runner.advance(0)
+    assert (runner.status(29).stalled, runner.status(30).stalled) == ("", "it has not served for more than 30 s")
+    assert (runner.advance(5000), runner.phase) == ([], "starting")
+
+
+def test_start_timeout_covers_all_resources_and_uses_up_the_restarts():
+    runner = Runner(replace(WEB, start_timeout=20), FOREVER)
+    complete(runner, 0, "stopped", "stopped")
+    (first,) = runner.advance(0)
+    runner.done(15, first, "running")
+    (second,) = runner.advance(15)
+    assert runner.wake_at(15) == 20
+    assert runner.advance(20) == [Cancel(second)]
+    runner.done(20, second, "failed", "it was cancelled")
+    status = settle(runner, 20)
+    assert (status.phase, status.failed) == ("stopped", "start of B server: it has exceeded the start_timeout of 20 s")
+
+
+def test_an_addition_that_hangs_is_reported_and_its_timeout_stops_nothing_else():
+    runner = running(replace(WEB, start_timeout=40), replace(FOREVER, proven=(str(ADDRESS), str(SERVER))))
+    runner.upcoming = replace(runner.definition, resources=(ADDRESS, SERVER, QUERY))
+    complete(runner, 1, "stopped")
+    (start,) = runner.advance(1)
+    assert "an addition has been starting" in settle(runner, 31).stalled
+    assert Cancel(start) in runner.advance(41)
+    runner.done(41, start, "failed", "it was cancelled")
+    status = settle(runner, 41)
+    assert (status.phase, status.failures, "start_timeout" in status.unstarted) == ("running", 0, True)

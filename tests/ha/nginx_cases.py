@@ -1,0 +1,167 @@
+"""Slow starts, hanging restarts, wrong checks and a killed daemon, with nginx under a real systemd: `make ha-test`.
+
+The tests judge by the hosts' own addresses and units.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from support.failover.devices import Devices
+from support.failover.site import NGINX
+from support.nodes.systemd_shell import SystemdShell, two_hosts
+from support.waiting import block_until
+
+__all__ = ["two_hosts"]  # fixtures
+
+# nginx starts only while the host has no file `hold`.
+UNIT = """\
+[Service]
+Type=forking
+PIDFile=/run/nginx.pid
+TimeoutStartSec=0
+ExecStartPre=/bin/sh -c 'while [ -e {directory}/hold ]; do sleep 0.1; done'
+ExecStart=/usr/sbin/nginx -e stderr -c {directory}/nginx.conf
+"""
+
+AGENTS = {"shop": {"agent": "ocf:heartbeat:IPaddr2", "parameters": {"ip": "10.0.0.9", "cidr_netmask": 24}}}
+ADDRESS = {"class": "OcfHeartbeatIPaddr2", "key": "shop"}
+SERVER = {"class": "Service", "key": "nginx"}
+
+
+@pytest.fixture
+def hosts(two_hosts: list[SystemdShell]) -> list[SystemdShell]:
+    for host in two_hosts:
+        (host.directory / "nginx.conf").write_text(NGINX.format(name=host.directory.name))
+        host.add_units({"nginx.service": UNIT.format(directory=host.directory)})
+        host.run("mkdir -p /run/resource-agents")
+    return two_hosts
+
+
+def apply(host: SystemdShell, service: dict[str, Any], options: str = "", **sections: Any) -> str:
+    """Apply the service `shop`. Return the output, whose last line is the exit code."""
+    file = {"covey": 1, "controllers": {"ocf": {"options": {"agents": AGENTS}}}, "failover": {"shop": service}}
+    (host.directory / "shop.yaml").write_text(json.dumps(file | sections))
+    return host.run(f"covey cluster apply shop.yaml {options} 2>&1 && echo 0 || echo $?")
+
+
+def following_nginx(port: int = 80, **settings: Any) -> dict[str, Any]:
+    requirement = SERVER | {"check": ["curl", "-fsS", f"http://127.0.0.1:{port}/"]}
+    return {"nodes": ["n1", "n2"], "resources": [ADDRESS], "requires": [requirement], **settings}
+
+
+def has_address(host: SystemdShell) -> bool:
+    return "-- 10.0.0.9\n" in Path(f"/proc/{host.systemd_pid}/net/fib_trie").read_text()
+
+
+def is_down(host: SystemdShell) -> bool:
+    records = json.loads(host.run("covey condition show service-down -o json"))["data"]["records"]
+    return any(record["state"] == "fired" for record in records)
+
+
+def seconds_until(holds: Callable[[], bool], what: str, limit: float = 120) -> float:
+    began_at = time.monotonic()
+    block_until(holds, what, limit)
+    seconds = time.monotonic() - began_at
+    print(f"{what}: {seconds:.1f} s")
+    return seconds
+
+
+def assert_throughout(holds: Callable[[], bool], seconds: float) -> None:
+    until = time.monotonic() + seconds
+    while time.monotonic() < until:
+        assert holds()
+        time.sleep(0.05)
+
+
+def hang_restart(host: SystemdShell) -> None:
+    (host.directory / "hold").touch()
+    host.run("systemctl restart --no-block nginx")
+
+
+def test_a_failback_waits_for_a_slow_nginx_and_a_hanging_restart_is_not_excused_for_ever(hosts) -> None:
+    first, second = hosts
+    second.run("systemctl start nginx")
+    hang_restart(first)
+    assert apply(first, following_nginx(failback=True)).endswith("0")
+    block_until(lambda: has_address(first) or has_address(second), "the address")
+    assert_throughout(lambda: has_address(second) and not has_address(first), 15)
+    assert "Service nginx: it is activating" in first.run("covey failover why shop")
+    (first.directory / "hold").unlink()
+    seconds_until(lambda: has_address(first), "the failback")
+
+    hang_restart(first)
+    assert seconds_until(lambda: has_address(second), "the move from a hanging restart") > 55
+    (first.directory / "hold").unlink()
+    assert seconds_until(lambda: has_address(first), "the failback after a hold-down") > 9
+
+
+def test_a_unit_that_hangs_in_a_restart_alerts_and_start_timeout_moves_it(hosts) -> None:
+    first, second = hosts
+    service = {"nodes": ["n1", "n2"], "resources": [ADDRESS, SERVER]}
+    assert apply(first, service).endswith("0")
+    block_until(lambda: first.succeeds("covey failover ls | grep 'shop  *running  *n1'"), "the service")
+    (first.directory / "hold").touch()
+    first.run("systemctl stop nginx")
+    assert seconds_until(lambda: is_down(first), "service-down") > 45
+    assert has_address(first)
+
+    assert apply(first, service | {"start_timeout": "10s"}).endswith("0")
+    seconds_until(lambda: second.succeeds("curl -fsS http://10.0.0.9/ -m 1 | grep n2"), "the move")
+    assert first.show("nginx", "ActiveState") in ("inactive", "failed")
+    assert not has_address(first)
+    block_until(lambda: not is_down(first), "the end of the alert")
+
+
+def test_a_check_with_a_wrong_port_is_refused_unless_the_file_moves_nginx_there(hosts) -> None:
+    first, second = hosts
+    for host in hosts:
+        host.run("systemctl start nginx")
+    assert apply(first, following_nginx()).endswith("0")
+    block_until(lambda: has_address(first), "the address")
+    refused = apply(second, following_nginx(port=81), "--if-safe")
+    print(refused)
+    assert refused.endswith("5") and "the new check of Service nginx fails on n1, n2" in refused
+    assert_throughout(lambda: has_address(first), 15)
+
+    for host in hosts:
+        host.run("echo 'include /run/nginx.conf;' > nginx.conf")
+    values = {"Path": "/run/nginx.conf", "Content": NGINX.format(name="moved").replace("listen 80", "listen 81")}
+    site = {"class": "File", "values": values, "on_change": [SERVER | {"action": "Restart"}]}
+    applied = apply(second, following_nginx(port=81), "--if-safe", resources={"site": site})
+    assert applied.endswith("0") and "was not run" in applied
+    block_until(lambda: second.succeeds("curl -fsS http://10.0.0.9:81/ -m 1"), "the new port")
+
+
+def test_a_daemon_that_is_back_but_slow_to_report_is_not_fenced(hosts, tmp_path: Path) -> None:
+    first, second = hosts
+    devices = Devices(tmp_path)
+    service = {"nodes": ["n2", "n1"], "resources": [ADDRESS]}
+    assert apply(first, service, fencing={"bmc": devices.entry("bmc", ["n2"])}).endswith("0")
+    block_until(lambda: first.succeeds("covey failover why shop | grep 'n1 can take it over'"), "the spare")
+    block_until(lambda: has_address(second), "the address")
+
+    def components() -> set[psutil.Process]:
+        processes = psutil.Process(second.systemd_pid).children(recursive=True)
+        return {each for each in processes if each.is_running() and each.name() == "covey:failover"}
+
+    old = components()
+    assert len(old) == 1
+    second.run("systemctl kill --kill-who=main --signal=KILL covey")
+    while not (new := components() - old):
+        time.sleep(0.005)
+    (component,) = new
+    component.suspend()  # A busy host takes this long to start it.
+    try:
+        block_until(lambda: first.succeeds("covey failover ls | grep 'which is online'"), "the end of the lease")
+        assert_throughout(lambda: not devices.calls, 5)
+    finally:
+        component.resume()
+    seconds_until(lambda: has_address(first) or has_address(second), "the start")
+    assert devices.calls == []
