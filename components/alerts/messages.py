@@ -17,7 +17,8 @@ class ConditionsChanged(msgspec.Struct, frozen=True):
     """The conditions with their revisions and the responses, by name, and the revision of the last clearing.
 
     `other_revisions` has the conditions that are evaluated elsewhere, and `undecodable` those of a newer release.
-    `recovered_at` is the Unix time of a recent restore or forced recovery of the registry, or 0.
+    `recovered_at` is the Unix time of a recent restore or forced recovery of the registry, or 0. `knows_own_starts`
+    means that this node remembers what it had sent before, and `knows_all_starts` that there is no other sender either.
     """
 
     conditions: dict[str, tuple[Condition, int]]
@@ -27,6 +28,8 @@ class ConditionsChanged(msgspec.Struct, frozen=True):
     other_revisions: dict[str, int] = {}
     undecodable: frozenset[str] = frozenset()
     recovered_at: int = 0
+    knows_own_starts: bool = False
+    knows_all_starts: bool = False
 
 
 class ResponsesFinished(msgspec.Struct, frozen=True):

@@ -154,7 +154,7 @@ def test_a_chat_gets_one_end_of_an_alert_that_a_recovery_has_lost(
     receiver.status = 200
     monkeypatch.setattr(definition_watch, "last_recovery_time", lambda _: 1)
     assert news(node, receiver, "60s") == [("up", "n1", "rearmed", "the registry was restored or recovered")]
-    assert [file.read_text() for file in (node.state / "sent-alerts").iterdir()] == ["[]"]
+    assert [file.read_text() for file in (node.state / "sent-alerts").glob("*.json")] == ["[]"]
 
 
 def test_an_open_alert_is_sent_again_only_to_a_response_that_has_not_received_it(

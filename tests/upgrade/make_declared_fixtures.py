@@ -154,7 +154,7 @@ def leave_unfinished_work(node: Node) -> None:
     block_until(lambda: (directory / "notes/news").read_text() == "headline\n", "the correction")
 
     run(node, "condition", "silence", "silenced", "--node", "n1", "--for", "30d", "--reason", "planned")
-    block_until(lambda: any(node.state.glob("sent-alerts/*.json")), "the alert")
+    block_until(lambda: any(path.read_text() != "[]" for path in node.state.glob("sent-alerts/*.json")), "the alert")
 
 
 def record_description(target: Path) -> None:

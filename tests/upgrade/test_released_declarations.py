@@ -104,7 +104,7 @@ def test_the_journal_of_a_change_in_progress_is_read_whole(release: Path) -> Non
 
 
 def test_sent_alerts_are_read_whole(state: Path) -> None:
-    (file,) = (state / sent_alerts.DIRECTORY_NAME).iterdir()
+    (file,) = (state / sent_alerts.DIRECTORY_NAME).glob("*.json")
     starts = read_state_file(file, list[sent_alerts._Start])
     assert [start.record.condition for start in starts] == ["sent"]
     assert is_whole(starts, read_json(file))

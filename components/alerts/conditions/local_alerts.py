@@ -99,7 +99,7 @@ class _Machine:
                 alert = store.alerts_by_path.setdefault(path, Alert(observation.record))
                 if alert.state(condition.rules_digest) != observation.transition.status:
                     store.queue_transition(path, alert, observation.transition)
-                elif store.recipients.is_in_doubt(now, condition, alert.record):
+                elif store.recipients.is_in_doubt(now, condition, alert.record.id, alert.record):
                     reason = UNSAVED_REASON if store.recipients.recovered_at == self._unsaved_at else RECOVERED_REASON
                     store.queue_transition(path, alert, msgspec.structs.replace(observation.transition, reason=reason))
         return store.tick(now)
@@ -125,6 +125,8 @@ class LocalAlerts:
         self._file = read_state_file(self._path, _File)
         self._mark_path = directory / MARK_NAME
         self._recovered_at = unsaved_at = _read_mark(self._mark_path)
+        self._has_saved_all = not unsaved_at
+        self._knows_own_starts = False
         self._keep_mark_until = asyncio.get_running_loop().time() + (DOUBT_SECONDS if unsaved_at else 0.0)
         self._saving = asyncio.Lock()
         self._revisions = itertools.count(2)  # Loaded records have the revision 1.
@@ -157,6 +159,7 @@ class LocalAlerts:
             self._file = file
             self._background.start(self._save(), "saving the definitions of conditions")
         self._recovered_at = max(self._recovered_at, message.recovered_at)
+        self._knows_own_starts = message.knows_own_starts and self._has_saved_all
         self._feed_definitions()
 
     def set_state(
@@ -184,8 +187,14 @@ class LocalAlerts:
 
     def _feed_definitions(self) -> None:
         conditions = {name: (condition, 0) for name, condition in self.conditions.items()}
-        responses, silences = self._file.responses, self._file.silences
-        self._driver.feed(ConditionsChanged(conditions, responses, silences=silences, recovered_at=self._recovered_at))
+        definitions = ConditionsChanged(
+            conditions,
+            self._file.responses,
+            silences=self._file.silences,
+            recovered_at=self._recovered_at,
+            knows_own_starts=self._knows_own_starts,
+        )
+        self._driver.feed(definitions)
 
     def _perform(self, effect: Effect) -> None:
         match effect:

@@ -4,8 +4,9 @@ A record lists the responses that were given its start. Whenever it is written, 
 unresolved alert, or the end of any other, become due. Edits, silences and clearing need no further rules. A response
 that has skipped the start outside its time window becomes due again when that opens.
 
-A restore or a forced recovery may lose that list. For a while afterwards every alert is therefore *in doubt*, and the
-receivers that track alerts are sent the state of each resource once, even if no alert is known for it.
+A restore or a forced recovery may lose that list. `SentAlerts` then ends what this node remembers having started. For a
+while, an alert is *in doubt* if it is unresolved, or if its start may have been sent without this node remembering it.
+The receivers that track alerts are sent the state of each such alert once.
 """
 
 from __future__ import annotations
@@ -18,13 +19,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from ....config.fields.time_windows import is_in_window
+from ....controllers.schema.classes import is_cluster_id
 from ...interfaces.conditions import Silence
+from ...resources.model.health_classes import NODE_HEALTH
 from ..definitions import COMMAND_RETRY_SECONDS, UNRESOLVED, Condition, Record, Response, Transition
 from ..messages import ConditionsChanged
 from ..silences import is_silenced, seconds_left
 
 DOUBT_SECONDS = 600.0
-"""For how long after it has learnt of a recovery a node restates each alert that it can evaluate."""
+"""For how long after it has learnt of a recovery a node restates the alerts that are in doubt."""
 
 CLOCK_CHECK_SECONDS = 60.0
 """The longest wait between two checks of the silences' expiry, in case the wall clock is stepped."""
@@ -46,6 +49,8 @@ class Recipients:
         self._silences: list[Silence] = []
         self._open_windows: set[str] = set()  # The responses with `days` or `hours` that may run now.
         self._doubt_until = -math.inf
+        self._knows_own_starts = False
+        self._knows_all_starts = False
 
     def set_definitions(self, now: float, message: ConditionsChanged) -> None:
         """Replace the responses and silences."""
@@ -60,6 +65,8 @@ class Recipients:
         if message.recovered_at > self.recovered_at:
             self.recovered_at = message.recovered_at
             self._doubt_until = now + DOUBT_SECONDS
+            self._knows_own_starts = message.knows_own_starts
+            self._knows_all_starts = message.knows_all_starts
 
     def follow_clock(self, now: float) -> bool:
         """Forget the silences that have ended, and note the time windows. Return whether any response may be due."""
@@ -75,16 +82,20 @@ class Recipients:
         self.deadline = now + min(waits) if waits else None
         return len(self._silences) < count or not self._open_windows <= was_open
 
-    def is_in_doubt(self, now: float, condition: Condition, record: Record | None) -> bool:
+    def is_in_doubt(self, now: float, condition: Condition, resource_id: str, record: Record | None) -> bool:
         """Return whether a receiver may have been told something about an alert that a recovery has lost."""
         if now >= self._doubt_until or (record is not None and record.recovered_at == self.recovered_at):
             return False
-        return bool(self._tracking(condition))
+        if not self._tracking(condition):
+            return False
+        if record is not None and record.is_unresolved:  # The recovery may have lost its end.
+            return True
+        may_have_other_sender = is_cluster_id(resource_id) and condition.cls != NODE_HEALTH
+        return not (self._knows_all_starts if may_have_other_sender else self._knows_own_starts)
 
     def with_transition(self, now: float, record: Record, condition: Condition, transition: Transition) -> Record:
         """Return a record with a new transition, which is due for the responses that it concerns."""
-        is_in_doubt = self.is_in_doubt(now, condition, record)
-        tracking = self._tracking(condition) if is_in_doubt else []
+        tracking = self._tracking(condition) if self.is_in_doubt(now, condition, record.id, record) else []
         due = list(record.open_responses)
         if transition.status not in UNRESOLVED:
             due += tracking
@@ -96,7 +107,7 @@ class Recipients:
                 due = []
             due += self._lacking_start(record, condition, transition.values)
         transition = replace(transition, number=record.number + 1, due=tuple(dict.fromkeys(due)), tries=1 if due else 0)
-        if is_in_doubt:
+        if now < self._doubt_until:
             record = replace(record, recovered_at=self.recovered_at)
         return record.with_transition(condition.rules_digest, self._without_skipped(transition))
 

@@ -2,6 +2,9 @@
 
 The file is outside the cluster's directory, so it outlives `node forget`. A lost alert is restored to the registry as
 ended, which orders its end before any new start. This module sends only the ends that no `AlertStore` can.
+
+A second file has the Unix time since which the list is complete. If that is later than a recovery, the host has lost
+its earlier list, and any of its alerts may be open.
 """
 
 from __future__ import annotations
@@ -9,11 +12,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
+from ....bus import wall_clock
 from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.wall_clock import current_timestamp
@@ -72,6 +77,15 @@ class SentAlerts:
         self._path = state_dir / DIRECTORY_NAME / f"{cluster_id}.json"
         self._starts = {(start.path, start.name): start for start in read_state_file(self._path, list[_Start])}
         self._changed = asyncio.Event()
+        self._since_path = self._path.with_suffix(".since")
+        self._complete_since = read_state_file(self._since_path, float)
+        if not self._complete_since:
+            self._complete_since = wall_clock.now().timestamp()
+            self._changed.set()
+
+    def was_complete_at(self, recovered_at: int) -> bool:
+        """Return whether the list has the starts that this node had sent before a recovery."""
+        return self._complete_since < recovered_at
 
     def note(self, attempt: Attempt, node_name: str, failed: bool) -> None:
         """Note an attempt. A start that failed may have arrived nevertheless."""
@@ -90,9 +104,20 @@ class SentAlerts:
         while await self._changed.wait():
             self._changed.clear()
             try:
-                await asyncio.to_thread(_write_file, self._path, msgspec.json.encode(list(self._starts.values())))
+                await asyncio.to_thread(self._save, msgspec.json.encode(list(self._starts.values())))
             except OSError as error:
                 log.warning("cannot write %s, so a restore may leave an alert without an end: %s", self._path, error)
+
+    def _save(self, starts: bytes) -> None:
+        try:
+            self._path.parent.mkdir(mode=0o700, exist_ok=True)
+            write_atomic(self._path, starts, mode=0o600)
+        except OSError:
+            with suppress(OSError):  # Deleting a file needs no space.
+                self._since_path.unlink()
+            raise
+        if not self._since_path.exists():
+            write_atomic(self._since_path, msgspec.json.encode(self._complete_since), mode=0o600)
 
     async def end_lost_alerts(self, responder: Responder, local_records: Callable[[], Mapping[str, Record]]) -> None:
         """Work until cancelled. `local_records` returns the records that are not kept in the registry, by path."""
@@ -150,8 +175,3 @@ class SentAlerts:
         if is_finished and self._starts.get((start.path, start.name)) is start:
             del self._starts[start.path, start.name]
         self._changed.set()
-
-
-def _write_file(path: Path, content: bytes) -> None:
-    path.parent.mkdir(mode=0o700, exist_ok=True)
-    write_atomic(path, content, mode=0o600)

@@ -349,7 +349,8 @@ class AlertTracker:
                 self._stop_evaluating(now, path, "rearmed", "the condition no longer selects the resource")
             return
         alert = self._store.alerts_by_path.get(path)
-        is_in_doubt = self._store.recipients.is_in_doubt(now, rule.condition, alert.record if alert else None)
+        record = alert.record if alert else None
+        is_in_doubt = self._store.recipients.is_in_doubt(now, rule.condition, resource.id, record)
         if alert is None:
             needs_state = rule.has_history or is_in_doubt
             if not needs_state and not rule.event(reading.attributes, reading.unreadable, reading.at):

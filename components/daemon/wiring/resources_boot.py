@@ -167,6 +167,11 @@ class Boot:
 
     def _announce_definitions(self, definitions: ConditionsChanged) -> None:
         """Pass the definitions on. A built-in condition must not apply to a plugin's class of the same name."""
+        knows_own_starts = self._health.sent_alerts.was_complete_at(definitions.recovered_at)
+        knows_all_starts = knows_own_starts and len(self._context.local.nodes) == 1
+        definitions = msgspec.structs.replace(
+            definitions, knows_own_starts=knows_own_starts, knows_all_starts=knows_all_starts
+        )
         conditions = {
             name: (condition, revision)
             for name, (condition, revision) in definitions.conditions.items()

@@ -222,6 +222,16 @@ def test_after_a_restore_each_state_is_restated_once_to_the_receivers_that_track
     assert node.news(40) == []
 
 
+def test_a_node_that_remembers_its_starts_restates_only_the_unresolved_alerts(new_rig: Any) -> None:
+    node = Node(new_rig, "bad", "bad", "good", "good")
+    node.news()
+    node.definitions = replace(node.definitions, knows_own_starts=True)
+    node.models = ["bad", "good", "bad", "good"]
+    node.restore(node.records())
+    restated = ("pager", 0, "fired", "the registry was restored or recovered")
+    assert sorted(node.news(40)) == [restated, ("pager", 1, "rearmed", ""), ("pager", 2, "fired", "")]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_the_receivers_open_alerts_become_those_that_fire(new_rig: Any, seed: int) -> None:
