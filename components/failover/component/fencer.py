@@ -110,7 +110,7 @@ class Fencer:
         except covey.LockBusy:
             raise covey.Busy(f"{node} is already being fenced", "see `covey failover history`") from None
         if not isinstance(method, Level):
-            raise covey.Failed(f"fencing {node} was called off, because a service was paused or resumed meanwhile")
+            raise covey.Failed(f"fencing {node} was called off, because a device or a service has changed meanwhile")
         return method.devices
 
     async def run(self) -> None:
@@ -197,7 +197,7 @@ class Fencer:
 
             async def is_needed() -> bool:
                 again = decide(replace((await current.load()).target(node), other_cluster=other_cluster))
-                return again is not None and again.action == attempt.action
+                return again is not None and again.includes(attempt)
 
             async def fence_if_needed() -> tuple[Method, bool] | None:
                 """The node may have reported during the calls so far, and a power-off cannot be taken back."""

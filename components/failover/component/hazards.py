@@ -21,6 +21,13 @@ from ..model.settings import digest_settings
 
 SHOW_TIMEOUT_SECONDS = 3.0
 
+_FREE_WATCHDOG = "stop that program; if it is systemd, set `RuntimeWatchdogSec=0`"
+WATCHDOG_TAKEN = (
+    Hazard("unsafe", "the watchdog is in use by another program", _FREE_WATCHDOG),
+    Hazard("takeover", "each start fails while another program uses the watchdog", _FREE_WATCHDOG),
+)
+"""The first is always a finding. The second keeps the node from counting as a spare."""
+
 
 @dataclass(frozen=True)
 class HostFacts:
@@ -73,12 +80,19 @@ async def inspect_settings(context: covey.ComponentContext, definition: Definiti
 
 
 def collect_hazards(
-    host: HostFacts, status: Status, watchdog_problem: str = "", *, has_fence_device: bool = False
+    host: HostFacts,
+    status: Status,
+    watchdog_problem: str = "",
+    *,
+    has_fence_device: bool = False,
+    watchdog_taken: bool = False,
 ) -> tuple[Hazard, ...]:
     """Combine the host's facts with what the guard reports. Any of kill, watchdog and fence protects a process."""
     hazards = [*host.hazards, *(hazard for hazard in status.hazards if hazard.kind != "unprotected")]
     if watchdog_problem:
         hazards.append(_watchdog_hazard(watchdog_problem))
+    if watchdog_taken:
+        hazards += WATCHDOG_TAKEN
     has_watchdog = host.has_watchdog and not watchdog_problem
     if not (host.has_fence_command or has_fence_device or has_watchdog):
         hazards += _unprotected_hazards(host, status)

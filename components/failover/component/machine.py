@@ -201,7 +201,11 @@ class ServiceMachine:
                 is_planned = state.unguarded or situation.stop_reason or situation.held
                 cause = self.cause.text if status.stop_cause == ORDERED else status.stop_cause
                 failure = cause or f"{self._me} was restarted"
-                return Decision("keep", "write", state.ended("" if is_planned else failure))
+                ended = state.ended("" if is_planned else failure)
+                if state.unguarded and not (situation.stop_reason or situation.definition.failback):
+                    # It has stopped during a pause, as for a reboot of this host, and is to start here again.
+                    ended = replace(ended, target=state.target or self._me)
+                return Decision("keep", "write", ended)
             if not situation.defined:  # Nothing would probe an undefined service again.
                 return Decision("keep", "write", state.blocking(self._me, status.missing, ()))
         if retiring:

@@ -168,7 +168,13 @@ class Manager:
             if (status := link.latest(name)) is None or link.report is None:
                 continue
             host = self._planner.hosts.get(name, HostFacts())
-            hazards = collect_hazards(host, status, link.report.watchdog_problem, has_fence_device=has_device)
+            hazards = collect_hazards(
+                host,
+                status,
+                link.report.watchdog_problem,
+                has_fence_device=has_device,
+                watchdog_taken=link.report.watchdog_taken,
+            )
             status = replace(status, hazards=hazards)
             if status.stop_cause == ORDERED and agent.stop_cause:
                 status = replace(status, stop_cause=agent.stop_cause)

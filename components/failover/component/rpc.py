@@ -19,6 +19,7 @@ from ...interfaces.registry import call_registry
 from ...interfaces.resources import call_resources
 from ...interfaces.shutdown import Remainder
 from ..host.check_command import run_check
+from ..host.watchdog import is_watchdog_running
 from ..interface import (
     Dependent,
     DeviceProblem,
@@ -39,6 +40,7 @@ from .device_checks import DeviceChecks, device_findings
 from .device_section import inspect_devices
 from .effects import Prediction, predict, without_nodes
 from .fencer import Fencer
+from .guard_link import has_guard
 from .hazards import collect_hazards, inspect_host, inspect_settings, inspect_units
 from .history import new_event, read_history, record_event
 from .mirror import Mirror
@@ -148,11 +150,14 @@ class FailoverService:
         """Return this node's `version`, and its `hazards` and `digests` for each definition. Nothing is changed."""
         hazards = {}
         has_device = self._context.local.node_name in (await self._load()).fenceable
+        watchdog = self._context.options.watchdog
+        # A guard may have started the timer itself. It then knows better, and reports that with its services.
+        is_taken = bool(watchdog) and not has_guard(self._context.local.state_dir) and is_watchdog_running(watchdog)
         digests = await asyncio.gather(*(inspect_settings(self._context, each) for each in services.values()))
         for name, definition in services.items():
             status = Status(hazards=tuple(await inspect_units(self._context, definition)))
-            host = inspect_host(definition, self._context.options.watchdog)
-            hazards[name] = collect_hazards(host, status, has_fence_device=has_device)
+            host = inspect_host(definition, watchdog)
+            hazards[name] = collect_hazards(host, status, has_fence_device=has_device, watchdog_taken=is_taken)
         return Inspection(VERSION, hazards, dict(zip(services, digests, strict=True)))
 
     @covey.verb(covey.Role.COMPONENT)

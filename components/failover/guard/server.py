@@ -19,7 +19,7 @@ from pathlib import Path
 import covey
 import msgspec
 
-from ..host.watchdog import FEED_INTERVAL_SECONDS, Watchdog
+from ..host.watchdog import FEED_INTERVAL_SECONDS, Watchdog, is_watchdog_running
 from ..lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, SOCKET, encode_line, read_lines
 from ..model.messages import VERSION, Command, Order, Report
 from .files import GuardFiles
@@ -128,7 +128,8 @@ class Guard:
         if self._client is None or self._client.is_closing() or self._client.transport.get_write_buffer_size():
             return
         statuses = {name: (service.number, service.status(now)) for name, service in self._services.items()}
-        report = Report(statuses, VERSION, self._watchdog.problem)
+        is_taken = self._device is not None and not self._watchdog.armed and is_watchdog_running(self._device)
+        report = Report(statuses, VERSION, self._watchdog.problem, is_taken)
         if report != self._sent[1] or now >= self._sent[0] + HEARTBEAT_SECONDS:
             self._sent = (now, report)
             self._client.write(encode_line(report))

@@ -49,6 +49,15 @@ def inspect_watchdog(path: str) -> str:
     return f"{path}: {_NO_MAGIC_CLOSE}" if options and not int(options, 16) & WDIOF_MAGICCLOSE else ""
 
 
+def is_watchdog_running(path: str) -> bool:
+    """Return whether a program has started the timer. Only one can open the device. Without sysfs, return False."""
+    try:
+        device = Path(path).stat()
+    except OSError:
+        return False
+    return stat.S_ISCHR(device.st_mode) and _read_attribute(device, "state") == "active"
+
+
 def _read_attribute(device: os.stat_result, name: str) -> str:
     numbers = os.major(device.st_rdev), os.minor(device.st_rdev)
     directory = "class/watchdog/watchdog0" if numbers == LEGACY_DEVICE else "dev/char/{}:{}".format(*numbers)

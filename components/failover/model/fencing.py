@@ -57,6 +57,10 @@ class Attempt:
         """What the devices are asked for."""
         return "status" if self.refusal else "off"
 
+    def includes(self, earlier: Attempt) -> bool:
+        """Return whether an attempt in progress may go on. It may not if a device or a command has been removed."""
+        return self.action == earlier.action and set(self.methods).issuperset(earlier.methods)
+
 
 @dataclass(frozen=True)
 class Target:

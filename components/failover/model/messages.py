@@ -593,8 +593,12 @@ class Command(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """A line from the guard: each service's status, with the number of the last command that it reflects."""
+    """A line from the guard: each service's status, with the number of the last command that it reflects.
+
+    `watchdog_taken` means that another program uses the node's watchdog.
+    """
 
     services: dict[str, tuple[int, Status]]
     version: int = 1
     watchdog_problem: str = ""
+    watchdog_taken: bool = False

@@ -73,20 +73,20 @@ class WebCluster:
             text = NODE.format(name=name, address=site.address(name), floating=ADDRESS, isolation=isolation)
             (site.directory / f"{name}.yaml").write_text(text)
             self._start(name)
-        self._persist("n1", "dcm", "cluster_define", name="web")
+        self.call("n1", "dcm", "cluster_define", name="web")
         for number, name in enumerate(NAMES[1:], 2):
-            token = self._persist(name, "dcm", "node_prepare")["token"]
-            self._persist("n1", "dcm", "node_define", address=site.address(name), name=name, token=token)
-            self._persist("n1", "dcm", "registry_define_server", number=number)
+            token = self.call(name, "dcm", "node_prepare")["token"]
+            self.call("n1", "dcm", "node_define", address=site.address(name), name=name, token=token)
+            self.call("n1", "dcm", "registry_define_server", number=number)
         wait_for_ready = f"--state {site.directory / 'n1'} cluster wait-for ready --timeout 100s"
         site.hosts["n1"].run(f"{sys.executable} -P -m covey.cli {wait_for_ready}")
         resources = [{"class": "OcfHeartbeatIPaddr2", "key": "web-address"}, {"class": "Nginx", "key": "web"}]
         text = json.dumps({"covey": 1, "failover": {"web": {"nodes": NAMES, "resources": resources, **settings}}})
-        self._persist("n1", "dcm", "cluster_apply", text=text)
+        self.call("n1", "dcm", "cluster_apply", text=text)
         self.recover()
 
     def move(self, name: str) -> None:
-        self._persist(name, "failover", "move", name="web", to=NAMES[NAMES.index(name) - 1])
+        self.call(name, "failover", "move", name="web", to=NAMES[NAMES.index(name) - 1])
 
     def kill(self, name: str) -> None:
         """Kill covey, but not the host."""
@@ -102,11 +102,11 @@ class WebCluster:
         self._killed.add(name)
 
     def primary(self) -> str:
-        return f"n{self._persist('n1', 'registry', 'status')['primary']}"
+        return f"n{self.call('n1', 'registry', 'status')['primary']}"
 
     def make_primary(self, name: str) -> None:
         while self.primary() != name:
-            self._persist(name, "registry", "hand_over", to=int(name[1:]))
+            self.call(name, "registry", "hand_over", to=int(name[1:]))
 
     def recover(self) -> None:
         """Undo all faults, and wait until one host runs the service and both others could take it over."""
@@ -118,7 +118,7 @@ class WebCluster:
         self._killed.clear()
 
         def settled() -> bool:
-            row = self._persist("n1", "failover", "why", name="web")
+            row = self.call("n1", "failover", "why", name="web")
             standing_by = [line for line in row["explanation"] if line.endswith("can take it over.")]
             return row["state"] == "running" and len(standing_by) == 2
 
@@ -126,13 +126,13 @@ class WebCluster:
             block_until(settled, "all hosts to take part", 180)
         except AssertionError:
             for name in NAMES:
-                print(name, self._persist(name, "dcm", "cluster_status"), self._persist(name, "liveness", "status"))
+                print(name, self.call(name, "dcm", "cluster_status"), self._persist(name, "liveness", "status"))
             raise
         self._wait_for_voters()
 
     def _wait_for_voters(self) -> None:
         def voting() -> bool:
-            states = [one["state"] for one in self._persist("n1", "registry", "status")["servers"]]
+            states = [one["state"] for one in self.call("n1", "registry", "status")["servers"]]
             return sorted(states) == ["follower", "follower", "primary"]
 
         block_until(voting, "three registry servers", 120)
@@ -143,7 +143,7 @@ class WebCluster:
             sys.executable, "-P", "-m", "covey.cli", "node", "start", file
         )
 
-    def _persist(self, node: str, service: str, verb: str, /, **arguments: Any) -> Any:
+    def call(self, node: str, service: str, verb: str, /, **arguments: Any) -> Any:
         """Call a method until it succeeds."""
 
         async def call() -> Any:
@@ -166,7 +166,7 @@ class FencedWebCluster(WebCluster):
     def __init__(self, site: Site) -> None:
         super().__init__(site)
         device = Devices(site.directory).entry("pdu", NAMES, {"delay": 0.5}, after="0s")
-        self._persist("n1", "dcm", "cluster_apply", text=json.dumps({"covey": 1, "fencing": {"pdu": device}}))
+        self.call("n1", "dcm", "cluster_apply", text=json.dumps({"covey": 1, "fencing": {"pdu": device}}))
 
     def recover(self) -> None:
         for name in NAMES:

@@ -1,0 +1,95 @@
+"""Hosts that shut down or boot around a fencing, with real daemons. Node 1 is the only registry server."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import covey
+import pytest
+from support.failover.devices import Devices
+from support.failover.flags import Flags, failover, run_on_second
+from support.waiting import block_until
+
+pytestmark = pytest.mark.cluster
+
+
+def define_device(flags: Flags, devices: Devices, delay: float = 0.0, **settings: str) -> None:
+    device = devices.entry("bmc", ["n2"], {"delay": delay}, timeout="10m", **settings)
+    flags.cluster[1].call("dcm", "cluster_apply", text=json.dumps({"covey": 1, "fencing": {"bmc": device}}), timeout=60)
+
+
+def wait_for_end_of_fencing(flags: Flags) -> None:
+    prefix = covey.lock_prefix("failover.fence:n2")
+    flags.cluster[1].wait(
+        "the fence lock", lambda listed: not listed["items"], 20, ask=("registry", "ls"), prefix=prefix
+    )
+
+
+def test_a_paused_service_waits_for_the_reboot_of_its_host_which_is_not_fenced(start_flags, tmp_path: Path) -> None:
+    flags, devices = start_flags(2), Devices(tmp_path)
+    first, second = flags.cluster
+    define_device(flags, devices, after="0s")
+    failover(first, "define", flags.file(nodes=["n1", "n2"]))
+    flags.wait(first, "running", "n1")
+    flags.wait_standby(first, "n2")
+    failover(first, "move", "web", "--to", "n2")
+    flags.journal()
+
+    failover(second, "pause", "web")
+    assert second.stop() == 0
+    flags.power_off(second)
+    flags.wait_absent(first, "n2")
+    flags.wait(first, "paused", "n2")
+    second.start()
+    second.wait_online()
+    failover(second, "resume", "web")
+    flags.wait_for_row(first, lambda row: row["state"] == "running")
+    assert (flags.journal(), devices.calls) == (["start n2.a", "start n2.b"], [])
+    assert failover(first, "why", "web")["recovered"] == ""
+
+
+def test_a_fenced_host_that_boots_during_the_takeover_starts_nothing(start_flags, tmp_path: Path) -> None:
+    flags, devices = start_flags(2), Devices(tmp_path)
+    first, second = flags.cluster
+    define_device(flags, devices, after="0s")
+    run_on_second(flags)
+    (flags.folder / "delay-start.n1.b").touch()
+    flags.power_off(second)
+    block_until(lambda: flags.active == ["n1.a"], "the takeover to begin")
+    assert devices.calls == ["bmc off n2"]
+
+    second.start()
+    flags.wait_standby(first, "n2")
+    (flags.folder / "delay-start.n1.b").unlink()
+    flags.wait(first, "running", "n1")
+    assert flags.journal() == ["start n1.a", "start n1.b"]
+
+
+def test_the_removal_of_a_device_ends_its_fencing(start_flags, tmp_path: Path) -> None:
+    flags, devices = start_flags(2), Devices(tmp_path)
+    first, _ = flags.cluster
+    define_device(flags, devices, delay=300)
+    run_on_second(flags, kill=False)
+    (flags.folder / "refuse-stop.n2.b").touch()
+    first.call("failover", "move", name="web", to="n1", wait=False)
+    block_until(lambda: devices.calls, "the fencing to begin")
+
+    first.call("dcm", "cluster_apply", text="covey: 1\nfencing: {}\n", prune=True, timeout=60)
+    wait_for_end_of_fencing(flags)
+    advice = "No node starts it. Stop its resources on n2, then run `covey failover clear web`."
+    assert advice in failover(first, "why", "web")["explanation"]
+
+
+def test_a_takeover_waits_only_for_the_lease_once_the_device_is_removed(start_flags, tmp_path: Path) -> None:
+    flags, devices = start_flags(2), Devices(tmp_path)
+    first, second = flags.cluster
+    define_device(flags, devices, delay=300)
+    run_on_second(flags, lease="5s", stop_timeout="1s")
+    flags.power_off(second)
+    block_until(lambda: devices.calls, "the fencing to begin")
+
+    first.call("dcm", "cluster_apply", text="covey: 1\nfencing: {}\n", prune=True, timeout=60)
+    wait_for_end_of_fencing(flags)
+    flags.wait(first, "running", "n1")
+    assert not devices.is_off("n2")
