@@ -127,9 +127,11 @@ class DeclaredHandlers:
     async def declared_diffs(self, *, after: dict[str, Declaration], contents: list[bytes]) -> list[DeclaredChange]:
         """Return the controllers' diffs for these declarations, or why they would fail. They may use `contents`."""
         self._contents.stage(contents)
-        classes = sorted({declaration.cls for declaration in after.values()})
-        descriptions = {cls: await self._runner.request(DescribeClass(cls)) for cls in classes}
-        return [await preview_diffs(self._bus, descriptions[each.cls], name, each) for name, each in after.items()]
+        rows = []
+        for cls in sorted({declaration.cls for declaration in after.values()}):
+            of_class = {name: declaration for name, declaration in after.items() if declaration.cls == cls}
+            rows += await preview_diffs(self._bus, await self._runner.request(DescribeClass(cls)), of_class)
+        return rows
 
     @verb(Role.COMPONENT)
     async def declared_start_over(self) -> None:

@@ -57,6 +57,18 @@ def site(cluster, tmp_path):
     return Site(cluster(1, controllers={"file": {}}), tmp_path)
 
 
+def test_a_plan_says_that_it_could_not_check_the_target_of_an_action(site, monkeypatch):
+    async def run_out_of_time(*arguments):
+        return []
+
+    action = {"class": "File", "key": str(site.root / "found"), "action": "Diff"}
+    resources = site.file("new", {"on_change": [action]}, Content="ours")
+    warning = "resources/new: the File of its `on_change` could not be checked"
+    assert warning not in str(site.apply(resources, plan=True)["warnings"])
+    monkeypatch.setattr("covey.controllers.runtime.rpc.collect_previews", run_out_of_time)
+    assert warning in str(site.apply(resources, plan=True)["warnings"])
+
+
 def test_a_pruned_path_is_removed_only_if_its_content_is_coveys(site):
     (site.root / "same").write_text("same")
     declared = site.file("found", Mode="0600") | site.file("log") | site.file("same", Content="same")

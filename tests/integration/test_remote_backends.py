@@ -252,6 +252,13 @@ def test_a_define_that_returns_another_key_is_not_repeated(cloud: Any, node: Hos
     assert (changes(cloud), drift(node)) == (["define"], [])
 
 
+def test_a_prune_names_what_was_created_under_another_key(cloud: Any, node: HostedNode) -> None:
+    cloud.lowers = True
+    apply(node, {"Name": "Logs"})
+    [row] = node.call("dcm", "cluster_apply", text="covey: 1\nresources: {}\n", prune=True, plan=True)["node_changes"]
+    assert row["action"] == "skip" and "stays: Bucket 'Logs' was created as 'logs'" in row["note"]
+
+
 def test_a_single_define_names_the_other_key(cloud: Any, node: HostedNode) -> None:
     cloud.lowers = True
     with pytest.raises(OtherKey, match="'Logs' was created as 'logs'") as raised:

@@ -62,7 +62,11 @@ class NodePreview:
         for cls in sorted(old_by_class.keys() | new_by_class.keys()):
             rows += await self._preview_class(cls, old_by_class.get(cls, {}), new_by_class.get(cls, {}))
         for cls in sorted({trigger.cls for declaration in after.values() for trigger in declaration.on_change}):
-            rows += await self._find_missing_targets(cls, after.values())
+            missing, is_unchecked = await self._check_targets(cls, after.values())
+            if is_unchecked:
+                rows = [_with_target_warning(row, after.get(row.name), cls) for row in rows]
+            # These rows belong to no single declaration, so their name is empty.
+            rows += [DeclaredChange("", cls, text, action="missing", note="") for text in missing]
         return rows
 
     def _group_by_class(self, declarations: Mapping[str, Declaration]) -> dict[str, dict[str, Declaration]]:
@@ -149,11 +153,14 @@ class NodePreview:
             return not await controller.can_undefine(cls=description.name)
         return False  # Without a response, nothing is known against the removal.
 
-    async def _find_missing_targets(self, cls: str, declarations: Iterable[Declaration]) -> list[DeclaredChange]:
-        """Return a row for each resource of a previewable class that `on_change` names, and that will not exist."""
+    async def _check_targets(self, cls: str, declarations: Iterable[Declaration]) -> tuple[list[str], bool]:
+        """Check the resources of a previewable class that `on_change` names.
+
+        Return the keys of those that will not exist, and whether the controller has left any unchecked.
+        """
         observation = self._surroundings.observe(cls)
         if observation.description is None or not observation.description.is_previewable:
-            return []
+            return [], False
         keys, admin_keys = _action_targets(observation.description, list(declarations))
         # The controller is asked about a target that an admin names, or that it has already discovered. A target that
         # only an operator names does not become a resource, so it counts as missing.
@@ -161,9 +168,15 @@ class NodePreview:
         items = [AssignedResource(keys[text], {}) for text in reachable]
         previews = await _ask(self._bus, observation.description, items, wants_attributes=True)
         existing = {text for text, preview in zip(reachable, previews, strict=True) if preview.attributes is not None}
-        missing = sorted(keys.keys() - existing)
-        # These rows belong to no single declaration, so their name is empty.
-        return [DeclaredChange("", cls, text, action="missing", note="") for text in missing]
+        return sorted(keys.keys() - existing), any(UNCHECKED_WARNING in preview.warnings for preview in previews)
+
+
+def _with_target_warning(row: DeclaredChange, declaration: Declaration | None, cls: str) -> DeclaredChange:
+    """Add a warning to a row if its declaration has an action on a class whose resources could not be checked."""
+    if declaration is None or all(trigger.cls != cls for trigger in declaration.on_change):
+        return row
+    warning = f"the {cls} of its `on_change` could not be checked, because its controller did not respond in time"
+    return replace(row, warnings=[*(row.warnings or ()), warning])
 
 
 def _action_targets(
@@ -191,12 +204,19 @@ def _action_targets(
 
 
 async def preview_diffs(
-    bus: Client, description: ClassDescription, name: str, declaration: Declaration
-) -> DeclaredChange:
-    """Return a row with the controller's diffs for a declaration, or with why its change would fail."""
-    target = interpret(description, declaration.values)
-    row = DeclaredChange(name, description.name, key_text(target.key), "set", "")
-    [preview] = await _ask(bus, description, [AssignedResource(target.key, target.values)], wants_diffs=True)
+    bus: Client, description: ClassDescription, declarations: Mapping[str, Declaration]
+) -> list[DeclaredChange]:
+    """Return a row for each declaration of a class, with the controller's diffs or with why its change would fail."""
+    targets = [interpret(description, declaration.values) for declaration in declarations.values()]
+    items = [AssignedResource(target.key, target.values) for target in targets]
+    previews = await _ask(bus, description, items, wants_diffs=True)
+    return [
+        _with_diffs(DeclaredChange(name, description.name, key_text(item.key), "set", ""), preview)
+        for name, item, preview in zip(declarations, items, previews, strict=True)
+    ]
+
+
+def _with_diffs(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChange:
     if preview.failure:
         return replace(row, note=f"will fail: {preview.failure}")
     diffs = {attribute: _shorten(lines) for attribute, lines in preview.diffs.items() if any(lines)}

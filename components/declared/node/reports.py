@@ -251,6 +251,9 @@ def preview_releases(before: DeclaredClass, after: DeclaredClass, observation: O
             yield DeclaredChange(
                 name, cls, entry.key, "release", note="", is_failed=is_failed or UNSET, is_adopted=is_adopted or UNSET
             )
+        elif name not in after.entries and (key_change := after.record_of(entry).key_change):
+            # Its resource exists under a key that no declaration has, so not even `--undefine` removes it.
+            yield DeclaredChange(name, cls, entry.key, "skip", f"what it has created stays: {key_change}")
 
 
 def _text_diffs(entry: Entry, observation: Observation) -> dict[str, list[str]]:

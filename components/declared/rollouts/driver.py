@@ -258,13 +258,19 @@ class RolloutDriver:
             raise Timeout("this node has not received the current state of the rollout yet") from None
 
     async def _follow_entries(self) -> None:
-        """Keep `_entries` current, until cancelled."""
+        """Keep `_entries` current, until cancelled.
+
+        Only the node that stores each step at once needs each report at once. The others pause between their reads, or
+        each node's report would wake all nodes.
+        """
         prefixes = (*CLUSTER_PREFIXES, REPORTS_PREFIX)
         entries = RegistryMirror[Any](prefixes)
         async for batch in RegistryWatch(self._bus, prefixes).batches():
             entries.apply(batch)
             self._entries = entries.values
             self._mirror.rollout_changed.set()
+            if any(node < self._node for node in self._table.nodes):
+                await asyncio.sleep(TICK_SECONDS)
 
     async def _drive(self) -> None:
         """Store this node's reports and the rollout's steps, until the rollout is complete."""
