@@ -84,7 +84,7 @@ def _assess_values(
             visible[name] = f"{name} is unknown ({reason})"
     differences = dict(visible)
     for name in unsent_secrets(declared, entry, observation.secrets):
-        differences.setdefault(name, f"{name} has not been set from its file")
+        differences.setdefault(name, f"{name} is not known to match its file")
     if not differences:
         if unreadable := [name for name in entry.target.values if name not in actual]:
             return Assessment("unknown", f"has no known value of {', '.join(unreadable)}")
