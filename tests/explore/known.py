@@ -54,6 +54,17 @@ REPRODUCTIONS = {
         """,
         {},
     ),
+    "short-interruptions": Reproduction(
+        """
+        crash_unit unit=app
+        wait seconds=50
+        crash_unit unit=db
+        wait seconds=50
+        lose_all_power seconds=1
+        wait seconds=60
+        """,
+        {},
+    ),
     "edit-during-pause": Reproduction(
         """
         failover_command on=n4 line='failover pause shop'

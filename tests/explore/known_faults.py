@@ -38,3 +38,11 @@ def test_the_promise_holds(name: str, kind: str, tmp_path_factory: pytest.TempPa
 def test_the_steps_break_no_other_promise(name: str, tmp_path_factory: pytest.TempPathFactory) -> None:
     violations = violations_of(name, tmp_path_factory.getbasetemp())
     assert {kind: detail for kind, detail in violations.items() if kind not in KNOWN_FAULTS} == {}
+
+
+def test_an_interruption_without_its_alert_is_noticed(tmp_path: Path) -> None:
+    steps = parse_steps(
+        "turn_off_condition name=service-recovered\ncrash_unit unit=app\nwait seconds=1\nwait seconds=50"
+    )
+    violations = run_isolated("inline", steps, tmp_path / "logs", {"interruption-without-alert"})
+    assert [violation.kind for violation in violations] == ["interruption-without-alert"]
