@@ -48,13 +48,13 @@ def command(
     if the node is down.
 
     For load balancers, `/failover/NAME/primary` and `/failover/NAME/replica` return 200 while this node serves a
-    replicated service in that role, and otherwise 503.
+    replicated service in that role, and otherwise 503. The header `Covey-Role` has the role, or `unknown`.
     """
     import asyncio
 
     from .collectors import Selection, scrape
-    from .roles import check_role
-    from .server import MetricsServer
+    from .roles import read_role
+    from .server import MetricsServer, Role
 
     global_settings = settings()
     selection = Selection(frozenset(classes), frozenset(excluded), max_series, cluster=not node_only)
@@ -62,8 +62,8 @@ def command(
     def render() -> str:
         return asyncio.run(scrape(global_settings, selection)).text()
 
-    def has_role(service: str, role: str) -> bool:
-        return asyncio.run(check_role(global_settings, service, role))
+    def request_role(service: str) -> Role:
+        return asyncio.run(read_role(global_settings, service))
 
     if once and global_settings.output in (None, "table"):
         sys.stdout.write(render())
@@ -74,7 +74,7 @@ def command(
     if not host or not port.isdecimal() or int(port) > 65535:
         raise UsageError(f"{listen!r} is not ADDRESS:PORT", "for example 127.0.0.1:9464")
     try:
-        server = MetricsServer(host.strip("[]"), int(port), render, has_role)
+        server = MetricsServer(host.strip("[]"), int(port), render, request_role)
     except OSError as error:
         raise CoveyError(
             f"cannot listen on {listen}: {error.strerror or error}", "choose another address with --listen"

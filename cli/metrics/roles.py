@@ -8,13 +8,14 @@ from ...components.failover.interface import call_failover
 from ...errors import CoveyError
 from ..core.options import Settings
 from ..core.session import open_session
+from .server import UNKNOWN_ROLE, Role
 
 TIMEOUT_SECONDS = 2.0
 """Time for the daemon and the registry to respond, after which the role is unknown."""
 
 
-async def check_role(settings: Settings, name: str, role: str) -> bool:
-    """Return whether this node is known to serve clients of a service as its `primary` or as a `replica`."""
+async def read_role(settings: Settings, name: str) -> Role:
+    """Return the role of this node's instance of a service. It is requested anew each time, and never cached."""
     try:
         async with (
             asyncio.timeout(settings.timeout_or(TIMEOUT_SECONDS)),
@@ -23,6 +24,11 @@ async def check_role(settings: Settings, name: str, role: str) -> bool:
             services = await call_failover(session, timeout=None).ls()
             node = session.bus.node.name
     except (CoveyError, TimeoutError):
-        return False
+        return UNKNOWN_ROLE
     instances = [instance for service in services if service.name == name for instance in service.instances or ()]
-    return any(instance.node == node and instance.role == role and instance.serves is True for instance in instances)
+    for instance in instances:
+        if instance.node == node:
+            return Role(instance.role, serves=instance.serves is True)
+    if instances:
+        return Role("absent", serves=False)
+    return UNKNOWN_ROLE

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 CLIENT_TIMEOUT_SECONDS = 30.0
@@ -30,6 +30,16 @@ _HEALTH_WORD = re.compile(
 """The last words of the health checks of other programs, such as Patroni."""
 
 
+class Role(NamedTuple):
+    """The role of this node's instance, as `covey failover ls` names it, and whether it is known to serve clients."""
+
+    name: str
+    serves: bool
+
+
+UNKNOWN_ROLE = Role("unknown", serves=False)
+
+
 def _looks_like_health_check(target: str) -> bool:
     """Return whether a load balancer may have sent a request. It would take the metrics for a healthy node."""
     path = unquote(target.partition("?")[0]).lower().rstrip("/")
@@ -37,10 +47,10 @@ def _looks_like_health_check(target: str) -> bool:
 
 
 class MetricsServer(ThreadingHTTPServer):
-    """Serves `check_role` under /failover, and `render` at most other paths. Raises OSError if it cannot listen."""
+    """Serves `read_role` under /failover, and `render` at most other paths. Raises OSError if it cannot listen."""
 
-    def __init__(self, host: str, port: int, render: Callable[[], str], check_role: Callable[[str, str], bool]) -> None:
-        self.render, self.check_role = render, check_role
+    def __init__(self, host: str, port: int, render: Callable[[], str], read_role: Callable[[str], Role]) -> None:
+        self.render, self.read_role = render, read_role
         self.check_slots = threading.Semaphore(MAX_CONCURRENT_SCRAPES)
         self.scrape_slots = threading.Semaphore(MAX_CONCURRENT_SCRAPES)
         self.address_family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
@@ -71,15 +81,17 @@ class _Handler(BaseHTTPRequestHandler):
     def do_OPTIONS(self) -> None:
         self.do_GET()
 
-    def _send_health(self, service: str, role: str) -> None:
-        status = HTTPStatus.SERVICE_UNAVAILABLE
+    def _send_health(self, service: str, wanted: str) -> None:
+        """The header lets a load balancer end the sessions on a former primary, and keep them while covey restarts."""
+        role = UNKNOWN_ROLE
         if self.server.check_slots.acquire(blocking=False):
             try:
-                if self.server.check_role(service, role):
-                    status = HTTPStatus.OK
+                role = self.server.read_role(service)
             finally:
                 self.server.check_slots.release()
-        self.send_response(status)
+        self.send_response(HTTPStatus.OK if role == Role(wanted, serves=True) else HTTPStatus.SERVICE_UNAVAILABLE)
+        self.send_header("Covey-Role", role.name)
+        self.send_header("Cache-Control", "no-store")
         self.send_header("Content-Length", "0")
         self.end_headers()
 

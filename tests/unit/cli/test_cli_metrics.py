@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
+import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -18,7 +19,7 @@ from typing import Any
 
 import pytest
 from covey.cli.metrics.series import CLUSTER_METRICS, NODE_METRICS
-from covey.cli.metrics.server import MAX_CONCURRENT_SCRAPES, MetricsServer
+from covey.cli.metrics.server import MAX_CONCURRENT_SCRAPES, MetricsServer, Role
 from covey.controllers.schema.classes import Attribute, ClassDescription, to_wire
 from covey.errors import NoService, Timeout
 from support.bus.samples import broker_status, congested_link
@@ -206,7 +207,11 @@ def test_metrics_are_served_until_interrupted(tmp_path: Path) -> None:
         request = urllib.request.Request(address, headers={"Accept-Encoding": "gzip"})
         with urllib.request.urlopen(request, timeout=20) as response:
             assert parse_samples(gzip.decompress(response.read()).decode()) == {("covey_up",): 0}
-        assert http_status(address.replace("/metrics", "/failover/db/primary")) == 503
+        with pytest.raises(urllib.error.HTTPError) as raised:
+            urllib.request.urlopen(address.replace("/metrics", "/failover/db/primary"), timeout=20)
+        with raised.value as refusal:
+            assert refusal.status == 503
+            assert (refusal.headers["Covey-Role"], refusal.headers["Cache-Control"]) == ("unknown", "no-store")
         os.kill(process.pid, signal.SIGINT)
         assert process.wait(20) == 130
 
@@ -227,7 +232,7 @@ def test_only_a_health_route_passes_a_health_check(paths: str, statuses: list[in
             with connection.getresponse() as response:
                 return response.status
 
-    server = MetricsServer("127.0.0.1", 0, lambda: "covey_up 0\n", lambda _, role: role == "primary")
+    server = MetricsServer("127.0.0.1", 0, lambda: "covey_up 0\n", lambda _: Role("primary", serves=True))
     with server, ThreadPoolExecutor(1) as pool:
         pool.submit(server.serve_forever, 0.01)
         try:
@@ -248,7 +253,7 @@ def test_scrapes_beyond_the_limit_are_refused_until_one_ends() -> None:
     def scrape(path: str = "/metrics") -> int:
         return http_status(f"http://127.0.0.1:{server.server_port}{path}")
 
-    server = MetricsServer("127.0.0.1", 0, render, lambda *asked: asked == ("my db", "primary"))
+    server = MetricsServer("127.0.0.1", 0, render, lambda service: Role("primary", service == "my db"))
     with server, ThreadPoolExecutor(MAX_CONCURRENT_SCRAPES + 1) as pool:
         pool.submit(server.serve_forever, 0.01)
         try:

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 from covey.cli.core.options import Settings
-from covey.cli.metrics.roles import check_role
+from covey.cli.metrics.roles import read_role
+from covey.cli.metrics.server import UNKNOWN_ROLE, Role
 from covey.errors import NoQuorum, NoService, Timeout
 from support.status import service_status
 
@@ -19,32 +20,30 @@ def listing(role: str, **fields: Any) -> list[Any]:
     return [service_status("db", "running", instances=[other, instance | fields])]
 
 
-async def served_roles(name: str = "db") -> list[str]:
-    return [role for role in ("primary", "replica") if await check_role(Settings(), name, role)]
-
-
 CASES = {
-    "primary": (listing("primary", serves=True), ["primary"]),
-    "commits wait": (listing("primary", serves=False), []),
-    "commits may wait": (listing("primary", serves=None), []),
-    "older daemon": (listing("primary"), []),
-    "streaming replica": (listing("replica", serves=True), ["replica"]),
-    "detached replica": (listing("replica", serves=False), []),
-    "no instance here": (listing("primary", serves=True, node="n3"), []),
-    "not replicated": ([service_status("db", "running", node="n1")], []),
-    "no quorum": (NoQuorum("no quorum"), []),
-    "no component": (NoService("no service failover"), []),
-    "timeout": (Timeout("no response"), []),
+    "primary": (listing("primary", serves=True), Role("primary", True)),
+    "commits wait": (listing("primary", serves=False), Role("primary", False)),
+    "commits may wait": (listing("primary", serves=None), Role("primary", False)),
+    "older daemon": (listing("primary"), Role("primary", False)),
+    "streaming replica": (listing("replica", serves=True), Role("replica", True)),
+    "detached replica": (listing("replica", serves=False), Role("replica", False)),
+    "stopped": (listing("stopped", serves=False), Role("stopped", False)),
+    "no instance here": (listing("primary", serves=True, node="n3"), Role("absent", False)),
+    "no report": (listing("unknown", serves=None), UNKNOWN_ROLE),
+    "not replicated": ([service_status("db", "running", node="n1")], UNKNOWN_ROLE),
+    "no quorum": (NoQuorum("no quorum"), UNKNOWN_ROLE),
+    "no component": (NoService("no service failover"), UNKNOWN_ROLE),
+    "timeout": (Timeout("no response"), UNKNOWN_ROLE),
 }
 
 
-@pytest.mark.parametrize(("response", "roles"), CASES.values(), ids=CASES)
-async def test_only_an_observed_role_is_served(bus: Any, response: Any, roles: list[str]) -> None:
+@pytest.mark.parametrize(("response", "role"), CASES.values(), ids=CASES)
+async def test_only_an_observed_role_is_served(bus: Any, response: Any, role: Role) -> None:
     bus.responses["failover", "ls"] = response
-    assert await served_roles() == roles
-    assert await served_roles("other") == []
+    assert await read_role(Settings(), "db") == role
+    assert await read_role(Settings(), "other") == UNKNOWN_ROLE
 
 
 async def test_a_hung_daemon_serves_no_role(bus: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bus, "call", lambda *_, **__: asyncio.Event().wait())
-    assert not await check_role(Settings(timeout=0.01), "db", "primary")
+    assert await read_role(Settings(timeout=0.01), "db") == UNKNOWN_ROLE
