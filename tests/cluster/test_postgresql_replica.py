@@ -17,6 +17,7 @@ from support.postgresql_replicas import (
     monitoring,
     refusal,
     running_by_hand,
+    share_backlog,
 )
 from support.waiting import block_until
 
@@ -88,3 +89,22 @@ def test_a_rewind_keeps_the_unarchived_segments_and_the_settings_of_its_host(fir
         block_until(lambda: not monitor.status().alerts)
     assert archive.has(segments)
     assert not list(first.driver.data.with_name("main.covey").glob("*/*"))
+
+
+@on_instances
+def test_a_new_primary_skips_a_timeline_of_the_archive_and_archives_what_the_lost_one_had_not(first, second, _):
+    archive = Archive(first)
+    second.rejoin(create_primary(first, *archive.settings, archive.restore_setting))
+    drill = first.status().position[0] + 1
+    (archive.path / f"{drill:08X}.history").touch()
+    archive.fail.touch()
+    segments = fill_segments(first, 3)
+    share_backlog(first, second)
+    first.kill()
+    archive.fail.unlink()
+
+    second.promote(2)
+    assert second.status().position[0] == drill + 1
+    share_backlog(second)
+    with monitoring(second) as monitor:
+        block_until(lambda: monitor.status() and archive.has(segments))

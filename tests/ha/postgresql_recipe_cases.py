@@ -6,17 +6,35 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import pytest
 from support.failover.site import NAMES
 from support.ha.cases import Case, Cases
+from support.ha.recipes import read_recipe, recover_to_a_point_in_time, run_blocks, try_block
 from support.ha.versions import DEBIAN_VERSION, VERSION
-from support.manual import read_blocks
+from support.manual import ROOT, read_blocks
 
-EXAMPLE_TIME = "2026-03-01 12:00:00+00"
+POOL_SIZE = 6
 
-ENVIRONMENT = "export PGHOST=/run/postgresql\n"
-"""Programs that Debian has not built look for the socket elsewhere."""
+POOL = """
+import pathlib, sys, threading, time, psycopg
+QUERY = "SELECT concat_ws(' ', host(inet_server_addr()), current_setting('transaction_read_only'), pg_backend_pid())"
+def hold(file):
+    while True:
+        try:
+            with psycopg.connect("host=127.0.0.1 port=5000 user=app dbname=postgres", autocommit=True) as connection:
+                while True:
+                    file.with_suffix(".new").write_text(connection.execute(QUERY).fetchone()[0])
+                    file.with_suffix(".new").rename(file)
+                    time.sleep(0.1)
+        except psycopg.Error:
+            time.sleep(0.05)
+for number in range(int(sys.argv[2])):
+    threading.Thread(target=hold, args=(pathlib.Path(sys.argv[1], str(number)),)).start()
+"""
+"""Like a real pool, this reconnects at once, and keeps any connection that responds."""
 
 PRINT_STATUS = """
 import http.client, sys
@@ -25,28 +43,6 @@ for address in sys.argv[2:]:
     connection.request("GET", sys.argv[1])
     print(connection.getresponse().status)
 """
-
-
-def read_recipe(title: str, replacements: dict[str, str]) -> list[str]:
-    """Return the blocks of a recipe, with the test's values in place of the example's."""
-    blocks = read_blocks("postgresql-recipes.md", title)
-    for example, value in replacements.items():
-        blocks = [re.sub(rf"(?<!\w){re.escape(example)}(?!\w)", value, block) for block in blocks]
-    return blocks
-
-
-def run_blocks(db: Case, blocks: list[str]) -> None:
-    """Run each block on the hosts that its first line names."""
-    shutil.copy(db.cluster.cluster_file, db.cluster.cluster_file.with_name("cluster.yaml"))
-    for block in blocks:
-        heading = block.partition("\n")[0]
-        names = re.findall(r"n\d", heading) or NAMES
-        if "primary" in heading:
-            db.cluster.wait_until_settled()
-            names = [db.cluster.owner]
-        for name in names:
-            db.cluster.log(f"{name}: {block}")
-            db.cluster.log(db.hosts[name].run(ENVIRONMENT + block))
 
 
 def test_the_replication_password_is_changed(case: Cases) -> None:
@@ -76,19 +72,7 @@ def test_the_service_is_restored_to_a_point_in_time_after_a_move(case: Cases) ->
         with db.planned_outage():
             run_blocks(db, read_recipe("Take backups", {"15": VERSION}))
         db.move_to("n3" if db.cluster.owner == "n2" else "n2")
-        db.wait_for_commits()
-        kept = len(db.client.writes)
-        (target,) = db.sql("SELECT now()")
-        db.sql("DROP TABLE existing")
-        db.wait_for_commits()
-        undone = db.client.writes[-1].row
-        *recover, define = read_recipe("Recover to a point in time", {"15": VERSION, EXAMPLE_TIME: target})
-        with db.planned_outage():
-            run_blocks(db, recover)
-            del db.client.writes[kept:]
-            run_blocks(db, [define])
-        db.wait_for_commits()
-        assert db.sql(f"SELECT count(*) FROM writes WHERE id = {undone}") == ["0"]
+        recover_to_a_point_in_time(db, with_pgbackrest=False)
 
 
 @pytest.mark.skipif(VERSION == DEBIAN_VERSION, reason="needs a newer version in COVEY_TEST_POSTGRESQL")
@@ -97,8 +81,23 @@ def test_the_service_is_upgraded_to_a_new_major_version(case: Cases) -> None:
         db.is_reusable = False
         # pg_upgrade needs the old cluster's size of segments, which is not the default here.
         replacements = {"18": VERSION, "--no-data-checksums": "--no-data-checksums --wal-segsize=1"}
+        *prepare, upgrade = read_recipe("Upgrade to a new major version", replacements)
+        old, new = (f"/postgresql/{version}/" for version in (DEBIAN_VERSION, VERSION))
         with db.planned_outage():
-            run_blocks(db, read_recipe("Upgrade to a new major version", replacements))
+            run_blocks(db, prepare)
+            db.hosts["n1"].run(f"chmod 0 /var/lib{old}main/PG_VERSION")
+            assert try_block(db, "n1", upgrade) != 0
+            assert new not in db.hosts["n1"].run("cat /etc/covey/cluster.yaml")
+            db.hosts["n1"].run(f"chmod 600 /var/lib{old}main/PG_VERSION")
+
+            # An operator who goes on by hand gets no empty database either.
+            db.hosts["n1"].run(f"cd /etc/covey; sed 's|{old}|{new}|' cluster.yaml > new.yaml")
+            db.cluster.run_covey("n1", "cluster apply /etc/covey/new.yaml")
+            db.wait(lambda: "holds an empty database" in db.cluster.explain("n2"), "the refusal")
+            assert "holds an empty database" in db.try_covey("doctor")[1]
+            assert not any(map(db.hosts.has_address, NAMES))
+            db.covey("failover undefine db --yes")
+            run_blocks(db, [upgrade])
         db.cluster.version = VERSION
         db.wait_for_commits()
         db.cluster.wait_until_settled()
@@ -118,9 +117,10 @@ def test_the_database_runs_without_covey_again(case: Cases) -> None:
 
 
 def start_exporters(db: Case) -> None:
+    properties = f"-p DynamicUser=yes -p BindReadOnlyPaths={ROOT}"  # Such a user would not see a checkout in /tmp.
     for name in NAMES:
         host, address = db.hosts[name], db.cluster.address(name)
-        host.run(f"systemd-run --unit=metrics --property=DynamicUser=yes covey metrics --listen {address}:9464")
+        host.run(f"systemd-run --unit=metrics {properties} covey metrics --listen {address}:9464")
         db.sessions.callback(host.run, "systemctl stop metrics")
 
 
@@ -152,9 +152,22 @@ def test_the_health_routes_name_only_the_hosts_that_serve(case: Cases) -> None:
         db.wait_for_restart()
 
 
+@contextmanager
+def running_pool(db: Case) -> Iterator[Callable[[], list[str]]]:
+    """Run a pool behind HAProxy, and yield a function that returns the last reply on each of its connections."""
+    replies = db.hosts.directory / "pool"
+    replies.mkdir()
+    with db.hosts.network.client.start(sys.executable, "-c", POOL, str(replies), str(POOL_SIZE)) as pool:
+        try:
+            yield lambda: [file.read_text() for file in sorted(replies.glob("[0-9]"))]
+        finally:
+            pool.kill()
+            shutil.rmtree(replies)
+
+
 @pytest.mark.skipif(not shutil.which("haproxy"), reason="needs the Debian package haproxy")
-def test_haproxy_follows_a_move(case: Cases) -> None:
-    with case() as db:
+def test_haproxy_follows_a_move_and_keeps_its_sessions_through_a_restart_of_covey(case: Cases) -> None:
+    with case() as db, running_pool(db) as read_pool:
         start_exporters(db)
         configuration = db.hosts.directory / "haproxy.cfg"
         configuration.write_text(read_blocks("postgresql.md", "Behind a load balancer")[0])
@@ -167,10 +180,19 @@ def test_haproxy_follows_a_move(case: Cases) -> None:
             return {reply[0] if reply else "none" for reply in replies}
 
         def wait_for_roles(primary: str) -> None:
+            address = db.cluster.address(primary)
             replicas = {db.cluster.address(name) for name in NAMES if name != primary}
-            db.wait(lambda: reached_hosts(5000) == {db.cluster.address(primary)}, f"HAProxy to choose {primary}")
+            db.wait(lambda: reached_hosts(5000) == {address}, f"HAProxy to choose {primary}")
+            db.wait(lambda: [reply.split()[:2] for reply in read_pool()] == [[address, "off"]] * POOL_SIZE, "the pool")
             db.wait(lambda: reached_hosts(5001) == replicas, "HAProxy to choose the replicas")
 
         wait_for_roles(db.owner)
-        db.move_to(db.standby)
-        wait_for_roles(db.standby)
+        for target in (db.standby, db.owner):
+            db.move_to(target)
+            wait_for_roles(target)
+            db.cluster.wait_until_settled()
+
+        sessions = read_pool()
+        db.cluster.run_covey(db.owner, "node restart")
+        wait_for_roles(db.owner)
+        assert read_pool() == sessions

@@ -21,6 +21,7 @@ from covey.controllers.builtin.postgresql import directory
 from covey.controllers.builtin.postgresql.instance import Instance
 from covey.controllers.builtin.postgresql.rejoin import rejoin
 from covey.errors import Failed, Retry
+from support.ha.faults import suspended
 from support.postgresql import PASSWORD, needs_postgresql, on_instances
 from support.postgresql_replicas import (
     Archive,
@@ -35,6 +36,7 @@ from support.postgresql_replicas import (
     monitoring,
     read_options,
     refusal,
+    remove_old_wal,
     running_by_hand,
 )
 from support.waiting import block_until
@@ -69,14 +71,6 @@ def expect_alert(instance, text):
 def require_version(instance, version):
     if int((instance.driver.data / "PG_VERSION").read_text()) < version:
         pytest.skip(f"needs PostgreSQL {version}")
-
-
-def remove_old_wal(instance):
-    """Make a primary remove all WAL that no slot keeps."""
-    alter_system(instance, "wal_keep_size", "0")
-    for _ in range(2):
-        fill_segments(instance, 2)
-        instance.driver.sql("CHECKPOINT")
 
 
 # --- following ----------------------------------------------------------------------------------------------------
@@ -443,6 +437,28 @@ def test_a_copy_that_cannot_be_rewound_is_cloned_and_keeps_its_own_files(first, 
         block_until(lambda: monitor.status() and archive.has(segments))
 
 
+@on_instances
+def test_a_trial_clone_needs_neither_the_archive_nor_the_wal_since_its_start(first, second, _):
+    archive = Archive(first)
+    primary = create_primary(first, *archive.settings, "max_slot_wal_keep_size = 4MB")
+    second.rejoin(primary)
+    second.call("stop_instance")
+    first.driver.sql("CREATE TABLE ballast AS SELECT generate_series(1, 500000)")
+    reading = "SELECT pid FROM pg_stat_progress_basebackup WHERE phase = 'streaming database files'"
+    with ThreadPoolExecutor() as pool, connect(first) as client:
+        call = pool.submit(second.call, "rejoin", primary)
+        while not (row := client.execute(reading).fetchone()):
+            assert not call.done(), call.result()
+        with suspended([psutil.Process(row[0])]):
+            (last,) = fill_segments(first, 8)[-1:]
+            block_until(lambda: archive.has([last]))
+            remove_old_wal(first)
+            archive.fail.touch()
+        call.result()
+    second.call("start_instance")
+    second.follow(primary)
+
+
 def find_program(instance, name):
     """Return the processes of a PostgreSQL program that write to an instance's directory."""
     found = psutil.Process().children(recursive=True)
@@ -475,7 +491,7 @@ def test_a_clone_may_stall_for_longer_than_wal_sender_timeout(first, second, _):
     first.driver.sql("CREATE TABLE ballast AS SELECT generate_series(1, 500000)")
     with ThreadPoolExecutor() as pool, connect(first) as client:
         call = pool.submit(second.call, "rejoin", primary)
-        block_until(lambda: client.execute("SELECT FROM pg_replication_slots WHERE active").rowcount)
+        block_until(lambda: client.execute("SELECT FROM pg_stat_replication WHERE sent_lsn > '0/0'").rowcount)
         processes = find_program(second, "pg_basebackup")
         assert processes
         for process in processes:

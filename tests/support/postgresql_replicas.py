@@ -75,6 +75,14 @@ def fill_segments(instance: Instance, count: int) -> list[str]:
     return [instance.driver.sql(switch)[0] for _ in range(count)]
 
 
+def remove_old_wal(instance):
+    """Make a primary remove all WAL that no slot keeps."""
+    alter_system(instance, "wal_keep_size", "0")
+    for _ in range(2):
+        fill_segments(instance, 2)
+        instance.driver.sql("CHECKPOINT")
+
+
 def connect(instance: Instance, **options: str) -> psycopg.Connection:
     """Open a client's connection."""
     server = instance.driver
@@ -117,6 +125,15 @@ def monitoring(instance: Instance) -> Iterator[Monitor]:
                 thread.join()
 
 
+def share_backlog(primary: Instance, *replicas: Instance) -> None:
+    """Let a primary publish its backlog, and its replicas copy that, as their workers do every few seconds."""
+    for instance in (primary, *replicas):
+        if instance is not primary:
+            instance.catch_up(primary)
+        with monitoring(instance) as monitor:
+            monitor.backlog.update(monitor.await_state())
+
+
 class Archive:
     """An archive that refuses to overwrite a file. Its command hangs or fails while a file of that name exists."""
 
@@ -127,6 +144,11 @@ class Archive:
         self.hang, self.fail = self.path / "hang", self.path / "fail"
         checks = f"while test -f {self.hang}; do sleep 0.1; done; test ! -f {self.fail} && test ! -f {self.path}/%f"
         self.settings = ("archive_mode = on", f"archive_command = '{checks} && cp %p {self.path}/%f'")
+        self.restore_setting = f"restore_command = 'echo %f >> {self.path}/requests; cp {self.path}/%f %p'"
+
+    def read_requests(self) -> list[str]:
+        """Return the files for which restore_command has run."""
+        return (self.path / "requests").read_text().split()
 
     def has(self, names: list[str]) -> bool:
         """Return whether all of these segments are complete."""

@@ -1,4 +1,4 @@
-"""Archives the WAL that a former primary had not archived. As a standby, PostgreSQL would only remove it."""
+"""Archives the WAL that PostgreSQL would only remove: what a former primary has left, and a new one has inherited."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import logging
 import os
 import re
 import shlex
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -15,6 +14,7 @@ from pathlib import Path
 from ....errors import Failed
 from .aside import Aside
 from .background import Background
+from .backlog import describe_gaps
 from .server import Server
 from .session import poll
 
@@ -22,8 +22,8 @@ log = logging.getLogger(__name__)
 
 INTERVAL_SECONDS = 3.0
 
-RESERVED_BYTES = 256 << 20
-"""The space that kept WAL leaves free on its disk, which may be the host's root file system."""
+_OVERWRITE_CHECK = re.compile(r"(?:test|\[) +! +-[ef] +(\S*%f[^\s;&]*)")
+"""Finds the destination in a command that refuses any file which the archive has, as PostgreSQL's example does."""
 
 
 class Archiver:
@@ -47,12 +47,19 @@ class Archiver:
                 step()
             except (Failed, OSError) as error:
                 reason = error.message if isinstance(error, Failed) else error.strerror
-                alerts.append(f"WAL from its time as the primary is missing from the archive: {reason}")
+                alerts.append(f"the archive may lack {self._describe_kept()}: {reason}")
+        with suppress(OSError):
+            alerts += describe_gaps(self._aside.kept_wal())
         return alerts
 
-    def _directory(self) -> Path:
-        """The name has the system identifier, so that the files never reach the archive of another database."""
-        return self._aside.path / f"wal-{self._data.origin()}"
+    def _list_kept(self) -> list[Path]:
+        return sorted(self._aside.kept_wal().glob("[0-9A-F]*"))
+
+    def _describe_kept(self) -> str:
+        with suppress(OSError):
+            if files := self._list_kept():
+                return f"the WAL from {files[0].name} to {files[-1].name}, which this host keeps"
+        return "WAL that this host has"
 
     def _ready_marks(self) -> list[Path]:
         return sorted(self._data.wal.glob("archive_status/*.ready"))
@@ -66,17 +73,14 @@ class Archiver:
             return
         if self._server.configured("archive_mode") == "off":
             return
-        directory = self._directory()
+        directory = self._aside.kept_wal()
         self._aside.create(directory)
         with _locked(self._aside.path):
             for mark in self._ready_marks():
-                if shutil.disk_usage(directory).free < RESERVED_BYTES:
-                    raise Failed(f"{directory} needs more free space to keep WAL that is not archived")
-                file = self._data.wal / mark.stem
-                if file.exists():
-                    self._aside.copy(file, directory)
+                with suppress(FileNotFoundError):
+                    self._aside.copy_wal(mark.stem, directory)
                 if self._server.find("archiver"):  # The server has become the primary again.
-                    self._data.remove(directory / file.name)
+                    self._data.remove(directory / mark.stem)
                     return
                 with self._data.as_owner():
                     mark.rename(mark.with_suffix(".done"))
@@ -86,11 +90,10 @@ class Archiver:
         self._data.remove(*self._ready_marks())
 
     def _archive_kept(self) -> None:
-        directory = self._directory()
-        if not any(directory.glob("[0-9A-F]*")) or not self._data.identity().term:
+        if not self._list_kept() or not self._data.identity().term:
             return
-        with _locked(directory):
-            for file in sorted(directory.glob("[0-9A-F]*")):
+        with _locked(self._aside.kept_wal()):
+            for file in self._list_kept():
                 if not (self._data.wal / "archive_status" / f"{file.name}.ready").exists():
                     self._archive(file)
                     self._data.remove(file)
@@ -101,11 +104,31 @@ class Archiver:
         path = os.path.relpath(file.resolve(), self._data.path.resolve())
         if not command or self._server.configured("archive_library") or shlex.quote(path) != path:
             raise Failed(f"covey cannot use archive_command here: archive the files in {file.parent}, and remove them")
-        values = {"%p": path, "%f": file.name, "%%": "%"}
-        result = self._server.run_shell(re.sub("%[pf%]", lambda match: values[match[0]], command))
-        if result.code != 0:
-            log.warning("archive_command has failed for %s: %s", file, result.errors.strip())
-            raise Failed(f"archive_command exits with {result.code} for {file}; see covey's log")
+        values = {"%p": path, "%f": file.name}
+        with self._marked_ready(file):
+            result = self._server.run_shell(command, values)
+        if result.code == 0 or self._is_refused_duplicate(command, values):
+            return
+        log.warning("archive_command has failed for %s: %s", file, (result.errors or result.output).strip())
+        remedy = "see covey's log, and remove that file if the archive has it"
+        raise Failed(f"archive_command exits with {result.code} for {file}; {remedy}")
+
+    @contextmanager
+    def _marked_ready(self, file: Path) -> Iterator[None]:
+        """A command that archives asynchronously takes only the files that are marked as they are in `pg_wal`."""
+        marks = file.with_name("archive_status")
+        with self._data.as_owner():
+            marks.mkdir(mode=0o700, exist_ok=True)
+            (marks / f"{file.name}.ready").touch()
+        try:
+            yield
+        finally:
+            self._data.remove(marks)
+
+    def _is_refused_duplicate(self, command: str, values: dict[str, str]) -> bool:
+        """Return whether the archive has the same content already. Both a former and a new primary may send a file."""
+        check = _OVERWRITE_CHECK.search(command)
+        return check is not None and self._server.run_shell(f"cmp -s %p {check[1]}", values).code == 0
 
 
 @contextmanager

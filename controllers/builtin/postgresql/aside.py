@@ -6,11 +6,15 @@ They are kept in the directory `DATA.covey`, since pg_rewind removes from the da
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
 from ....config.atomic_files import sync_directory, write_atomic
 from ....errors import Failed
 from .directory import DataDirectory
+
+RESERVED_BYTES = 256 << 20
+"""The space that copies of WAL leave free on their disk, which may be the host's root file system."""
 
 _CONFIG_SUFFIXES = (".conf", ".d", ".crt", ".crl", ".key", ".pem")
 
@@ -36,6 +40,36 @@ class Aside:
             directory.mkdir(mode=0o700, exist_ok=True)
         sync_directory(self.path)
         sync_directory(self.path.parent)
+
+    def kept_wal(self) -> Path:
+        """Return the directory of the WAL that this host must archive.
+
+        The name has the system identifier, so that the files never reach the archive of another database.
+        """
+        return self.path / f"wal-{self._data.origin()}"
+
+    def spare_wal(self) -> Path:
+        """Return the directory of a replica's copies of the WAL that its primary has not archived."""
+        return self.path / f"spare-{self._data.origin()}"
+
+    def has_room(self) -> bool:
+        return shutil.disk_usage(self.path).free >= RESERVED_BYTES
+
+    def copy_wal(self, name: str, directory: Path) -> None:
+        """Copy a file of `pg_wal` durably. Raises FileNotFoundError if it is gone, and Failed if the disk is full."""
+        source = self._data.wal / name
+        with self._data.as_owner():
+            content = source.read_bytes()
+            source.stat()  # The server renames a segment before it writes to it again, so the content is intact.
+            if not self.has_room():
+                raise Failed(f"{directory} needs more free space to keep WAL that is not archived")
+            write_atomic(directory / name, content, mode=0o600, sole_writer=True)
+
+    def move(self, file: Path, directory: Path) -> None:
+        """Move a file to another subdirectory durably."""
+        with self._data.as_owner():
+            file.rename(directory / file.name)
+        sync_directory(directory)
 
     def keep_config(self) -> None:
         """Copy the settings and TLS files of the data directory, if it has any, in place of those kept earlier."""

@@ -34,6 +34,12 @@ CLONE = "covey.clone"
 FALLBACK_FILE = "covey.conf"
 """Repeats the settings that protect a primary's commits, since `ALTER SYSTEM RESET ALL` removes them elsewhere."""
 
+BACKLOG_FILE = "covey.backlog"
+"""Says which WAL the primary has not archived. See `backlog.py`."""
+
+PLACEHOLDER = "# covey has skipped this timeline, because the archive has one of that number.\n"
+"""The content of a history file that only reserves its number. See `timelines.py`."""
+
 PROBE = "covey.probe"
 """The file that is written to test a disk."""
 
@@ -146,6 +152,8 @@ class DataDirectory:
     def store_term(self, term: int, role: _Role = "primary") -> None:
         """Raise the stored term, and record the role that the copy has in it."""
         identity = self.identity()
+        if not identity.term:  # A restored backup has the backlog of the time at which it was taken.
+            self.remove(self.path / BACKLOG_FILE)
         self._store_identity(identity.data_id, max(term, identity.term), role)
 
     def make_standby(self) -> None:
@@ -156,6 +164,13 @@ class DataDirectory:
         self.write(self._standby_signal, "")
         if identity.term and not identity.promoted_by_hand:
             self.store_term(identity.term, "replica")
+
+    def remove_unused_placeholders(self) -> None:
+        """Remove the placeholders that no timeline follows, as an interrupted promotion leaves them."""
+        for history in sorted(self.wal.glob("*.history"), reverse=True):
+            if self.read(history) != PLACEHOLDER:
+                return
+            self.remove(history)
 
     def _store_identity(self, data_id: str, term: int, role: _Role) -> None:
         # PostgreSQL updates pg_control in place, while a copy or a restore creates that file anew.
@@ -238,6 +253,14 @@ class DataDirectory:
             for directory in (Path(parent, name) for name in names if name != _LOST_AND_FOUND):
                 if not directory.is_symlink() and directory.stat().st_uid != owner.pw_uid:
                     raise Failed(f"{directory} does not belong to {owner.pw_name}", "move it away")
+
+    def find_other_version(self) -> Path | None:
+        """Return a stopped copy that covey has run, and whose path differs from this one only in the major version."""
+        if not self.path.parent.name.isdigit():
+            return None
+        others = (version / self.path.name for version in sorted(self.path.parents[1].glob("[0-9]*")))
+        managed = (other for other in others if other != self.path and (other / _IDENTITY_FILE).exists())
+        return next((other for other in managed if not (other / "postmaster.pid").exists()), None)
 
     def check_backup(self) -> None:
         """Raise Failed if this is a backup without its first WAL segment, for which a standby would wait for ever."""

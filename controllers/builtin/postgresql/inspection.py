@@ -135,7 +135,7 @@ class Inspector:
             )
         findings.alerts += find_slot_problems(session)
         if state["receiver"] == "streaming":
-            findings.warnings += self._comparison.poll(lambda: compare_with_primary(self._server, state["source"]))
+            findings.warnings += self._comparison.poll(lambda: compare_with_primary(self._server, state))
         if not is_primary:
             return findings
         if facts["shares_limit"] == "t":
@@ -166,6 +166,10 @@ class Inspector:
         if in_files.get("default_transaction_read_only", "").lower() in ("on", "true", "yes", "1"):
             read_only = findings.refusing if is_primary else findings.unfit
             read_only.append("its files set default_transaction_read_only")
+        if is_primary and state["archive_mode"] != "off" and not in_files.get("restore_command"):
+            findings.warnings.append(
+                "a promotion may take the number of a timeline that the archive has: set restore_command on all hosts"
+            )
         rows = session.rows(_SETTINGS_QUERY)
         if pending := [row["name"] for row in rows if row["source"] != "command line"]:
             findings.warnings.append(f"a restart is pending for {', '.join(pending)}")

@@ -10,14 +10,14 @@ from pathlib import Path
 from ....errors import CoveyError, Diverged, Failed
 from ...api.replication import Primary
 from .access import ROLE
-from .directory import DataDirectory
+from .directory import PLACEHOLDER, DataDirectory
 from .monitor import NOBODY, Monitor
 from .options import InstanceOptions
 from .server import Server
 from .session import connection_string, poll
 from .sessionless import IDLE, PAUSED, read_standby_state
 from .source import Source, replication_target
-from .wal import Log, fork_offset, leads_to, parse_lsn
+from .wal import Log, fork_offset, history_name, leads_to, parse_lsn
 
 REPLAY_SETTLE_SECONDS = 0.5
 """A replica that has been idle for this long has retried its own log twice, and so has replayed all that it can."""
@@ -61,8 +61,11 @@ class Instance:
         self.monitor = Monitor(self.server)
 
     def start(self) -> None:
-        if not self._data.identity().origin:
+        identity = self._data.identity()
+        if not identity.origin:
             raise Failed(f"{self._data.path} holds no database")
+        if not identity.term:
+            self.server.check_upgraded()
         self.server.disk.require()
         if self.server.role() == "replica" and self.server.postmaster() and self.server.is_ready():
             self.server.apply(DETACHED)
@@ -130,14 +133,25 @@ class Instance:
         with closing(Source(primary, self._options, self.node)) as source:
             if source.origin != self._data.origin():
                 raise Failed(f"{primary.node} has another database than {self._data.path}")
+            self._data.remove_unused_placeholders()
             self._check_can_follow(state, source)
             self.monitor.archiver.keep_unarchived()
             self._data.store_term(primary.term, "replica")
+            if state["archive_mode"] == "always":
+                self._copy_placeholders(source)
             source.reserve_slot()
             stream = self.format_stream(target, self._data.private_path(self.server.postmaster()))
             self.server.apply(DETACHED | {"primary_conninfo": stream, "primary_slot_name": source.slot})
             if not ipaddress.ip_address(source.client_address).is_loopback:
                 self.monitor.inspector.address = source.client_address
+
+    def _copy_placeholders(self, source: Source) -> None:
+        """A replica that archives would also archive the placeholders, if it received them from the primary."""
+        ours = Log.local(self._data.wal, source.segment_bytes).timeline()
+        ancestors = dict(source.log().history(source.timeline))
+        for timeline in range(ours + 1, source.timeline):
+            if timeline not in ancestors:
+                self._data.write(self._data.wal / history_name(timeline), PLACEHOLDER)
 
     def format_stream(self, target: str, directory: Path) -> str:
         """Return primary_conninfo, with the password file in a directory.

@@ -19,6 +19,7 @@ from ....errors import Failed
 from ...api.replication import InstanceStatus
 from .access import ROLE
 from .archive import Archiver
+from .backlog import BacklogTracker
 from .inspection import Findings, Inspector
 from .server import Server
 from .session import NoResponse, Refused, Session, poll
@@ -50,7 +51,8 @@ SELECT pg_is_in_recovery() AS recovering,
     pg_size_bytes(current_setting('wal_segment_size')) AS segment_bytes,
     current_setting('synchronous_standby_names') AS names, current_setting('hba_file') AS hba,
     current_setting('listen_addresses') AS listen, current_setting('port') AS port, current_setting('fsync') AS fsync,
-    current_setting('max_wal_senders') AS senders, current_setting('primary_conninfo') AS source
+    current_setting('max_wal_senders') AS senders, current_setting('primary_conninfo') AS source,
+    current_setting('archive_mode') AS archive_mode, current_setting('archive_library') AS archive_library
 """
 
 
@@ -76,6 +78,7 @@ class Monitor:
     def __init__(self, server: Server) -> None:
         self.inspector = Inspector(server)
         self.archiver = Archiver(server)
+        self.backlog = BacklogTracker(server)
         self.unused_copies = 0
         """How many rejoins this process has finished since the instance last streamed."""
         self._server = server
@@ -135,7 +138,7 @@ class Monitor:
             status,
             refusing="; ".join(refusals),
             unfit="; ".join(findings.unfit),
-            alerts=(*status.alerts, *findings.alerts),
+            alerts=(*status.alerts, *self.backlog.poll(state), *findings.alerts),
             warnings=(*status.warnings, *self._setting_warnings(state), *findings.warnings),
         )
 

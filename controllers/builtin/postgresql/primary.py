@@ -16,6 +16,7 @@ from .instance import DETACHED, Instance
 from .monitor import DURABLE_COMMIT_LEVELS, NOBODY, format_standby_names, is_set_by_hand
 from .session import Refused, Session, literal, poll
 from .source import TIMELINE, create_slot, drop_slot, slot_name
+from .timelines import skip_archived_timelines
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +76,7 @@ class PrimaryRole:
             self.server.apply(self._prepare_parameters(settings))
             if self.monitor.await_state()["commit_level"] not in DURABLE_COMMIT_LEVELS:
                 self.server.apply({"synchronous_commit": "on"})
+            skip_archived_timelines(self.server, state)
             self.server.begin_promotion()
             self._await_promotion()
             with (

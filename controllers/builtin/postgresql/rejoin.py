@@ -132,14 +132,8 @@ class _Rejoin:
             raise Failed("the primary no longer has the WAL that the rewound copy needs")
 
     def _dry_run_clone(self) -> None:
-        """The primary reads all its files, and sends none. Without `fetch`, it would wait for its archive."""
         self._source.require_senders(2)
-        self._run_pg_basebackup("--target=blackhole", "--wal-method=fetch")
-
-    def _run_pg_basebackup(self, *options: str) -> None:
-        """A slow disk can keep the program from responding for longer than the primary would wait."""
-        target = f"{self._source.target} {connection_string(options='-c wal_sender_timeout=0')}"
-        self._server.run("pg_basebackup", self._source.version, f"--dbname={target}", *_BACKUP_OPTIONS, *options)
+        self._source.try_backup()
 
     def _clone(self) -> None:
         """pg_basebackup needs an empty directory, while the data directory has the marker and may be a mount point."""
@@ -148,8 +142,11 @@ class _Rejoin:
         for location in tablespaces.values():
             self._data.check_tablespace(location, self._source.version)
         self._data.clear(tablespaces, self._source.version)
-        self._source.reserve_slot()
-        self._run_pg_basebackup(f"--pgdata={clone}", f"--waldir={wal}", f"--slot={self._source.slot}")
+        self._source.renew_slot()
+        places = (f"--pgdata={clone}", f"--waldir={wal}", f"--slot={self._source.slot}")
+        # A slow disk can keep the program from responding for longer than the primary would wait.
+        target = f"{self._source.target} {connection_string(options='-c wal_sender_timeout=0')}"
+        self._server.run("pg_basebackup", self._source.version, f"--dbname={target}", *_BACKUP_OPTIONS, *places)
         self._data.remove(clone / "server.log")
         self._data.move_in()
         self._aside.restore_config()

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from ....errors import Failed
-from .access import ROLE
 from .server import Server
-from .session import Session, connection_string
+from .session import Session
+from .source import connect_to_upstream, read_file
 
 COMPARISON_INTERVAL_SECONDS = 30.0
 
@@ -47,18 +47,20 @@ def find_slot_problems(session: Session) -> Iterator[str]:
         yield _ALERTS[row["kind"]].format(row["name"])
 
 
-def compare_with_primary(server: Server, stream: str) -> list[str]:
-    """Return a warning if ALTER SYSTEM has set other values here than on the primary of a primary_conninfo."""
-    if connection_string(user=ROLE) not in stream:
-        return []
-    password = connection_string(password=server.options.replication_password.get_secret_value())
-    with suppress(Failed, OSError), Session(f"{stream} {password}") as session:
-        theirs = bytes.fromhex(session.value("encode(pg_read_binary_file('postgresql.auto.conf'), 'hex')"))
+def compare_with_primary(server: Server, state: dict[str, str]) -> list[str]:
+    """Return warnings of the settings in which a replica differs from its primary, given its row of the state query."""
+    warnings = []
+    with suppress(Failed, OSError), connect_to_upstream(server.options, state["source"]) as session:
+        theirs = read_file(session, "postgresql.auto.conf")
         ours = server.data.read(server.data.path / "postgresql.auto.conf")
-        differences = _parse_settings(ours).items() ^ _parse_settings(theirs.decode(errors="surrogateescape")).items()
+        differences = _parse_settings(ours).items() ^ _parse_settings(theirs).items()
         if names := ", ".join(sorted({name for name, _ in differences} - _SET_BY_COVEY)):
-            return [f"ALTER SYSTEM has set {names} differently on the primary, and is not replicated: run it here too"]
-    return []
+            warnings.append(
+                f"ALTER SYSTEM has set {names} differently on the primary, and is not replicated: run it here too"
+            )
+        if state["archive_mode"] == "off" and session.setting("archive_mode") != "off":
+            warnings.append("archive_mode is off here but not on the primary, so a takeover would end the archive")
+    return warnings
 
 
 def _parse_settings(settings: str) -> dict[str, str]:

@@ -38,6 +38,9 @@ from .session import (
 DEBIAN_CONFIG = Path("/etc/postgresql")
 MIN_VERSION = 15
 
+FIRST_USER_OID = 16384
+"""The id of the first table, role or other object that is created after initdb."""
+
 REPLICA_WAIT_SECONDS = 1.0
 """How long a shutdown waits for replicas, before and after its checkpoint."""
 
@@ -251,6 +254,7 @@ class Server:
             raise Failed(f"no postgresql.conf was found for {self.data.path}", "copy it, or set the option `config`")
         self.await_exit()
         self.data.make_standby()
+        self.data.remove_unused_placeholders()
         self.data.set_parameters(parameters)
         self.data.remove(*self.data.path.glob("pg_replslot/covey_*"))
         try:
@@ -271,9 +275,22 @@ class Server:
         except Failed:
             return {}
 
-    def configured(self, name: str) -> str:
-        """Return the value that a parameter would have after a start."""
-        return self.run("postgres", self._version(), "-C", name, *self._arguments()).removesuffix("\n")
+    def check_upgraded(self) -> None:
+        """Raise Failed if this is the empty database that a failed pg_upgrade has left beside the real one."""
+        if not (former := self.data.find_other_version()):
+            return
+        control = self.run("pg_controldata", self._version(), str(self.data.path))
+        next_oid = re.search(r"NextOID: +(\d+)", control)
+        if next_oid and int(next_oid[1]) < FIRST_USER_OID:
+            raise Failed(
+                f"{self.data.path} holds an empty database, while {former} has one that covey has run",
+                "finish pg_upgrade, or go back to that directory, or move it away",
+            )
+
+    def configured(self, name: str, overridden: bool = True) -> str:
+        """Return the value that a parameter would have after a start, or else the one that covey overrides."""
+        arguments = [each for each in self._arguments() if overridden or not each.startswith(f"--{name}=")]
+        return self.run("postgres", self._version(), "-C", name, *arguments).removesuffix("\n")
 
     def try_configuration(self) -> str:
         """Return why PostgreSQL would not start with its present files, in its own words, or "".
@@ -461,10 +478,14 @@ class Server:
         for pid in self.find(kind):
             _send_signal(pid, signal.SIGTERM)
 
-    def run_shell(self, command: str) -> CommandResult:
-        """Run a shell command as the server would. Any exit code is a result."""
-        arguments = self._as_owner(["/bin/sh", "-c", command])
-        return run_command(arguments, timeout=SHELL_SECONDS, env=self._environment(), directory=self.data.path)
+    def run_shell(self, command: str, values: Mapping[str, str], timeout: float = SHELL_SECONDS) -> CommandResult:
+        """Run a shell command as the server would, with `values` for `%f` and the like. Any exit code is a result."""
+        replacements = {**values, "%%": "%"}
+        expanded = re.sub("%.", lambda match: replacements.get(match[0], match[0]), command)
+        arguments = self._as_owner(["/bin/sh", "-c", expanded])
+        # pgBackRest has one asynchronous queue on a host, from which it drops the results for any other directory.
+        environment = self._environment() | {"PGBACKREST_ARCHIVE_ASYNC": "n"}
+        return run_command(arguments, timeout=timeout, env=environment, directory=self.data.path)
 
     def run(self, program: str, version: str, *arguments: str) -> str:
         """Run a program with the replication password, and return its output. Raises Failed."""

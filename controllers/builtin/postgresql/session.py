@@ -148,6 +148,8 @@ class Session:
                     self._connection.consume_input()
                 if (result := self._connection.get_result()) is None:
                     break
+                if result.status == pq.ExecStatus.COPY_OUT:
+                    self._discard_copy_data(deadline)
                 results.append(result)
         except OperationalError:
             raise self._close_broken() from None
@@ -180,6 +182,12 @@ class Session:
     def password_verifier(self, user: str, password: str) -> str:
         """Return what the server stores of a password, so that no statement contains the password itself."""
         return self._connection.encrypt_password(password.encode(), user.encode(), b"scram-sha-256").decode()
+
+    def _discard_copy_data(self, deadline: float) -> None:
+        while (size := self._connection.get_copy_data(1)[0]) >= 0:
+            if size == 0:
+                self._wait(select.POLLIN, deadline)
+                self._connection.consume_input()
 
     def _wait(self, event: int, deadline: float) -> None:
         poller = select.poll()

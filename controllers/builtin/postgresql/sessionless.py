@@ -42,6 +42,7 @@ def read_standby_state(server: Server) -> dict[str, str] | None:
         "names": server.configured("synchronous_standby_names"),
         "source": server.configured("primary_conninfo"),
         "commit_level": server.configured("synchronous_commit"),
+        "archive_mode": server.configured("archive_mode"),
         "hba": server.configured("hba_file"),
     }
 

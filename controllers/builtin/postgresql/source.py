@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from ....errors import Failed, Retry
-from ...api.replication import Primary
+from ...api.replication import TIMEOUT_SECONDS, Primary
 from .access import ROLE
 from .options import InstanceOptions
 from .session import Session, connection_string, literal, poll
@@ -21,6 +21,8 @@ PROMOTION_WAIT_SECONDS = 3.0
 
 TIMELINE = "('x' || left(pg_walfile_name(pg_current_wal_flush_lsn()), 8))::bit(32)::int"
 """The SQL expression for a primary's timeline."""
+
+_MAX_FILE_BYTES = 16 << 20
 
 
 def slot_name(node: str, timeline: int) -> str:
@@ -59,6 +61,20 @@ def replication_target(primary: Primary, options: InstanceOptions) -> str:
     return f"{connection_string(host=primary.address, port=options.port, user=ROLE)} {limits}"
 
 
+def connect_to_upstream(options: InstanceOptions, stream: str) -> Session:
+    """Connect to the primary of a replica's primary_conninfo. Raises Failed, also if covey has not written that."""
+    if connection_string(user=ROLE) not in stream:
+        raise Failed("covey has not attached this replica")
+    password = connection_string(password=options.replication_password.get_secret_value())
+    return Session(f"{stream} {password}")
+
+
+def read_file(session: Session, name: str) -> str:
+    """Return the text of a file in a server's data directory, or nothing if it is absent."""
+    content = session.value(f"encode(pg_read_binary_file({literal(name)}, 0, {_MAX_FILE_BYTES}, true), 'hex')")
+    return bytes.fromhex(content).decode(errors="surrogateescape")
+
+
 class Source:
     """A running primary. Raises Retry if there is none at that address."""
 
@@ -92,6 +108,15 @@ class Source:
             for _ in range(count):
                 sessions.enter_context(Session(f"{self._login} replication=true"))
 
+    def try_backup(self) -> None:
+        """Make the primary read all its files, and send none. Raises Failed.
+
+        pg_basebackup would also wait for the archive, or else need all WAL since its start, which a busy primary does
+        not keep. A real clone streams that WAL.
+        """
+        with Session(f"{self._login} replication=true") as sender:
+            sender.rows("BASE_BACKUP (TARGET 'blackhole', CHECKPOINT 'fast', WAIT false)", TIMEOUT_SECONDS["rejoin"])
+
     def offset(self) -> int:
         """Return the end of the primary's log."""
         return parse_lsn(self.session.value("pg_current_wal_flush_lsn()"))
@@ -115,6 +140,11 @@ class Source:
         if self.has_lost_slot():
             drop_slot(self.session, self.slot)
         release_slot(self.session, self.slot)
+        create_slot(self.session, self.slot)
+
+    def renew_slot(self) -> None:
+        """Give this node a slot that keeps no older WAL. A checkpoint would give up one that is far behind."""
+        drop_slot(self.session, self.slot)
         create_slot(self.session, self.slot)
 
     def tablespaces(self) -> dict[str, Path]:

@@ -23,18 +23,32 @@ def parse_lsn(text: str) -> int:
     return int(high, 16) << 32 | int(low, 16)
 
 
+def is_log_file(name: str) -> bool:
+    """Return whether a file is a segment or a timeline's history. Their names sort in the order of their creation."""
+    return bool(_SEGMENT.fullmatch(name) or _HISTORY.fullmatch(name))
+
+
+def timeline_of(name: str) -> int:
+    """Return the timeline of a segment or of a history file."""
+    return int(name[:8], 16)
+
+
+def history_name(timeline: int) -> str:
+    return f"{timeline:08X}.history"
+
+
 class Log:
     """The content of a `pg_wal` directory. `read` takes a file's name, an offset and a length."""
 
     def __init__(self, names: Collection[str], segment_bytes: int, read: Callable[[str, int, int], bytes]) -> None:
         self._segment_bytes = segment_bytes
         self._read = read
-        self._histories = {int(name[:8], 16) for name in filter(_HISTORY.fullmatch, names)}
+        self._histories = {timeline_of(name) for name in filter(_HISTORY.fullmatch, names)}
         found = sorted(filter(_SEGMENT.fullmatch, names))
-        segments = [name for name in found if int(name[:8], 16) <= max(self._histories, default=1)] or found
+        segments = [name for name in found if timeline_of(name) <= max(self._histories, default=1)] or found
         self.has_stray_segment = segments != found
         """Whether a promotion was interrupted before it wrote the history of the timeline that it had begun."""
-        self._starts = {name: (int(name[8:16], 16) << 32) + int(name[16:], 16) * segment_bytes for name in segments}
+        self._starts = {name: self._start_of(name) for name in segments}
         # Where a timeline begins, its file also has the older timeline's part of the segment, and so replaces that.
         self._files = {start: name for name, start in self._starts.items()}
 
@@ -48,9 +62,20 @@ class Log:
 
         return cls([entry.name for entry in directory.iterdir()], segment_bytes, read)
 
+    def _start_of(self, segment: str) -> int:
+        return (int(segment[8:16], 16) << 32) + int(segment[16:], 16) * self._segment_bytes
+
+    def segment_name(self, timeline: int, offset: int) -> str:
+        """Return the name of a timeline's segment that has the byte at an offset."""
+        return f"{timeline:08X}{offset >> 32:08X}{offset % 2**32 // self._segment_bytes:08X}"
+
+    def ends_before(self, name: str, offset: int) -> bool:
+        """Return whether a file is one of this log's segments, and has no byte from an offset on."""
+        return name in self._starts and self._starts[name] + self._segment_bytes <= offset
+
     def timeline(self, offset: int = UNENDED) -> int:
         """Return the timeline of the last byte before an offset."""
-        return max((int(name[:8], 16) for start, name in self._files.items() if start < offset), default=1)
+        return max((timeline_of(name) for start, name in self._files.items() if start < offset), default=1)
 
     def target_timeline(self, offset: int) -> int:
         """Return the timeline that a standby at an offset is heading for, as PostgreSQL finds it."""
@@ -71,9 +96,28 @@ class Log:
 
     def history(self, timeline: int) -> list[tuple[int, int]]:
         """Return a timeline's ancestors and then itself, each with the offset at which it ends."""
-        text = self._read(f"{timeline:08X}.history", 0, 1 << 24).decode(errors="replace") if timeline > 1 else ""
+        text = self._read(history_name(timeline), 0, 1 << 24).decode(errors="replace") if timeline > 1 else ""
         entries = re.findall(r"^(\d+)\t(\S+)", text, re.MULTILINE)
         return [*((int(number), parse_lsn(end)) for number, end in entries), (timeline, UNENDED)]
+
+    def list_ancestors_files(self, timeline: int, first: str, earlier: Collection[str]) -> list[str]:
+        """Return the files of a timeline's ancestors that a recovery reads: from the segment `first` on, and `earlier`.
+
+        They need not exist. The segment in which an ancestor ends is left out, since the next timeline has its copy.
+        """
+        names, begin = [], 0
+        for ancestor, end in self.history(timeline)[:-1]:
+            end -= end % self._segment_bytes
+            history = history_name(ancestor)
+            if history > first or history in earlier:
+                names.append(history)
+            low, high = self.segment_name(ancestor, begin), self.segment_name(ancestor, end)
+            names += [name for name in earlier if low <= name < min(high, first)]
+            if high > first:
+                starts = range(self._start_of(max(low, first)), end, self._segment_bytes)
+                names += [self.segment_name(ancestor, start) for start in starts]
+            begin = end
+        return sorted(names)
 
     def agrees_with(self, other: Log, offset: int) -> bool | None:
         """Return whether two logs have the same last bytes before an offset, or None if either lacks their segment.

@@ -17,6 +17,7 @@ import psutil
 
 from support.failover.site import ADDRESS, NAMES
 
+from . import pgbackrest
 from .cache import ClusterCache
 from .cluster import SERVICE, Variant
 from .faults import command_line, send_signal
@@ -53,7 +54,7 @@ class CaseCluster(ReplicatedCluster):
         shutil.chown(self.backup, "postgres", "postgres")
 
     def boot_script(self) -> str:
-        return f"{super().boot_script()}attach {self.backup} {BACKUP}\n"
+        return f"{super().boot_script()}attach {self.backup} {BACKUP}\n{pgbackrest.boot_script(self.hosts)}"
 
     def copy_example(self) -> None:
         super().copy_example()

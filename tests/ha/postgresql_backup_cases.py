@@ -1,0 +1,125 @@
+"""`make ha-test`: pgBackRest, set up by the manual's recipes, restores every commit after moves and host losses."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+import pytest
+from support.ha.cases import BACKUP, Case, Cases
+from support.ha.pgbackrest import needs_pgbackrest, repository_host
+from support.ha.recipes import as_pasted, read_recipe, recover_to_a_point_in_time, run_blocks
+from support.ha.replicated import AS_POSTGRES
+from support.ha.versions import VERSION
+
+pytestmark = needs_pgbackrest
+
+SEED = os.environ.get("COVEY_HA_SEED", "0")
+
+FILL_SEGMENT = "SELECT pg_walfile_name(pg_switch_wal() - 1) FROM pg_logical_emit_message(false, 'test', '');"
+
+HOLD = f"archive_command = 'test ! -e {BACKUP}/hold-$(hostname) && pgbackrest --stanza=db archive-push %p'"
+"""Lets a test make one host's archiver fail."""
+
+
+class Backups:
+    """A case whose database pgBackRest has backed up once."""
+
+    def __init__(self, db: Case) -> None:
+        self.db = db
+        blocks = read_recipe("Back up with pgBackRest", {"15": VERSION})
+        self._shared, self._enable, self._restart, self._back_up, self._asynchronous, *others = blocks
+        self._client_of_vault, self._vault, self._drill, self._end_drill = others
+
+    @contextmanager
+    def set_up(self, has_vault: bool, is_asynchronous: bool) -> Iterator[None]:
+        db = self.db
+        db.is_reusable = False
+        with ExitStack() as stack:
+            if has_vault:
+                vault = stack.enter_context(repository_host(db.hosts, db.cluster.backup))
+                vault.run(as_pasted(self._vault))
+            run_blocks(db, [self._client_of_vault if has_vault else self._shared, self._enable])
+            if is_asynchronous:
+                run_blocks(db, [self._asynchronous])
+            with db.planned_outage():
+                run_blocks(db, [self._restart])
+            if has_vault:
+                db.cluster.wait_until_settled()
+                vault.run(as_pasted(self._back_up))
+            else:
+                run_blocks(db, [self._back_up])
+            yield
+            db.finish()  # This needs the repository host.
+            db.must_recover = False
+
+    def wait_until_archived(self, segments: list[str]) -> None:
+        def has_all() -> bool:
+            return set(segments) <= {file.name[:24] for file in self.db.cluster.backup.glob("archive/db/*/*/*.gz")}
+
+        self.db.wait(has_all, f"the repository to get {segments}")
+
+    def change_primary(self, fault: str, generator: random.Random) -> None:
+        """Leave segments unarchived, which the old host never sends. They must arrive all the same."""
+        db = self.db
+        db.cluster.wait_until_settled()
+        old = db.cluster.owner
+        hold = db.cluster.backup / f"hold-{old}"
+        hold.touch()
+        segments = db.sql(FILL_SEGMENT * generator.randint(1, 4))
+        db.wait_for_commits(generator.randint(1, 40))
+        if fault == "move":
+            db.move_to(generator.choice([name for name in db.cluster.nodes if name != old]))
+        else:
+            db.hosts.power_off(old)
+            db.cluster.wait_for_takeover(old)
+        self.wait_until_archived(segments)
+        hold.unlink()
+        db.cluster.switches.power_on(old)
+        db.wait(lambda: db.cluster.call(db.cluster.owner, "failover", "clear", name="db"), "`failover clear`")
+
+    def rehearse_restore(self, is_careless: bool = False) -> None:
+        """Restore the first backup, which must then have each row that was committed before the last segment ended."""
+        db = self.db
+        db.cluster.wait_until_settled()
+        acknowledged = {str(write.row) for write in list(db.client.writes)}
+        self.wait_until_archived(db.sql(FILL_SEGMENT))
+        drill = self._drill
+        if is_careless:  # The copy archives, as it would on another host that has it in the usual directory.
+            drill = drill.replace(" --archive-mode=off", "").replace("\ndrill=", "\nexport PGBACKREST_PG1_PATH=")
+            drill = drill.replace("$drill", "$PGBACKREST_PG1_PATH")
+        run_blocks(db, [drill])
+        restored = db.hosts["n1"].run(f"{AS_POSTGRES} psql -p 5433 -XAtc 'SELECT id FROM writes'").split()
+        run_blocks(db, [self._end_drill])
+        assert not acknowledged - set(restored)
+        db.cluster.log(f"the restore has all {len(acknowledged)} rows")
+
+
+@pytest.mark.parametrize(
+    ("repository", "archiving", "rounds"),
+    [("shared", "synchronous", 2), ("shared", "queued", 2), ("vault", "synchronous", 2), ("vault", "queued", 10)],
+)
+def test_pgbackrest_restores_the_first_backup_after_moves_and_host_losses(
+    case: Cases, repository: str, archiving: str, rounds: int
+) -> None:
+    generator = random.Random(f"{SEED} {repository} {archiving}")
+    faults = generator.sample(["move", "loss"], rounds, counts=[rounds // 2] * 2)
+    with case() as db, (backups := Backups(db)).set_up(repository == "vault", archiving == "queued"):
+        db.configure(HOLD)
+        for fault in faults:
+            backups.change_primary(fault, generator)
+        backups.rehearse_restore()
+
+
+def test_pgbackrest_archives_after_a_careless_drill_and_recovers_to_a_point_in_time(case: Cases) -> None:
+    with case() as db, (backups := Backups(db)).set_up(has_vault=False, is_asynchronous=False):
+        backups.rehearse_restore(is_careless=True)
+        timeline = db.client.writes[-1].timeline
+        assert list(db.cluster.backup.glob(f"archive/db/*/{timeline + 1:08X}.history"))
+        db.move_to("n3" if db.cluster.owner == "n2" else "n2")
+        assert db.client.writes[-1].timeline == timeline + 2
+        backups.rehearse_restore()
+        recover_to_a_point_in_time(db, with_pgbackrest=True)
+        backups.wait_until_archived(db.sql(FILL_SEGMENT))
