@@ -94,6 +94,17 @@ REPRODUCTIONS = {
         """,
         {},
     ),
+    "hanging-starts": Reproduction(
+        """
+        hang_restart unit=db seconds=90
+        wait seconds=95
+        edit_services edit=set-option-start_timeout
+        wait seconds=30
+        hang_restart unit=app seconds=90
+        wait seconds=80
+        """,
+        {},
+    ),
     "declarations": Reproduction(
         """
         edit_declarations edit=declare-flag undefine=false

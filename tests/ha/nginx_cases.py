@@ -159,8 +159,12 @@ def test_a_daemon_that_is_back_but_slow_to_report_is_not_fenced(hosts, tmp_path:
     (component,) = new
     component.suspend()  # A busy host takes this long to start it.
     try:
-        block_until(lambda: first.succeeds("covey failover ls | grep 'which is online'"), "the end of the lease")
+        block_until(
+            lambda: first.succeeds("covey failover ls | grep 'n1 is fencing n2'") or devices.calls,
+            "the end of the lease",
+        )
         assert_throughout(lambda: not devices.calls, 5)
+        assert "unless n2, which is online, reports in time" in first.run("covey failover why shop")
     finally:
         component.resume()
     seconds_until(lambda: has_address(first) or has_address(second), "the start")

@@ -118,8 +118,8 @@ class Services(Area):
     async def break_unit(self, node: str, fault: str, unit: str, seconds: float | None) -> None:
         self._set_flag(await self.world.resolve(node), fault, unit, seconds)
 
-    @step("units", unit=("db", "app"), seconds=DURATIONS)
-    async def hang_restart(self, unit: str, seconds: float | None) -> None:
+    @step("units", unit=("db", "app"), seconds=(5, 30, 90))
+    async def hang_restart(self, unit: str, seconds: float) -> None:
         """Crash a unit, and let its next start on that host hang."""
         for name, host in self.world.hosts.items():
             if host.runs(unit):
