@@ -1,8 +1,10 @@
-"""Hosts that shut down or boot around a fencing, with real daemons. Node 1 is the only registry server."""
+"""Hosts that reboot or freeze, and fencings that are cut short, with real daemons. Node 1 is the only server."""
 
 from __future__ import annotations
 
 import json
+import os
+import signal
 from pathlib import Path
 
 import covey
@@ -64,6 +66,25 @@ def test_a_fenced_host_that_boots_during_the_takeover_starts_nothing(start_flags
     (flags.folder / "delay-start.n1.b").unlink()
     flags.wait(first, "running", "n1")
     assert flags.journal() == ["start n1.a", "start n1.b"]
+
+
+def test_the_move_from_a_node_that_was_declared_failed_is_unplanned(start_flags) -> None:
+    flags = start_flags(2)
+    first, second = flags.cluster
+    run_on_second(flags)
+    os.kill(second.pid, signal.SIGSTOP)
+    try:
+        first.wait("n2 to be removed", lambda status: status["view"]["members"] == [1])
+    finally:
+        os.kill(second.pid, signal.SIGCONT)
+    assert flags.wait(first, "running", "n1")["moved"] == "from n2 to n1, because n2 dropped out of the cluster"
+
+    flags.wait_standby(first, "n2")
+    failover(first, "move", "web", "--to", "n2")
+    assert second.stop() == 0
+    flags.wait(first, "running", "n1")
+    stops = [event["detail"] for event in failover(first, "history") if event["event"] == "stopped"]
+    assert stops[-1].endswith("because its node is leaving")
 
 
 def test_the_removal_of_a_device_ends_its_fencing(start_flags, tmp_path: Path) -> None:

@@ -48,6 +48,7 @@ class Shared:
     fencer: Fencer
     contact: float = 0.0
     leaving: bool = False
+    expelled: bool = False
 
 
 class Agent:
@@ -121,6 +122,7 @@ class Agent:
         token = self._lock.token if self._lock else None
         self._machine.guard_version = shared.link.version
         self._machine.leaving = shared.leaving
+        self._machine.expelled = shared.expelled
         decision = self._machine.decide(now, situation, shared.link.status(name), token, retiring=retiring)
         if mode := decision.mode or (self._order and self._order.mode):
             state = situation.state

@@ -53,12 +53,14 @@ LOST_LOCK = Cause("its lease was not renewed in time", is_failure=True)
 class ServiceMachine:
     """The decisions of the node `me`, with one method for each situation.
 
-    `leaving` is set while the node leaves. `cause` is that of the last order to stop a running service.
+    `leaving` is set while the node leaves, and `expelled` if it does so because it is no longer in the view. `cause` is
+    that of the last order to stop a running service.
     """
 
     def __init__(self, me: str) -> None:
         self.guard_version = VERSION
         self.leaving = False
+        self.expelled = False
         self.cause = Cause("")
         self._me = me
         self._handover_token: int | None = None  # A hand-over is never called off under the token that began it.
@@ -231,8 +233,7 @@ class ServiceMachine:
             return Decision(None, "write", replace(state, unguarded=True))
         if is_handing_over:
             return self._hand_over(now, situation, status)
-        why_retiring = "its node is leaving" if self.leaving else "it was undefined"
-        cause = Cause(why_retiring) if retiring else None
+        cause = self._cause_to_retire() if retiring else None
         if has_claimed and not retiring:
             cause = self._cause_to_hand_over(now, situation, status)
         if cause:
@@ -248,6 +249,11 @@ class ServiceMachine:
         if state.token == token and not state.paused:
             return self._reclaim(situation, token)
         return self._take_over(situation, token)
+
+    def _cause_to_retire(self) -> Cause:
+        if self.expelled:
+            return Cause(f"{self._me} dropped out of the cluster", is_failure=True)
+        return Cause("its node is leaving" if self.leaving else "it was undefined")
 
     def _take_over(self, situation: Situation, token: int) -> Decision:
         """The lock is newly acquired."""

@@ -13,6 +13,7 @@ import covey
 import msgspec
 from msgspec.structs import replace
 
+from ...interfaces.liveness import call_liveness
 from ..model.messages import MEMBERS, ORDERED, VERSION, VERSIONS, Member, Status
 from .agent import Agent, Shared
 from .fencer import Fencer
@@ -38,6 +39,8 @@ REFRESH_SECONDS = 5.0
 
 STOP_EXTENSION_SECONDS = 10.0
 """The time that a leaving node asks for, again and again, while a service is still stopping."""
+
+VIEW_TIMEOUT_SECONDS = 0.5
 
 CONFIRM_STOP_SECONDS = 3.0
 """Seconds for recording a stop in the registry."""
@@ -97,6 +100,7 @@ class Manager:
 
         Once nothing is active, do not wait long for a registry that may be gone.
         """
+        self._shared.expelled = await self._is_expelled()
         self._shared.leaving = True
         self.changed()
         active_at = extended_at = now = covey.lease_clock()
@@ -108,6 +112,16 @@ class Manager:
                 if now >= extended_at + 1.0:
                     extended_at = now
                     await self._context.extend_stop(STOP_EXTENSION_SECONDS)
+
+    async def _is_expelled(self) -> bool:
+        """Whether the node is known to be outside the view. One that leaves on purpose stays in it until it is done."""
+        try:
+            status = await call_liveness(self._context.bus, timeout=VIEW_TIMEOUT_SECONDS).status()
+        except covey.Timeout:
+            return False
+        except covey.CoveyError:  # After a removal from the view, all components stop at once.
+            return True
+        return status.state == "removed"
 
     def _is_unfinished(self, name: str) -> bool:
         """Whether a service is still stopping, or its stop has failed and the registry can yet be told."""

@@ -81,7 +81,7 @@ class GuardedService:
         self._corrections: dict[ResourceRef, Source | None] = {}  # The settings of the last retry of a stop.
         self._unrunnable_stops: set[ResourceRef] = set()
         self._recovered = False
-        self._recoveries = Recoveries(was_active=inherited)
+        self._recoveries = Recoveries(should_be_active=inherited, has_record=record is not None)
         self._preparation: asyncio.Future[Any] | None = None
         self._daemons_before: dict[ResourceRef, set[int]] = {}  # What was running when each resource was started.
         self._sessions: dict[ResourceRef, set[int]] = {}  # Those of the daemons that each start has left.

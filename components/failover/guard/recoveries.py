@@ -12,14 +12,21 @@ from .runner import FOUND_ACTIVE, FOUND_FAILED, NO_RENEWAL, UNAVAILABLE
 UNPLANNED_STOP_CAUSES = (NO_RENEWAL, FOUND_FAILED, UNAVAILABLE)
 """The causes of the unplanned stops that do not count as failures."""
 
+GUARD_ENDED = "it was found stopped after a restart of its host or its guard"
+DAEMON_DOWN = "it was stopped while covey's daemon was down"
+
 
 class Recoveries:
     """Follows the statuses of one service. `last` is the latest recovery."""
 
-    def __init__(self, *, was_active: bool) -> None:
-        """`was_active` means that an earlier guard has left the service running."""
+    def __init__(self, *, should_be_active: bool, has_record: bool) -> None:
+        """`should_be_active` means that the service ran under an earlier guard.
+
+        If that guard left no record, it has stopped the service itself, and has exited because no daemon was connected.
+        """
         self.last: Recovery | None = None
-        self._expects_running = was_active
+        self._expects_running = should_be_active
+        self._cause_if_stopped = GUARD_ENDED if has_record else DAEMON_DOWN
         self._phase = "probing"
         self._failed_at: float | None = None
         self._interruption = ""  # Why the service needs a restart.
@@ -51,7 +58,7 @@ class Recoveries:
         if status.phase == "stopping" and status.stop_cause in UNPLANNED_STOP_CAUSES:
             return status.stop_cause
         if self._expects_running and status.phase in ("stopped", "starting"):
-            return "it was found stopped after a restart of its host or its guard"
+            return self._cause_if_stopped
         return ""
 
 

@@ -67,7 +67,9 @@ class Interruptions(Area):
         if name not in services.definitions or self._may_be_planned(name, end):
             return
         back_at = world.now()
-        while not await self._has_fired(name, end.at - JOURNAL_LAG_SECONDS):
+        has_stayed = world.hosts[end.host].runs(end.subject)
+        conditions = INCIDENT_CONDITIONS if has_stayed else ("service-moved",)  # It may also have moved and returned.
+        while not await self._has_fired(conditions, name, end.at - JOURNAL_LAG_SECONDS):
             if name not in services.definitions or world.recovered.since(end.at):
                 return
             if world.now() > back_at + ALERT_LASTS_SECONDS / 2:  # The faults have lasted too long to tell.
@@ -87,9 +89,9 @@ class Interruptions(Area):
         may_be_failback = end.event == "stop" and services.definitions[name].get("failback")
         return bool(may_be_failback) or end.host in world.dismissed.since(since)
 
-    async def _has_fired(self, name: str, since: float) -> bool:
+    async def _has_fired(self, conditions: tuple[str, ...], name: str, since: float) -> bool:
         """An alert that was open before does not count, unless it has fired again."""
-        for condition in INCIDENT_CONDITIONS:
+        for condition in conditions:
             shown = await self.world.query("resources", "condition_show", name=condition) or {"records": []}
             transitions = [
                 each for record in shown["records"] if record["key"] == {"Name": name} for each in record["last"]
