@@ -177,11 +177,11 @@ def test_the_orphans_of_a_crashed_agent_are_killed_and_earlier_daemons_are_not(h
     wait_for(lambda: "started" in host.run("covey failover history pair"), "the service")
     first, master = host.run("pgrep -fx '/bin/sleep 999'; cat /run/own.pid").split()
     host.run(f"kill -KILL {master}")
-    wait_for(lambda: host.run("covey failover history pair").count("started") == 2, "the restart")
+    wait_for(lambda: host.run("covey failover history pair").count("  started  ") == 2, "the restart")
     assert host.run("pgrep -fx '/bin/sleep 999'") == first
     assert host.run("covey failover history pair").count("  failed  ") == 1
     host.run("covey node restart; kill -KILL $(cat /run/own.pid)")  # The new guard has only adopted the agents.
-    wait_for(lambda: host.run("covey failover history pair").count("started") == 3, "the restart")
+    wait_for(lambda: host.run("covey failover history pair").count("  started  ") == 3, "the restart")
     assert host.run("pgrep -fx '/bin/sleep 999'") == first
     assert host.run("covey failover history pair").count("  failed  ") == 2
     host.run("covey failover undefine pair --yes")
