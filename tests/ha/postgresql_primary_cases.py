@@ -783,3 +783,20 @@ def test_a_failing_archiver_is_an_alert_until_it_works(first, _second, _third):
     first.write(2)
     first.driver.sql("SELECT pg_switch_wal()")
     await_health(first)
+
+
+@on_workers
+def test_a_hanging_archiver_is_an_alert_until_it_works(first, _second, _third):
+    first.create_primary()
+    release = first.driver.data / "release"
+    append(first, f"archive_mode = on\narchive_command = 'until test -e {release}; do sleep 0.1; done'")
+    first.stop()
+    first.start()
+    first.promote(2)
+    first.write(2)
+    segment = read_text(first, "SELECT pg_walfile_name(pg_switch_wal())")
+    await_health(first)
+    os.utime(first.driver.data / "pg_wal" / "archive_status" / f"{segment}.ready", (0, 0))
+    await_report(first, "alerts", f"archived nothing for 5 min, while {segment} waits")
+    release.touch()
+    await_health(first)

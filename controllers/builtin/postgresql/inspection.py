@@ -30,6 +30,9 @@ INTERVAL_SECONDS = 1.0
 RETRY_SECONDS = 10.0
 """The delay after an inspection without a response, or a failed `try_configuration`: a library may be installed."""
 
+ARCHIVE_STALL_MINUTES = 5
+"""How long a file may wait while nothing is archived. PostgreSQL counts a command that hangs as no failure."""
+
 _FILES_QUERY = """
 SELECT lower(name) AS name, setting, error FROM pg_file_settings
 WHERE error IS NOT NULL OR name !~ '^(synchronous_standby_names|primary_.*|wal_retrieve_retry_interval)$' ORDER BY seqno
@@ -50,6 +53,10 @@ SELECT {ROLE_IS_INTACT} AS role_is_intact,
         AND current_setting('max_slot_wal_keep_size') <> '-1' AS shares_limit,
     (SELECT last_failed_wal FROM pg_stat_archiver WHERE current_setting('archive_mode') <> 'off'
         AND last_failed_time > coalesce(last_archived_time, '-infinity')) AS unarchived,
+    (SELECT min(replace(name, '.ready', '')) FROM pg_ls_archive_statusdir()
+        WHERE current_setting('archive_mode') <> 'off' AND name LIKE '%.ready'
+        AND greatest(modification, (SELECT last_archived_time FROM pg_stat_archiver))
+            < now() - interval '{ARCHIVE_STALL_MINUTES} min') AS stalled,
     count(*) >= current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
         - coalesce(current_setting('reserved_connections', true), '0')::int AS is_full,
     bool_or(wait_event = 'SyncRep' AND state_change < now() - interval '5 s') AS commits_wait
@@ -146,6 +153,11 @@ class Inspector:
             findings.refusing.append("commits wait for a removed replica until the checkpointer is no longer busy")
         if facts["unarchived"]:
             findings.alerts.append(f"PostgreSQL cannot archive {facts['unarchived']}: see its log")
+        elif facts["stalled"]:
+            findings.alerts.append(
+                f"PostgreSQL has archived nothing for {ARCHIVE_STALL_MINUTES} min, while {facts['stalled']} waits: "
+                "its archive_command may hang, or be empty"
+            )
         findings.alerts += self._setup_errors
         is_managed = self._data.identity().term > 0
         if is_managed and not admits_replicas(rules):
