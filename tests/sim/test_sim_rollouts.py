@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 from covey.components.declared.model.declaration import Declaration, RolloutPolicy, Trigger
-from covey.components.declared.rollouts.services import MEMBERS_PREFIX, Service, read_services
+from covey.components.declared.rollouts.services import MEMBERS_PREFIX, STANDBY_PREFIX, Service, read_services
 from covey.components.declared.rollouts.state import Node, Progress, Report, Rollout
 from covey.components.declared.rollouts.stored import (
     CHANGES_KEY,
@@ -267,6 +267,46 @@ def running_on(owner: str, requires: str = "nginx", unmet_on: str = "") -> list[
         status = {"phase": "running" if node == owner else "stopped", "unmet": "it is down" if node == unmet_on else ""}
         entries[MEMBERS_PREFIX + node] = {"services": {name: status}}
     return read_services(entries)
+
+
+def web_service(failed_on: str, standby: str = "", **state: object) -> list[Service]:
+    """Return a failover service that starts nginx, and that has failed on some nodes."""
+    entries = {
+        DEFINITIONS_PREFIX + "web": {"resources": [{"class": "Service", "key": "nginx"}]},
+        STATES_PREFIX + "web": {"proven": ["Service nginx"], "token": 7, **state},
+        STANDBY_PREFIX + standby: {},
+    }
+    for node in ("n1", "n2", "n3"):
+        phase = "running" if node == state.get("owner") else "stopped"
+        status = {"phase": phase, "failed": "it exited" if node in failed_on else ""}
+        entries[MEMBERS_PREFIX + node] = {"services": {"web": status}}
+    return read_services(entries)
+
+
+@pytest.mark.parametrize(("failed_before", "expected"), [("", 1), ("n3", 1), ("n1 n2 n3", -1)])
+def test_a_change_to_a_stopped_service_goes_back_unless_that_had_failed_everywhere(
+    failed_before: str, expected: int
+) -> None:
+    world = World(a=site(1))
+    world.services = web_service(failed_before, stopped=True)
+    world.apply(a=site(-1))
+    for node in world.active():
+        world.report(node, absent=("a",))
+    assert world.values("a") == [-1] * 3
+    world.services = web_service("n1 n2 n3")
+    world.advance()
+    assert world.values("a") == [expected] * 3
+
+
+def test_old_failures_of_the_other_nodes_do_not_spread_a_change_whose_checker_goes_on_standby() -> None:
+    world = World(a=site(1))
+    world.services = web_service("n2 n3", owner="n1", active=True)
+    world.apply(a=site(-1))
+    world.services = web_service("n2 n3", standby="n1")
+    world.report("n1", absent=("a",))
+    for node in world.active():
+        world.report(node, absent=("a",))
+    assert (world.state, world.values("a")) == ("halted", [1] * 3)
 
 
 def site(value: int, rollout: RolloutPolicy | None = GUARDED) -> Declaration:

@@ -42,6 +42,8 @@ class Service(NamedTuple):
     """Identifies that claim, so it differs after each move."""
     failures: Mapping[str, str] = {}
     """Why it has failed on some nodes, by their names."""
+    has_failed_everywhere: bool = False
+    """Whether it is *failed*, or would be if an operator had not stopped it."""
     has_ever_run: bool = True
     watched: Resources = frozenset()
     """What it only requires or checks. That runs on other nodes too, whether or not they have the service."""
@@ -98,6 +100,7 @@ def _read_service(name: str, entries: Mapping[str, Any], members: Mapping[str, A
         owner=owner,
         run=f"{name}:{stored.get('token', 0)}",
         failures={node: status["failed"] for node, status in candidates.items() if status.get("failed")},
+        has_failed_everywhere=_has_failed_everywhere(candidates),
         has_ever_run=bool(stored.get("proven")),
         watched=_read_resources([*definition.get("requires", ()), *definition.get("checks", ())]),
         unfit=frozenset(node for node, status in statuses.items() if status.get("unmet")),
@@ -122,9 +125,14 @@ def _read_state(stored: Mapping[str, Any], at_owner: _Status, candidates: Mappin
     if phase == "running" and not stored.get("restart"):  # With a restart requested, it is about to stop.
         return "running"
     if all(map(_is_unfit, candidates.values())):
-        has_failed = any(status.get("failed") for status in candidates.values())
-        return "failed" if has_failed else "stopped"
+        return "failed" if _has_failed_everywhere(candidates) else "stopped"
     return "changing" if phase in ("starting", "stopping") else "vacant"
+
+
+def _has_failed_everywhere(candidates: Mapping[str, _Status]) -> bool:
+    """Return whether a service has failed on some of the nodes that may run it, and the others cannot run it either."""
+    statuses = candidates.values()
+    return all(map(_is_unfit, statuses)) and any(status.get("failed") for status in statuses)
 
 
 def _is_unfit(status: _Status) -> bool:

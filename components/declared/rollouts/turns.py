@@ -234,8 +234,17 @@ class _Step:
             if any(service.is_on_its_way for service in services) or self._checkers(name):
                 continue
             # Going back is useful only if the services worked with the earlier version.
-            has_worked = all(service.has_ever_run and not service.failures for service in services)
+            has_worked = all(map(self._has_worked, services))
             self.unchecked[name] = has_worked and self.rollout.wanted[name].rollout is not None
+
+    def _has_worked(self, service: Service) -> bool:
+        """Return whether a service that is down now has worked with the versions from before this rollout.
+
+        A node remembers a failure for minutes, so that alone may be about a version that was taken back long ago.
+        """
+        runs = [run for record in self.turns.values() for run in record.run.split()]
+        has_run_meanwhile = service.run in runs
+        return has_run_meanwhile or (service.has_ever_run and not service.has_failed_everywhere)
 
     # --- New turns ---
 
