@@ -52,7 +52,7 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
     "service-recovered": {
         "class": "FailoverService",
         "event": 'Recovered != ""',
-        "summary": "A failover service was restarted in place, or a second copy of it was stopped.",
+        "summary": "A failover service has recovered in place, or a second copy of it was stopped.",
     },
     "service-unprotected": {
         "class": "FailoverService",

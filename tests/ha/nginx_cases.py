@@ -169,3 +169,26 @@ def test_a_daemon_that_is_back_but_slow_to_report_is_not_fenced(hosts, tmp_path:
         component.resume()
     seconds_until(lambda: has_address(first) or has_address(second), "the start")
     assert devices.calls == []
+
+
+def test_an_nginx_that_systemd_keeps_restarting_is_reported_and_then_left(hosts) -> None:
+    first, second = hosts
+    first.add_units({"nginx.service": UNIT.format(directory=first.directory) + "Restart=always\n"})
+    for host in hosts:
+        host.run("systemctl start nginx")
+    assert apply(first, following_nginx()).endswith("0")
+    block_until(lambda: has_address(first) or has_address(second), "the address")
+    first.run("covey failover move shop --to n1")
+
+    def crash() -> None:
+        first.run("systemctl kill --signal=KILL nginx || true")
+
+    crash()
+    block_until(lambda: "systemd has restarted it" in first.run("covey failover history shop"), "the recovery")
+    assert has_address(first)
+    for _ in range(10):
+        crash()
+        time.sleep(3)  # This is the pace of the crashes, which stays below systemd's limit of starts.
+        if has_address(second):
+            break
+    assert has_address(second) and not has_address(first)

@@ -12,6 +12,9 @@ from ..model.steps import Operation, Outcome, Step
 TOLERANCE_SECONDS = 10.0
 """How long a check may be overdue before the service is shown as failing, and by default how long checks may fail."""
 
+REPORTED_LAPSE_SECONDS = 5.0
+"""How long a requirement or a `check_only` resource must have failed for its return to count as a recovery."""
+
 RECHECK_SECONDS = 2.0
 """The longest time between checks during that tolerance, and between evaluations of a requirement."""
 
@@ -31,11 +34,42 @@ RETRY_DELAY_SECONDS = (30.0, 300.0)
 """The first and the longest delay for an addition, and on a node that has used up its restarts."""
 
 
+class Lapse:
+    """The time for which something has not worked. Its *gaps* add up until it has worked for `TOLERANCE_SECONDS`."""
+
+    def __init__(self) -> None:
+        self._earlier_seconds = 0.0
+        self._began_at: float | None = None
+        self._ended_at = 0.0
+
+    def begin_gap(self, at: float) -> None:
+        if self._began_at is not None:
+            return
+        self._began_at = at
+        if at >= self._ended_at + TOLERANCE_SECONDS:
+            self._earlier_seconds = 0.0
+
+    def end_gap(self, at: float) -> None:
+        if self._began_at is not None:
+            self._earlier_seconds = self.seconds(at)
+            self._began_at, self._ended_at = None, at
+
+    def gap_seconds(self, now: float) -> float:
+        """Return the length of the gap in progress, or 0."""
+        return 0.0 if self._began_at is None else now - self._began_at
+
+    def seconds(self, now: float) -> float:
+        """Return the length of all gaps."""
+        return self._earlier_seconds + self.gap_seconds(now)
+
+
 class Check:
     """A recurring read of one resource. `problem` is that of the last result, and `tripped` calls for a reaction.
 
     A required unit is *in transition* from when systemd begins to start or stop it until it passes a check.
     `transition` describes that. It keeps a service from starting, but is at first no problem for one that runs.
+
+    `recovery` describes an interruption that the last result has shown to be over, or is "".
     """
 
     def __init__(self, operation: Operation, ref: ResourceRef, due_at: float) -> None:
@@ -45,10 +79,12 @@ class Check:
         self.problem = ""
         self.tripped = False
         self.transition = ""
-        self._transition_since = 0.0
+        self.recovery = ""
         self._operation, self._ref = operation, ref
-        self._began_at = self._failing_since = 0.0
+        self._began_at = self._failed_at = 0.0
         self._failures = 0
+        self._failing = Lapse()
+        self._in_transition = Lapse()
 
     def begin_if_due(self, now: float) -> list[Step]:
         """Return the next read, if it is time for one."""
@@ -59,30 +95,56 @@ class Check:
 
     def record(self, now: float, outcome: Outcome, problem: str, definition: Definition) -> None:
         self.pending, self.has_result = None, True
+        self.recovery = ""
         interval = definition.monitor if self._operation == "monitor" else min(definition.monitor, RECHECK_SECONDS)
         if outcome == "unknown" and self._operation == "require":
             self._record_transition(now, problem, definition.start_timeout or TRANSITION_SECONDS)
         elif outcome in ("running", "unknown"):
-            self._failures, self.problem, self.tripped = 0, "", False
-            self.transition = ""
+            self._record_success(now, definition)
         else:
-            self._failing_since = self._failing_since if self._failures else self._began_at
+            self._failing.begin_gap(self._began_at)
+            self._failed_at = now
             self._failures, self.problem = self._failures + 1, problem
             if definition.failures is not None:
                 self.tripped = self._failures >= definition.failures
             else:
                 # An error may be a moment of overload, but a resource that has stopped will not recover by itself.
                 definite = outcome != "failed" and self._ref not in definition.checks
-                self.tripped = definite or now - self._failing_since >= TOLERANCE_SECONDS
+                # A requirement's gaps add up, since it only moves the service. Other checks would restart it.
+                seconds = self._failing.seconds(now) if self._operation == "require" else self._failing.gap_seconds(now)
+                self.tripped = definite or seconds >= TOLERANCE_SECONDS
                 interval = min(interval, RECHECK_SECONDS)
         self.due_at = now + interval
 
+    def record_crash(self, now: float, definition: Definition) -> None:
+        """Note, after `record`, that systemd has restarted a required unit. That counts as a gap between two tests."""
+        self.recovery = f"{self._ref} has crashed, and systemd has restarted it"
+        if self._failures:
+            return  # The gap is being counted already.
+        self._failing.begin_gap(now - RECHECK_SECONDS)
+        self._failing.end_gap(now)
+        if definition.failures is None and self._failing.seconds(now) >= TOLERANCE_SECONDS:
+            self.problem = f"{self._ref}: it keeps crashing"
+            self.tripped = True
+
+    def _record_success(self, now: float, definition: Definition) -> None:
+        # A transition may have followed the last failure, and is no part of that gap.
+        self._failing.end_gap(min(self._began_at, self._failed_at + RECHECK_SECONDS))
+        self._in_transition.end_gap(now)
+        seconds = self._failing.seconds(now)
+        # An error in the read of one of the service's own resources does not show that this was interrupted.
+        is_check_only = self._operation == "monitor" and self._ref in definition.checks
+        tests_health = self._operation == "require" or is_check_only
+        if self._failures and tests_health and seconds >= REPORTED_LAPSE_SECONDS:
+            self.recovery = f"a test has failed for {seconds:.0f} s ({self.problem})"
+        self._failures, self.problem, self.tripped = 0, "", False
+        self.transition = ""
+
     def _record_transition(self, now: float, transition: str, limit_seconds: float) -> None:
         """A restart must not hide a crash loop, so the earlier failures still count."""
-        if not self.transition:
-            self._transition_since = now
+        self._in_transition.begin_gap(now)
         self.transition = transition
-        seconds = now - self._transition_since
+        seconds = self._in_transition.seconds(now)
         if seconds >= limit_seconds:
             self.problem = f"{transition}, and has not worked for {limit_seconds:g} s"
             self.tripped = True

@@ -116,6 +116,8 @@ class GuardedService:
         self._prepare_or_release_worker()
         status, failed_at = self.runner.status(now), max(self.runner.failures.times, default=None)
         self._recoveries.observe(covey.now().timestamp(), self.runner.order, status, failed_at)
+        for cause in self.runner.take_recoveries():
+            self._recoveries.note_lapse(covey.now().timestamp(), cause)
         self._log_changes(self._add_instance(now, status))
 
     def wake_at(self, now: float) -> float | None:
@@ -408,6 +410,8 @@ class GuardedService:
         crashes = restarts - before if restarts >= before else restarts  # A start resets the count.
         if crashes and step.operation == "monitor":
             self.runner.crashed(covey.lease_clock(), step.ref, crashes)
+        elif crashes and step.operation == "require":
+            self.runner.requirement_crashed(covey.lease_clock(), step.ref)
 
     def _observe(self, ref: ResourceRef, result: Result) -> None:
         if result.observation is None or ref not in self._used.definition.resources:

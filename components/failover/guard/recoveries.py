@@ -1,7 +1,8 @@
 """Notices the faults that a guard repairs by itself, which would otherwise raise no alert. Pure: no I/O.
 
-A *recovery* is a restart under the same lock after an unplanned stop, or the stop of a second copy. Once the order to
-run has ended, the cause of a stop is in the service's state instead, and the next node to claim the service reports it.
+A *recovery* is a restart under the same lock after an unplanned stop, the stop of a second copy, or the return of a
+requirement or a check before the service has moved. Once the order to run has ended, the cause of a stop is in the
+service's state instead, and the next node to claim the service reports it.
 """
 
 from __future__ import annotations
@@ -51,6 +52,10 @@ class Recoveries:
         if self._is_stopping_copy and status.phase == "stopped":
             self.last = Recovery(wall_time, "a second copy was found active, and was stopped")
             self._is_stopping_copy = False
+
+    def note_lapse(self, wall_time: float, cause: str) -> None:
+        """Note that something on which the running service relies has failed for a while."""
+        self.last = Recovery(wall_time, f"it has stayed, although {cause}")
 
     def _new_interruption(self, status: Status, failed_at: float | None) -> str:
         if failed_at is not None and failed_at > (self._failed_at or 0.0):

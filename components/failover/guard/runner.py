@@ -149,6 +149,18 @@ class Runner:
                 return
             self.failures.record(now, ref, problem)
 
+    def requirement_crashed(self, now: float, ref: ResourceRef) -> None:
+        """Note that the last test of a required unit has shown a restart by systemd."""
+        if check := self._requirements.get(("require", ref)):
+            check.record_crash(now, self.definition)
+
+    def take_recoveries(self) -> list[str]:
+        """Return the interruptions that the checks have seen end since the last call, while the service was running."""
+        recoveries = [check.recovery for check in self._checks if check.recovery]
+        for check in self._checks:
+            check.recovery = ""
+        return recoveries if self.phase == "running" and self.order.mode == "run" else []
+
     def recheck(self, ref: ResourceRef) -> None:
         """Read a resource at once, because something else has shown that it has changed."""
         if ref in self._monitors:

@@ -374,3 +374,45 @@ def test_an_addition_that_hangs_is_reported_and_its_timeout_stops_nothing_else()
     runner.done(41, start, "failed", "it was cancelled")
     status = settle(runner, 41)
     assert (status.phase, status.failures, "start_timeout" in status.unstarted) == ("running", 0, True)
+
+
+def follow(runner, key, outcomes):
+    """Give a resource one outcome every 2 s. Return the times at which a requirement is lost, and the recoveries."""
+    lost, recoveries = [], []
+    for index, outcome in enumerate(outcomes, 1):
+        if settle(runner, 2 * index, **{key: outcome}).unmet:
+            lost.append(2 * index)
+        recoveries += runner.take_recoveries()
+    return lost, recoveries
+
+
+def test_the_gaps_of_a_flapping_requirement_add_up():
+    runner = running(replace(WEB, requires=(LINK,)), FOREVER)
+    lost, recoveries = follow(runner, "eth0", ["failed"] * 3 + ["running"] + ["failed"] * 3)
+    assert lost == [14] and len(recoveries) == 1 and "has failed for 6 s (Adapter eth0" in recoveries[0]
+
+
+def test_short_gaps_that_are_far_apart_neither_add_up_nor_are_reported():
+    runner = running(replace(WEB, requires=(LINK,)), FOREVER)
+    assert follow(runner, "eth0", (["failed"] * 2 + ["running"] * 5) * 10) == ([], [])
+
+
+def test_repeated_slow_restarts_add_up_and_a_single_one_is_not_reported():
+    runner = running(replace(WEB, requires=(LINK,), start_timeout=20), FOREVER)
+    restart = ["unknown"] * 7 + ["running"]
+    assert follow(runner, "eth0", ["failed", *restart, *restart[:4]]) == ([26], [])
+
+
+def test_a_flapping_check_is_reported_and_restarts_nothing():
+    runner = running(replace(WEB, checks=(QUERY,), monitor=2), FOREVER)
+    _, recoveries = follow(runner, "query", (["failed"] * 3 + ["running"]) * 3)
+    assert (len(recoveries), runner.status(24).failures) == (3, 0)
+
+
+def test_each_crash_of_a_required_unit_is_reported_until_they_add_up():
+    runner = running(replace(WEB, requires=(LINK,)), FOREVER)
+    for now in (4, 8, 12, 16, 20):
+        settle(runner, now)
+        runner.requirement_crashed(now, LINK)
+        assert runner.take_recoveries() == ["Adapter eth0 has crashed, and systemd has restarted it"]
+        assert bool(runner.status(now).unmet) == (now == 20)
