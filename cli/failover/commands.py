@@ -181,6 +181,10 @@ def undefine(name: str, yes: bool) -> int:
                 "the instances keep their replication settings, so one that you start by hand may not commit; "
                 "the manual of its controller says how to reset them"
             )
+            session.warnings.append(
+                "if the instances archive their log, the archive may lack its last part, which covey no longer sends; "
+                "keep their data until you have archived that"
+            )
         return result
 
     def lines(service: UndefinedService) -> list[Block]:

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 from covey.controllers.builtin.postgresql import backlog, timelines
+from covey.controllers.builtin.postgresql.background import Background
 from covey.controllers.builtin.postgresql.directory import PLACEHOLDER
+from covey.controllers.builtin.postgresql.server import Server
 from support.ha.pgbackrest import needs_pgbackrest
 from support.postgresql import needs_postgresql, on_instances
 from support.postgresql_replicas import (
@@ -154,6 +156,27 @@ def test_pgbackrest_takes_the_files_that_a_former_primary_has_kept(first, _secon
         block_until(lambda: monitor.status() and kept_files(first))
         block_until(lambda: monitor.status() and not kept_files(first))
     assert set(segments) <= {file.name[:24] for file in home.glob("repository/archive/db/*/*/*.gz")}
+
+
+@pytest.mark.parametrize("victim", ["postgres", "archive_command"])
+@on_instances
+def test_a_program_that_a_stop_kills_is_no_fault_of_the_archive(first, _second, _third, victim, monkeypatch):
+    archive = Archive(first)
+    create_primary(first, *archive.settings)
+    archive.fail.touch()
+    fill_segments(first, 1)
+    first.call("stop_instance")
+    suicide = ["sh", "-c", "kill -KILL $$"]
+    with monitoring(first) as monitor:
+        if victim == "postgres":
+            monkeypatch.setattr(Server, "_command", lambda *_: suicide)
+        else:
+            configure(first, f"archive_command = '{suicide[-1]}'")
+            monitor.archiver.keep_unarchived()
+        monkeypatch.setattr(Background, "poll", lambda _, job: job())
+        assert monitor.archiver.poll() == []
+        (alert,) = monitor.archiver.poll()
+        assert alert.endswith(f"{victim} was killed")
 
 
 # --- timeline numbers ---------------------------------------------------------------------------------------------

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import os
 import random
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 import pytest
 from support.ha.cases import BACKUP, Case, Cases
 from support.ha.pgbackrest import needs_pgbackrest, repository_host
-from support.ha.recipes import as_pasted, read_recipe, recover_to_a_point_in_time, run_blocks
-from support.ha.replicated import AS_POSTGRES
+from support.ha.recipes import as_pasted, read_recipe, recover_to_a_point_in_time, run_blocks, try_block
+from support.ha.replicated import AS_POSTGRES, DATA
 from support.ha.versions import VERSION
 
 pytestmark = needs_pgbackrest
@@ -92,9 +93,47 @@ class Backups:
             drill = drill.replace("$drill", "$PGBACKREST_PG1_PATH")
         run_blocks(db, [drill])
         restored = db.hosts["n1"].run(f"{AS_POSTGRES} psql -p 5433 -XAtc 'SELECT id FROM writes'").split()
+        db.hosts["n1"].run(f"{AS_POSTGRES} timeout 30 psql -p 5433 -Xc 'CREATE TABLE drill ()'")
         run_blocks(db, [self._end_drill])
         assert not acknowledged - set(restored)
         db.cluster.log(f"the restore has all {len(acknowledged)} rows")
+
+    def recover_to_the_last_commit(self, is_primary_lost: bool) -> None:
+        """Recover on n1, while the primary is elsewhere and has segments that it could not archive."""
+        db = self.db
+        db.cluster.wait_until_settled()
+        if db.cluster.owner == "n1":
+            db.move_to("n2")
+            db.cluster.wait_until_settled()
+        primary = db.cluster.owner
+        self.wait_until_archived(db.sql(FILL_SEGMENT))
+        hold = db.cluster.backup / f"hold-{primary}"
+        hold.touch()
+        segments = db.sql(FILL_SEGMENT)
+        db.wait_for_commits()
+        segments += db.sql("SELECT pg_walfile_name(pg_current_wal_lsn())")
+        blocks = read_recipe("Recover to a point in time", {"15": VERSION})
+        target = r"--type=time --target='.*' |recovery_target_time = .*\n"
+        _, move_away, _, restore, recover, define = (re.sub(target, "", block) for block in blocks)
+        with db.planned_outage():
+            assert "the archive may lack its last part" in db.try_covey("failover undefine db --yes")[1]
+            assert try_block(db, primary, move_away) != 0
+            if is_primary_lost:
+                db.hosts[primary].run(f"rm -r {DATA} {DATA}.covey || test ! -e {DATA}")
+            else:
+                hold.unlink()
+                assert try_block(db, primary, move_away) == 0
+                self.wait_until_archived(segments)
+            for name in db.cluster.nodes:
+                assert name == primary or try_block(db, name, move_away) == 0
+            run_blocks(db, [restore, recover])
+            restored = db.hosts["n1"].run(f"{AS_POSTGRES} psql -XAtc 'SELECT id FROM writes'").split()
+            assert not {str(write.row) for write in list(db.client.writes)} - set(restored)
+            hold.unlink(missing_ok=True)
+            run_blocks(db, [define])
+        db.wait_for_commits()
+        for name in db.cluster.nodes:
+            db.hosts[name].run(f"rm -rf {DATA}.before-recovery")
 
 
 @pytest.mark.parametrize(
@@ -123,3 +162,11 @@ def test_pgbackrest_archives_after_a_careless_drill_and_recovers_to_a_point_in_t
         backups.rehearse_restore()
         recover_to_a_point_in_time(db, with_pgbackrest=True)
         backups.wait_until_archived(db.sql(FILL_SEGMENT))
+
+
+def test_pgbackrest_recovers_the_commits_that_the_primary_had_not_archived(case: Cases) -> None:
+    with case() as db, (backups := Backups(db)).set_up(has_vault=False, is_asynchronous=True):
+        assert db.sql("SHOW archive_timeout") == ["1min"]
+        db.configure(HOLD)
+        backups.recover_to_the_last_commit(is_primary_lost=False)
+        backups.recover_to_the_last_commit(is_primary_lost=True)

@@ -105,6 +105,7 @@ def test_no_loss_is_suggested_between_different_databases_and_undefine_warns(led
     assert "--accept-data-loss" not in " ".join(why["explanation"])
     result = node.covey("failover", "undefine", "db", "--yes")
     assert result.code == 0 and "keep their replication settings" in result.err
+    assert "the archive may lack its last part" in result.err
 
 
 @pytest.mark.slow

@@ -7,15 +7,17 @@ import logging
 import os
 import re
 import shlex
+import signal
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ....errors import Failed
+from ...commands.subprocesses import CommandResult
 from .aside import Aside
 from .background import Background
 from .backlog import describe_gaps
-from .server import Server
+from .server import Killed, Server
 from .session import poll
 
 log = logging.getLogger(__name__)
@@ -34,23 +36,34 @@ class Archiver:
         self._data = server.data
         self._aside = Aside(server.data)
         self._background = Background(INTERVAL_SECONDS)
+        self._alerts: list[str] = []
+        self._was_killed = False
+        """Whether a program of the last run was killed."""
 
     def poll(self) -> list[str]:
         """Go on archiving in the background, and return the alerts."""
         return self._background.poll(self._archive_and_keep)
 
     def _archive_and_keep(self) -> list[str]:
-        """Archive before copying aside: a former primary's worker is soon killed, so new files wait for a later run."""
+        """Archive before copying aside: a former primary's worker is soon killed, so new files wait for a later run.
+
+        A stop kills the programs of a run, which says nothing about the archive. So only a repeated kill is reported.
+        """
         alerts = []
+        is_killed = False
         for step in (self._archive_kept, self.keep_unarchived):
             try:
                 step()
             except (Failed, OSError) as error:
+                is_killed |= isinstance(error, Killed)
                 reason = error.message if isinstance(error, Failed) else error.strerror
                 alerts.append(f"the archive may lack {self._describe_kept()}: {reason}")
         with suppress(OSError):
             alerts += describe_gaps(self._aside.kept_wal())
-        return alerts
+        if self._was_killed or not is_killed:
+            self._alerts = alerts
+        self._was_killed = is_killed
+        return self._alerts
 
     def _list_kept(self) -> list[Path]:
         return sorted(self._aside.kept_wal().glob("[0-9A-F]*"))
@@ -106,7 +119,7 @@ class Archiver:
             raise Failed(f"covey cannot use archive_command here: archive the files in {file.parent}, and remove them")
         values = {"%p": path, "%f": file.name}
         with self._marked_ready(file):
-            result = self._server.run_shell(command, values)
+            result = self._run_shell(command, values)
         if result.code == 0 or self._is_refused_duplicate(command, values):
             return
         log.warning("archive_command has failed for %s: %s", file, (result.errors or result.output).strip())
@@ -128,7 +141,13 @@ class Archiver:
     def _is_refused_duplicate(self, command: str, values: dict[str, str]) -> bool:
         """Return whether the archive has the same content already. Both a former and a new primary may send a file."""
         check = _OVERWRITE_CHECK.search(command)
-        return check is not None and self._server.run_shell(f"cmp -s %p {check[1]}", values).code == 0
+        return check is not None and self._run_shell(f"cmp -s %p {check[1]}", values).code == 0
+
+    def _run_shell(self, command: str, values: dict[str, str]) -> CommandResult:
+        result = self._server.run_shell(command, values)
+        if result.code == -signal.SIGKILL:
+            raise Killed("archive_command was killed")
+        return result
 
 
 @contextmanager

@@ -82,6 +82,10 @@ RECOVERY_OVERRIDES = {
 _DATA_DIRECTORY = re.compile(r"^\s*data_directory\s*=?\s*'([^']*)'", re.MULTILINE)
 
 
+class Killed(Failed):
+    """A program has got SIGKILL, as all programs of a service do at the end of its stop."""
+
+
 class Server:
     """The server of one data directory, whoever has started it."""
 
@@ -495,8 +499,10 @@ class Server:
             timeout=TIMEOUT_SECONDS["rejoin"],
             env={"PATH": DEFAULT_PATH, "PGPASSWORD": password},
         )
+        if result.code == -signal.SIGKILL:
+            raise Killed(f"{program} was killed")
         if result.code != 0:
-            raise Failed(f"{program} failed: {' '.join(result.errors.split())[-400:]}")
+            raise Failed(f"{program} failed: {' '.join(result.errors.split())[-400:] or result.reason}")
         return result.output
 
     def program(self, name: str, version: str) -> str:

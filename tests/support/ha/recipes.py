@@ -60,8 +60,6 @@ def recover_to_a_point_in_time(db: Case, with_pgbackrest: bool) -> None:
     db.sql("DROP TABLE existing")
     db.wait_for_commits()
     undone = db.client.writes[-1].row
-    (segment,) = db.sql("SELECT pg_walfile_name(pg_switch_wal())")
-    db.wait_for_sql(f"last_archived_wal >= '{segment}' FROM pg_stat_archiver")
     blocks = read_recipe("Recover to a point in time", {"15": VERSION, EXAMPLE_TIME: target})
     undefine, move_away, copy, restore, recover, define = blocks
     assert try_block(db, "n1", move_away) != 0
