@@ -269,7 +269,7 @@ def running_on(owner: str, requires: str = "nginx", unmet_on: str = "") -> list[
     return read_services(entries)
 
 
-def web_service(failed_on: str, standby: str = "", **state: object) -> list[Service]:
+def web_service(failed_on: str, standby: str = "", may_retry: bool = False, **state: object) -> list[Service]:
     """Return a failover service that starts nginx, and that has failed on some nodes."""
     entries = {
         DEFINITIONS_PREFIX + "web": {"resources": [{"class": "Service", "key": "nginx"}]},
@@ -278,7 +278,7 @@ def web_service(failed_on: str, standby: str = "", **state: object) -> list[Serv
     }
     for node in ("n1", "n2", "n3"):
         phase = "running" if node == state.get("owner") else "stopped"
-        status = {"phase": phase, "failed": "it exited" if node in failed_on else ""}
+        status = {"phase": phase, "failed": "it exited" if node in failed_on else "", "retry": may_retry}
         entries[MEMBERS_PREFIX + node] = {"services": {"web": status}}
     return read_services(entries)
 
@@ -296,6 +296,20 @@ def test_a_change_to_a_stopped_service_goes_back_unless_that_had_failed_everywhe
     world.services = web_service("n1 n2 n3")
     world.advance()
     assert world.values("a") == [expected] * 3
+
+
+def test_failures_that_a_good_run_has_followed_neither_blame_a_change_nor_keep_it_from_going_back() -> None:
+    world = World(a=site(1))
+    world.services = web_service("n1 n2 n3", may_retry=True, stopped=True)
+    world.apply(a=site(-1))
+    for node in world.active():
+        world.report(node, absent=("a",))
+    world.services = web_service("n1 n2 n3", may_retry=True)
+    world.advance()
+    assert (world.state, world.values("a")) == ("waiting", [-1] * 3)
+    world.services = web_service("n1 n2 n3", may_retry=True, failure="it failed")
+    world.advance()
+    assert (world.state, world.values("a")) == ("halted", [1] * 3)
 
 
 def test_old_failures_of_the_other_nodes_do_not_spread_a_change_whose_checker_goes_on_standby() -> None:

@@ -82,7 +82,7 @@ def _read_service(name: str, entries: Mapping[str, Any], members: Mapping[str, A
     allowed_nodes = definition.get("nodes") or statuses.keys()
     # These nodes may run the service: its definition allows them, and they are not on standby.
     candidates = {
-        node: status
+        node: _without_old_failure(status, stored)
         for node, status in statuses.items()
         if node in allowed_nodes and STANDBY_PREFIX + node not in entries
     }
@@ -105,6 +105,15 @@ def _read_service(name: str, entries: Mapping[str, Any], members: Mapping[str, A
         watched=_read_resources([*definition.get("requires", ()), *definition.get("checks", ())]),
         unfit=frozenset(node for node, status in statuses.items() if status.get("unmet")),
     )
+
+
+def _without_old_failure(status: _Status, stored: Mapping[str, Any]) -> _Status:
+    """Return a node's report without a failure that no longer keeps the service down.
+
+    That is so if the node may `retry`, and the service's last run has not ended with a `failure`.
+    """
+    is_old = status.get("retry") and not stored.get("failure")
+    return {**status, "failed": ""} if is_old else status
 
 
 def _is_kept_down(stored: Mapping[str, Any], owner: str) -> bool:
