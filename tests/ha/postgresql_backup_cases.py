@@ -116,11 +116,13 @@ class Backups:
         target = r"--type=time --target='.*' |recovery_target_time = .*\n"
         _, move_away, _, restore, recover, define = (re.sub(target, "", block) for block in blocks)
         with db.planned_outage():
-            assert "the archive may lack its last part" in db.try_covey("failover undefine db --yes")[1]
-            assert try_block(db, primary, move_away) != 0
-            if is_primary_lost:
-                db.hosts[primary].run(f"rm -r {DATA} {DATA}.covey || test ! -e {DATA}")
+            if is_primary_lost:  # No replica takes over, so the last segment stays incomplete.
+                db.covey("failover pause db")
+                db.hosts.power_off(primary)
+                db.wait(lambda: db.cluster.call("n1", "failover", "undefine", name="db"), "`failover undefine`")
             else:
+                assert "the archive may lack its last part" in db.try_covey("failover undefine db --yes")[1]
+                assert try_block(db, primary, move_away) != 0
                 hold.unlink()
                 assert try_block(db, primary, move_away) == 0
                 self.wait_until_archived(segments)
@@ -130,6 +132,9 @@ class Backups:
             restored = db.hosts["n1"].run(f"{AS_POSTGRES} psql -XAtc 'SELECT id FROM writes'").split()
             assert not {str(write.row) for write in list(db.client.writes)} - set(restored)
             hold.unlink(missing_ok=True)
+            if is_primary_lost:
+                db.cluster.switches.power_on(primary)
+                db.wait(lambda: try_block(db, primary, move_away) == 0, "the returned host to move its data away")
             run_blocks(db, [define])
         db.wait_for_commits()
         for name in db.cluster.nodes:
