@@ -19,6 +19,7 @@ class ConditionsChanged(msgspec.Struct, frozen=True):
     `other_revisions` has the conditions that are evaluated elsewhere, and `undecodable` those of a newer release.
     `recovered_at` is the Unix time of a recent restore or forced recovery of the registry, or 0. `knows_own_starts`
     means that this node remembers what it had sent before, and `knows_all_starts` that there is no other sender either.
+    For the cluster-wide health classes, `doubted_ids` replaces both with the rows that a lost node may have reported.
     """
 
     conditions: dict[str, tuple[Condition, int]]
@@ -30,6 +31,7 @@ class ConditionsChanged(msgspec.Struct, frozen=True):
     recovered_at: int = 0
     knows_own_starts: bool = False
     knows_all_starts: bool = False
+    doubted_ids: dict[str, frozenset[str]] = {}
 
 
 class ResponsesFinished(msgspec.Struct, frozen=True):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping
+from itertools import takewhile
 from typing import Any
 
 import msgspec
@@ -76,11 +77,10 @@ class Alert(msgspec.Struct):
     transition_in_write: Transition | None = None
 
     @property
-    def reported_values(self) -> Mapping[str, Any]:
-        """The values of the last transition, even if that is not stored yet."""
-        if self.transition is not None:
-            return self.transition.values
-        return self.record.last[-1].values if self.record.last else {}
+    def reported_values(self) -> list[Mapping[str, Any]]:
+        """The values of the open alert's transitions, newest first, including one that is not stored yet."""
+        transitions = filter(None, (self.transition, *reversed(self.record.last)))
+        return [each.values for each in takewhile(lambda each: each.status in UNRESOLVED, transitions)]
 
     def state(self, rules_digest: str) -> Status:
         """Return the alert's state, which resets when the definition digest `rules_digest` changes."""

@@ -14,7 +14,7 @@ from ....config.display_units import format_quantity
 from ....controllers.commands.subprocesses import as_text
 from ....controllers.schema.classes import Attribute, ClassDescription
 from ....controllers.schema.key_notation import key_text
-from ...resources.model.health_classes import HEALTH_CLASSES
+from ...resources.model.health_classes import FAILOVER_SERVICE, HEALTH_CLASSES, TIME_BY_INCIDENT
 from ..definitions import UNRESOLVED, Condition, Record, Transition, Webhook
 
 ALERTMANAGER_MISSED_REMINDERS = 4
@@ -27,6 +27,9 @@ MAX_PAGERDUTY_TEXT_CHARACTERS = 1024
 
 LATE_SECONDS = 10.0
 """A message that is sent this long after its transition says when that was."""
+
+_CAUSE_ATTRIBUTES = ("Reason", "Message")
+"""The attributes of the health classes that say why the tested ones have their values."""
 
 _STATUS_EXPLANATIONS = {"gone": "it disappeared while the alert was active"}
 
@@ -71,12 +74,19 @@ def format_transition(payload: Mapping[str, Any], node_name: str = "", values: M
 
 
 def readable_values(condition: Condition, values: Mapping[str, Any], description: ClassDescription) -> dict[str, Any]:
-    """Return the values that the condition tests and the texts that explain them, with their units."""
+    """Return the values that the condition tests and then the texts that explain them, with their units.
+
+    A service's recent incidents are left out unless they are tested, because they have alerts of their own.
+    """
     tested = set(re.findall(r"[\w@]+", f"{condition.event} {condition.rearm}"))
     attributes = {attribute.name: attribute for attribute in description.attributes}
     readable = {}
-    for name, value in values.items():
-        if name in tested or (isinstance(value, str) and name not in description.key):
+    omitted = set(description.key)
+    if description.name == FAILOVER_SERVICE:
+        omitted.update(*(names for names in TIME_BY_INCIDENT.items() if tested.isdisjoint(names)))
+    for name in sorted(values, key=lambda name: (name not in tested, name not in _CAUSE_ATTRIBUTES)):
+        value = values[name]
+        if name in tested or (isinstance(value, str) and name not in omitted):
             attribute = attributes.get(name.removesuffix("@prev"))
             readable[name] = value if attribute is None else _with_unit(value, attribute)
     return readable

@@ -51,6 +51,7 @@ class Recipients:
         self._doubt_until = -math.inf
         self._knows_own_starts = False
         self._knows_all_starts = False
+        self._doubted_ids: Mapping[str, frozenset[str]] = {}
 
     def set_definitions(self, now: float, message: ConditionsChanged) -> None:
         """Replace the responses and silences."""
@@ -67,6 +68,10 @@ class Recipients:
             self._doubt_until = now + DOUBT_SECONDS
             self._knows_own_starts = message.knows_own_starts
             self._knows_all_starts = message.knows_all_starts
+        if message.doubted_ids != self._doubted_ids:
+            self._doubted_ids = message.doubted_ids
+            if any(message.doubted_ids.values()):
+                self._doubt_until = now + DOUBT_SECONDS
 
     def follow_clock(self, now: float) -> bool:
         """Forget the silences that have ended, and note the time windows. Return whether any response may be due."""
@@ -90,8 +95,14 @@ class Recipients:
             return False
         if record is not None and record.is_unresolved:  # The recovery may have lost its end.
             return True
+        if condition.cls in self._doubted_ids:
+            return resource_id in self._doubted_ids[condition.cls]
         may_have_other_sender = is_cluster_id(resource_id) and condition.cls != NODE_HEALTH
         return not (self._knows_all_starts if may_have_other_sender else self._knows_own_starts)
+
+    def is_silenced(self, record: Record, values: Mapping[str, Any]) -> bool:
+        """Return whether a silence covers an alert."""
+        return is_silenced(self._silences, record, values)
 
     def with_transition(self, now: float, record: Record, condition: Condition, transition: Transition) -> Record:
         """Return a record with a new transition, which is due for the responses that it concerns."""
@@ -103,7 +114,7 @@ class Recipients:
             is_repeated = transition.status == record.status(condition.rules_digest)
             if is_repeated and transition.reason in (RECOVERED_REASON, UNSAVED_REASON):  # It only restates the alert.
                 due = [name for name in due if name in tracking]
-            elif is_repeated and is_silenced(self._silences, record, transition.values):
+            elif is_repeated and self.is_silenced(record, transition.values):
                 due = []
             due += self._lacking_start(record, condition, transition.values)
         transition = replace(transition, number=record.number + 1, due=tuple(dict.fromkeys(due)), tries=1 if due else 0)
@@ -118,7 +129,7 @@ class Recipients:
         if record.is_unresolved:
             record = replace(record, notified=record.open_responses, severity=condition.severity)
             missing = self._lacking_start(record, condition, record.last[-1].values)
-            if not is_silenced(self._silences, record, record.last[-1].values):
+            if not self.is_silenced(record, record.last[-1].values):
                 record, redefined = self._note_definitions(record, condition)
                 missing = tuple(dict.fromkeys(missing + redefined + self._postponed(now, record, condition)))
         else:
@@ -153,7 +164,7 @@ class Recipients:
 
     def for_reminders(self, record: Record, condition: Condition) -> Condition:
         """Return a condition without the responses that must not remind of a silenced alert."""
-        if not record.last or not is_silenced(self._silences, record, record.last[-1].values):
+        if not record.last or not self.is_silenced(record, record.last[-1].values):
             return condition
         # Alertmanager would take the lack of reminders for the alert's end.
         webhooks = {name: self.responses[name].webhook for name in record.open_responses if name in self.responses}
@@ -161,7 +172,7 @@ class Recipients:
         return replace(condition, responses=tuple(name for name in condition.responses if name in kept))
 
     def _lacking_start(self, record: Record, condition: Condition, values: Mapping[str, Any]) -> tuple[str, ...]:
-        if is_silenced(self._silences, record, values):
+        if self.is_silenced(record, values):
             return ()
         return tuple(name for name in dict.fromkeys(condition.responses) if name not in record.open_responses)
 

@@ -5,13 +5,16 @@ ended, which orders its end before any new start. This module sends only the end
 
 A second file has the Unix time since which the list is complete. If that is later than a recovery, the host has lost
 its earlier list, and any of its alerts may be open.
+
+A third has the time at which this node first saw each node, since any of them may have sent a cluster-wide alert. The
+recovered registry may lack some of those nodes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,7 +27,7 @@ from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.wall_clock import current_timestamp
 from ....config.atomic_files import write_atomic
 from ....errors import CoveyError
-from ...interfaces.registry import RegistryEntry
+from ...interfaces.registry import Operation, RegistryEntry, call_registry
 from ...registry.client import read_prefix
 from ...resources.model.health_classes import NODE_HEALTH
 from ..definitions import CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX, UNRESOLVED, Condition, Record, Response
@@ -42,6 +45,34 @@ DIRECTORY_NAME = "sent-alerts"
 
 CHECK_SECONDS = 30.0
 """The pause before each comparison with the registry. In the first one, the alerts that still hold can fire again."""
+
+REPORTS_PREFIX = "/alerts/senders/"
+
+CLOCK_SKEW_SECONDS = 60.0
+"""How much later than its node was first seen a list may begin, and still count as that node's first."""
+
+
+class SenderReport(msgspec.Struct, frozen=True):
+    """A node has ended the alerts that a recovery has lost, as far as its list goes back.
+
+    `senders` has the nodes that may have sent an alert before the recovery, and since when.
+    """
+
+    node: int
+    recovered_at: int
+    complete_since: float
+    senders: list[tuple[int, float]]
+
+
+def are_all_lists_kept(reports: Collection[SenderReport], recovered_at: int) -> bool:
+    """Return whether each node that may have sent an alert before a recovery has reported, and remembers them all."""
+    current = [report for report in reports if report.recovered_at == recovered_at]
+    complete_since = {report.node: report.complete_since for report in current}
+    return bool(current) and all(
+        node in complete_since and complete_since[node] < min(since + CLOCK_SKEW_SECONDS, recovered_at)
+        for report in current
+        for node, since in report.senders
+    )
 
 
 class _Start(msgspec.Struct):
@@ -70,13 +101,20 @@ class _Start(msgspec.Struct):
 class SentAlerts:
     """The starts that this node has sent in one cluster, and whose end it has not seen."""
 
-    def __init__(self, bus: Client, node: int, state_dir: Path, cluster_id: str) -> None:
+    def __init__(self, bus: Client, node: int, state_dir: Path, cluster_id: str, nodes: Iterable[int]) -> None:
+        """`nodes` has the numbers of the defined nodes."""
         self.definitions = ConditionsChanged({})
         self._bus = bus
+        self._node = node
+        self._defined_nodes = {node, *nodes}
+        self._reported_recovery = 0
         self._prefixes = (f"{RECORDS_PREFIX}{node}/", CLUSTER_RECORDS_PREFIX)
         self._path = state_dir / DIRECTORY_NAME / f"{cluster_id}.json"
         self._starts = {(start.path, start.name): start for start in read_state_file(self._path, list[_Start])}
         self._changed = asyncio.Event()
+        self._senders_path = self._path.with_suffix(".senders")
+        self._first_seen = read_state_file(self._senders_path, dict[int, float])
+        self._saved_first_seen = self._first_seen
         self._since_path = self._path.with_suffix(".since")
         self._complete_since = read_state_file(self._since_path, float)
         if not self._complete_since:
@@ -86,6 +124,12 @@ class SentAlerts:
     def was_complete_at(self, recovered_at: int) -> bool:
         """Return whether the list has the starts that this node had sent before a recovery."""
         return self._complete_since < recovered_at
+
+    def note_senders(self, nodes: Iterable[int]) -> None:
+        """Note the nodes that are online."""
+        if new := set(nodes) - self._first_seen.keys():
+            self._first_seen = self._first_seen | dict.fromkeys(new, wall_clock.now().timestamp())
+            self._changed.set()
 
     def note(self, attempt: Attempt, node_name: str, failed: bool) -> None:
         """Note an attempt. A start that failed may have arrived nevertheless."""
@@ -104,14 +148,17 @@ class SentAlerts:
         while await self._changed.wait():
             self._changed.clear()
             try:
-                await asyncio.to_thread(self._save, msgspec.json.encode(list(self._starts.values())))
+                await asyncio.to_thread(self._save, msgspec.json.encode(list(self._starts.values())), self._first_seen)
             except OSError as error:
                 log.warning("cannot write %s, so a restore may leave an alert without an end: %s", self._path, error)
 
-    def _save(self, starts: bytes) -> None:
+    def _save(self, starts: bytes, first_seen: dict[int, float]) -> None:
         try:
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
             write_atomic(self._path, starts, mode=0o600)
+            if first_seen != self._saved_first_seen:
+                write_atomic(self._senders_path, msgspec.json.encode(first_seen), mode=0o600)
+                self._saved_first_seen = first_seen
         except OSError:
             with suppress(OSError):  # Deleting a file needs no space.
                 self._since_path.unlink()
@@ -125,13 +172,27 @@ class SentAlerts:
         await asyncio.sleep(CHECK_SECONDS)
         while True:
             try:
+                recovered_at = self.definitions.recovered_at
                 if self._starts and self.definitions.conditions:
                     await self._check(responder, local_records)
+                if recovered_at > self._reported_recovery:
+                    await self._report(recovered_at)
             except CoveyError as error:
                 await retry.wait_after(error, log, "compare the alerts that were sent with the registry")
             else:
                 retry.reset()
                 await asyncio.sleep(CHECK_SECONDS)
+
+    async def _report(self, recovered_at: int) -> None:
+        """Store this node's report, unless it did so before a restart. A node that is defined since is no sender."""
+        key = f"{REPORTS_PREFIX}{self._node}"
+        stored = [item.value_as(SenderReport) for item in await read_prefix(self._bus, key) if item.key == key]
+        if not any(report.recovered_at == recovered_at for report in stored):
+            senders = {node: self._first_seen.get(node, recovered_at) for node in self._defined_nodes}
+            senders |= {node: at for node, at in self._first_seen.items() if at < recovered_at}
+            report = SenderReport(self._node, recovered_at, self._complete_since, sorted(senders.items()))
+            await call_registry(self._bus).txn(then=(Operation("put", key, msgspec.to_builtins(report)),))
+        self._reported_recovery = recovered_at
 
     async def _check(self, responder: Responder, local_records: Callable[[], Mapping[str, Record]]) -> None:
         starts = dict(self._starts)

@@ -349,8 +349,7 @@ class AlertTracker:
                 self._stop_evaluating(now, path, "rearmed", "the condition no longer selects the resource")
             return
         alert = self._store.alerts_by_path.get(path)
-        record = alert.record if alert else None
-        is_in_doubt = self._store.recipients.is_in_doubt(now, rule.condition, resource.id, record)
+        is_in_doubt = self._is_in_doubt(now, rule, resource, reading, alert.record if alert else None)
         if alert is None:
             needs_state = rule.has_history or is_in_doubt
             if not needs_state and not rule.event(reading.attributes, reading.unreadable, reading.at):
@@ -364,7 +363,7 @@ class AlertTracker:
         after = alert.evaluator.evaluate(now, reading, "fired" if before in UNRESOLVED else "rearmed", is_new_sample)
         fires_at = alert.evaluator.fires_at
         must_restate = is_in_doubt and fires_at is None and not reading.unreadable
-        fires_again = before == after == "fired" and self._has_new_incident(rule, alert.reported_values, reading)
+        fires_again = before == after == "fired" and self._has_new_incident(rule, alert, reading)
         if after is not None and (after != before or fires_again or must_restate):
             values = _to_json_value(self._values_to_report(alert.evaluator, reading))
             reason = RECOVERED_REASON if after == before and not fires_again else reading.reason
@@ -380,9 +379,19 @@ class AlertTracker:
         if fires_at is None and not rule.has_history:
             self._store.drop_if_unused(path)
 
-    def _has_new_incident(self, rule: Rule, reported: Mapping[str, Any], reading: Reading) -> bool:
-        """Return whether an open alert must be sent again, because it is about a later incident than was `reported`."""
+    def _is_in_doubt(self, now: float, rule: Rule, resource: Resource, reading: Reading, record: Record | None) -> bool:
+        """Return whether a recovery may have left an alert open at a receiver."""
+        if not self._store.recipients.is_in_doubt(now, rule.condition, resource.id, record):
+            return False
+        return (record is not None and record.is_unresolved) or self._can_ever_fire(rule, reading)
+
+    def _has_new_incident(self, rule: Rule, alert: Alert, reading: Reading) -> bool:
+        """Return whether an open alert must be sent again, because it has an incident or a cause that is new."""
         return False
+
+    def _can_ever_fire(self, rule: Rule, reading: Reading) -> bool:
+        """Return False if no values of a resource could make a rule fire."""
+        return True
 
     def _node_of(self, resource: Resource) -> int:
         """Return the node that an alert is about."""

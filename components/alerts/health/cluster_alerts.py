@@ -9,15 +9,17 @@ from ....controllers.schema.classes import CLUSTER_SCOPE
 from ...resources.local.registry_cache import Resource
 from ...resources.model.health_classes import FAILOVER_SERVICE, FINDING
 from ...resources.settings import Settings
-from ..conditions.evaluation import Evaluator, Reading, Rule
+from ..conditions.alert_store import Alert
+from ..conditions.evaluation import Evaluator, Reading, Rule, evaluate_predicate
 from ..conditions.transitions import AlertTracker, CompiledClass
 from ..definitions import BUILT_IN_CONDITIONS, Condition, Record, Status
+from .incidents import has_later_incident, has_new_cause
 from .table import HealthTable
 
 _BRIEF_EVENTS = {"false", *(each.event for each in BUILT_IN_CONDITIONS.values() if each.cls == FINDING)}
 
-_TIME_BY_INCIDENT = {"Moved": "MovedAt", "Recovered": "RecoveredAt"}
-"""The attributes of a service that describe the last incident of a kind, and those that have its time."""
+_FIXED_ATTRIBUTES = ("Name", "Code")
+"""The attributes that never change while a row keeps its name."""
 
 
 def needs_all_findings(condition: Condition) -> bool:
@@ -52,21 +54,25 @@ class ClusterAlertTracker(AlertTracker):
             return None
         return "rearmed"
 
-    def _has_new_incident(self, rule: Rule, reported: Mapping[str, Any], reading: Reading) -> bool:
+    def _has_new_incident(self, rule: Rule, alert: Alert, reading: Reading) -> bool:
         if rule.condition.cls != FAILOVER_SERVICE:
             return False
-        for text, time in _TIME_BY_INCIDENT.items():
-            if text not in rule.event.names or not reading.attributes.get(text):
-                continue
-            # An older release lists and records no time. Then only the text tells two incidents apart.
-            name = time if reported.get(time) and reading.attributes.get(time) else text
-            if reading.attributes[name] != reported.get(name):
-                return True
-        return False
+        reported, values = alert.reported_values, reading.attributes
+        if has_later_incident(rule.event.names, reported[0] if reported else {}, values):
+            return True
+        # A cause is sent only once, so it waits for the end of a silence.
+        is_silenced = self._store.recipients.is_silenced(alert.record, values)
+        return not is_silenced and has_new_cause(rule.event.names, reported, values)
+
+    def _can_ever_fire(self, rule: Rule, reading: Reading) -> bool:
+        fixed = {name: value for name, value in reading.attributes.items() if name in _FIXED_ATTRIBUTES}
+        if rule.previous_value_names or rule.uses_clock:
+            return True
+        return evaluate_predicate(rule.event, Reading(fixed, unreadable=None)) is not False
 
     def _node_of(self, resource: Resource) -> int:
         return self._tables[resource.cls].node_of(resource.id)
 
     def _values_to_report(self, evaluator: Evaluator, reading: Reading) -> Mapping[str, Any]:
         """Report all attributes, because those that explain a problem are seldom the ones that detect it."""
-        return {**reading.attributes, **evaluator.values}
+        return {**evaluator.values, **reading.attributes}

@@ -9,6 +9,8 @@ import secrets
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import msgspec
+
 from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.driver import Background
 from ....bus.rpc.retry_delay import RetryDelay
@@ -44,6 +46,7 @@ from ..messages import ConditionsChanged, Undecided
 from .classes import HealthClasses
 from .cluster_alerts import needs_all_findings
 from .election import Election
+from .lost_senders import LostSenders
 from .machine import Assigned, HealthMachine, Listed
 from .own_alerts import OwnAlerts
 from .sources import HealthSources
@@ -78,7 +81,9 @@ class HealthMonitor:
         format_time: Callable[[float], str],
     ) -> None:
         self.classes = classes
-        self.sent_alerts = SentAlerts(context.bus, node.number, Path(context.local.state_dir), context.local.cluster_id)
+        self.sent_alerts = SentAlerts(
+            context.bus, node.number, Path(context.local.state_dir), context.local.cluster_id, context.local.nodes
+        )
         note = self.sent_alerts.note
         self.local_alerts = LocalAlerts(
             context.bus, background, node, Path(context.local.folder), format_time, classes.descriptions, note
@@ -89,6 +94,7 @@ class HealthMonitor:
         self._clock = asyncio.get_running_loop().time
         self._sources = HealthSources(context)
         self._election = Election(context.bus, node.number)
+        self._lost_senders = LostSenders(context.bus)
         self._machine = HealthMachine(node.number, secrets.token_hex(8), settings, classes.descriptions, format_time)
         self._runner = EffectRunner(context.bus, self._machine, background)
         self._responder = Responder(context.bus, background, node, self._runner.feed, note, classes.descriptions)
@@ -130,12 +136,14 @@ class HealthMonitor:
     def set_definitions(self, definitions: ConditionsChanged) -> None:
         """Update the conditions and responses."""
         self._definitions = self.sent_alerts.definitions = definitions
+        self._lost_senders.set_recovery(definitions.recovered_at)
         self.local_alerts.set_definitions(definitions)
         self._assignment_outdated.set()
 
     def set_members(self, members: Sequence[Member]) -> None:
         """Update the members of `sys.resources`, in the order in which they joined."""
         self._election.members = members
+        self.sent_alerts.note_senders(member[0] for member in members)
         self._assignment_outdated.set()
 
     def undecided(self) -> list[Undecided]:
@@ -183,7 +191,10 @@ class HealthMonitor:
             if not is_evaluated and self._watched_until[cls] <= self._clock():
                 await outdated.wait()
                 continue
+            recovered_at = self._definitions.recovered_at if self._definitions else 0
             table = await self._read(cls, self._clock(), in_background=True)
+            if cls in self._machine.evaluated_since and table.has_listed(cls):
+                await self._find_doubted_rows(table, recovered_at)
             if self._is_evaluating.is_set() and self._sources.moved_nodes != self._moved_nodes:
                 self._nodes_changed.set()
             if cls == NODE_HEALTH and cls in self.classes.available() and not self._is_moving:
@@ -193,6 +204,14 @@ class HealthMonitor:
             read_at = self._clock()
             await wait_for_event(outdated, delay)
             await asyncio.sleep(read_at + MIN_INTERVAL_SECONDS - self._clock())
+
+    async def _find_doubted_rows(self, table: HealthTable, recovered_at: int) -> None:
+        ids = [row.id for row in table.rows(self._clock())] if recovered_at else []
+        try:
+            if await self._lost_senders.decide(table.description.name, ids, recovered_at):
+                self._assignment_outdated.set()
+        except CoveyError as error:  # The next listing tries again.
+            log.debug("cannot tell which alerts the recovery may have lost: %s", error)
 
     async def _follow_views(self) -> None:
         async with self._bus.subscribe(VIEW_TOPIC) as events:
@@ -276,7 +295,8 @@ class HealthMonitor:
     def _assign(self, classes: Sequence[str]) -> None:
         assert self._definitions is not None
         before = set(self._machine.evaluated_since)
-        self._runner.feed(Assigned(tuple(classes), self._definitions))
+        doubted_ids = {cls: self._lost_senders.doubted_ids.get(cls, frozenset()) for cls in classes}
+        self._runner.feed(Assigned(tuple(classes), msgspec.structs.replace(self._definitions, doubted_ids=doubted_ids)))
         for cls in self._machine.evaluated_since.keys() - before:
             self._outdated[cls].set()
         conditions = [condition for condition, _ in self._definitions.conditions.values()]

@@ -9,7 +9,8 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.machine import Received, Send
-from covey.components.alerts.definitions import BUILT_IN_CONDITIONS, Condition
+from covey.components.alerts.conditions.payloads import readable_values
+from covey.components.alerts.definitions import BUILT_IN_CONDITIONS, Condition, Response, Webhook
 from covey.components.alerts.health.classes import load_descriptions
 from covey.components.alerts.health.listings import (
     Listing,
@@ -22,12 +23,14 @@ from covey.components.alerts.health.machine import Assigned, HealthMachine, List
 from covey.components.alerts.messages import ConditionsChanged
 from covey.components.failover import FINDINGS
 from covey.components.failover.interface import Service
+from covey.components.interfaces.conditions import Silence
 from covey.components.interfaces.health import Finding, NodeAssessment
 from covey.components.interfaces.registry import RegistrySummary
 from covey.components.resources.messages import ReadStored, StoredItems, Write, Written
 from covey.components.resources.model.health_classes import CLUSTER_CLASSES
 from covey.components.resources.settings import Settings
 from covey.config.conditions import load_conditions
+from covey.controllers.schema.classes import CLUSTER_SCOPE, resource_id
 from covey.controllers.schema.selection import field_types
 from support.status import registry_summary, server_status, service_status
 
@@ -211,3 +214,75 @@ def test_the_registry_names_its_failed_servers() -> None:
     registry = msgspec.convert(registry_summary(servers=servers, writable=False), RegistrySummary)
     (row,) = registry_listing(registry, {2: "n2", 3: "n3"}).rows
     assert row.values is not None and row.values["Reason"] == "n2 is offline and n3 is out of disk space"
+
+
+def degraded(reason: str) -> Listing:
+    replication = {"synchronous": True, "max_lag_bytes": None, "degraded": bool(reason), "commits_wait": False}
+    status = service_status("db", "running") | {"replication": replication, "reason": reason}
+    return service_listing([msgspec.convert(status, Service)], {})
+
+
+def test_a_degraded_service_is_reported_again_once_for_each_new_cause() -> None:
+    def count_after(*reasons: str) -> int:
+        for reason in reasons:
+            node.read("FailoverService", degraded(reason), 61)
+        return node.history("service-degraded", "db").count("fired")
+
+    node, replica = Evaluating(), "no replica keeps up on n2"
+    archive = [f"n1: PostgreSQL cannot archive 00000005000000000000000{digit}: see its log" for digit in "9AB"]
+    assert count_after(replica, replica) == 1
+    assert count_after(f"{replica}; {archive[0]}") == 2
+    assert count_after(archive[1], replica, archive[2], f"{replica}; {archive[2]}") == 2
+    node = Evaluating(node.records)
+    assert count_after(replica, archive[0]) == 2
+    assert count_after("no replica keeps up on n3") == 3
+    assert count_after("", replica, replica, archive[0]) == 5, "the causes of an earlier alert do not count"
+
+
+def test_a_new_cause_waits_for_the_end_of_a_silence() -> None:
+    node = Evaluating()
+    for _ in range(2):
+        node.read("FailoverService", degraded("a replica lags"), 61)
+    silence = Silence("service-degraded", None, None, "known", "2030-01-01T00:00:00Z", "2031-01-01T00:00:00Z")
+    node.feed(Assigned(CLUSTER_CLASSES, msgspec.structs.replace(DEFINITIONS, silences=(silence,))))
+    node.read("FailoverService", degraded("the archive fails"))
+    assert node.history("service-degraded", "db") == ["fired"]
+    node.feed(Assigned(CLUSTER_CLASSES, DEFINITIONS))
+    node.read("FailoverService", degraded("the archive fails"))
+    assert node.history("service-degraded", "db") == ["fired", "fired"]
+
+
+def test_a_finding_in_doubt_is_ended_only_for_the_conditions_that_could_match_it() -> None:
+    old = [Finding(code, "warning", None, "m", "h") for code in ("doctor.quota", "doctor.no_spare")]
+    doubted = frozenset(resource_id(CLUSTER_SCOPE, {"Name": finding.code}) for finding in old)
+    conditions = {
+        name: (msgspec.structs.replace(condition, responses=("pager",)), revision)
+        for name, (condition, revision) in DEFINITIONS.conditions.items()
+    }
+    responses = {"pager": Response(webhook=Webhook("http://127.0.0.1/"), on="both")}
+    definitions = ConditionsChanged(conditions, responses, recovered_at=1, doubted_ids={"Finding": doubted})
+    node = Evaluating(assigned=False)
+    node.feed(Assigned(CLUSTER_CLASSES, definitions))
+    node.read("Finding", finding_listing([*old, Finding("doctor.newer", "warning", None, "m", "h")], {}))
+    assert {(record["condition"], record["key"]["Name"], record["state"]) for record, _ in node.records.values()} == {
+        ("registry-nearly-full", "doctor.quota", "fired"),
+        ("registry-full", "doctor.quota", "rearmed"),
+        ("error", "doctor.quota", "rearmed"),
+        ("error", "doctor.no_spare", "rearmed"),
+    }
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("service-recovered", ["Recovered", "Reason", "State", "Node", "RecoveredAt", "Unprotected"]),
+        ("service-moved", ["Moved", "Reason", "State", "Node", "MovedAt", "Unprotected"]),
+        ("service-degraded", ["Degraded", "Reason", "State", "Node", "Unprotected"]),
+        ("service-unprotected", ["Unprotected", "Reason", "State", "Node"]),
+    ],
+)
+def test_a_message_begins_with_its_own_cause_and_has_no_other_incident(name: str, expected: list[str]) -> None:
+    (row,) = degraded("a replica lags").rows
+    assert row.values is not None
+    shown = readable_values(BUILT_IN_CONDITIONS[name], row.values, load_descriptions()["FailoverService"])
+    assert list(shown) == expected
