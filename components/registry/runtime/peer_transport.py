@@ -92,6 +92,7 @@ class PeerTransport:
         self._opening = False
         self._partition: tuple[list[str], list[str]] = ([], [])
         self._background = Background()
+        self._is_closed = False
 
     async def open(self, local: Local) -> None:
         """Start listening if there are other servers. On failure, log a warning and keep using the brokers."""
@@ -130,6 +131,8 @@ class PeerTransport:
     def configure(self, local: Local) -> None:
         """Apply a change of nodes, keys or servers."""
         self.names = NodeNames.from_definitions(local.nodes)
+        if self._is_closed:
+            return
         if self._direct is None:
             self._background.start(self.open(local), "links to the other registry servers")
             return
@@ -198,11 +201,14 @@ class PeerTransport:
         return self._direct.traffic.counters() if self._direct else []
 
     async def close(self) -> None:
-        """Close the links."""
-        await self._background.close()
-        if self._direct:
-            direct, self._direct = self._direct, None
-            direct.close()
+        """Close the links, even if the call is cancelled. A later change of the servers opens none."""
+        self._is_closed = True
+        try:
+            await self._background.close()
+        finally:
+            if self._direct:
+                direct, self._direct = self._direct, None
+                direct.close()
 
     def _announce_endpoints(self, effect: Send, number: int, direct: DirectLinks) -> None:
         """Announce this server's endpoints to a peer with a lower number, which is the side that connects."""

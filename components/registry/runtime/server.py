@@ -150,10 +150,12 @@ class EmbeddedEngine:
         """Stop the state machine, finish pending writes and close the files."""
         self._driver.stop()
         self._driver.fail_pending(NotPrimary("this node's registry server has stopped", in_doubt=True))
-        await self._background.close()
-        if self._writer:
-            await self._writer.close()
-        await self._transport.close()
+        try:
+            await self._background.close()
+            if self._writer:
+                await self._writer.close()
+        finally:
+            await self._transport.close()
 
     @property
     def index(self) -> int:
