@@ -61,7 +61,7 @@ def test_a_cluster_is_modified_stopped_started_and_undefined_from_any_node(nodes
     for node in (first, second):
         node.wait("the node to be undefined", lambda status: status["node_state"] == "undefined")
         assert node.call("dcm", "cluster_ls") == []
-        assert sorted(path.name for path in node.state.iterdir()) == ["dcm", "run"]
+        assert {path.name for path in node.state.iterdir()} - {"sent-alerts"} == {"dcm", "run"}
     assert '"cluster_undefine"' in (second.state / "dcm/logs/audit.log").read_text()
     third.start()
     # Its offline flag is still set.

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from covey.testing import Cluster, Node
+from support.waiting import block_until
 
 pytestmark = [
     pytest.mark.cluster,
@@ -85,6 +86,11 @@ def test_reloaded_roles_and_settings_survive_a_restart_of_the_broker_and_the_dcm
     node = cluster(1, isolation="process", hardware=True)[1]
     text = node.file.read_text()
     put = ("registry", "put", {"key": "/app/users", "value": 1})
+
+    def put_as_user() -> dict[str, Any] | None:
+        (response,) = call_as_user(node, put)
+        return None if response.get("error") == "bus.no_service" else response
+
     for roles, expected_field in (("{admin: [nobody]}", "result"), ("{}", "error")):
         new_text = text.replace("key: {", f"roles: {roles}, key: {{") + "controllers: {adapter: {enabled: false}}\n"
         node.file.write_text(new_text)
@@ -99,8 +105,7 @@ def test_reloaded_roles_and_settings_survive_a_restart_of_the_broker_and_the_dcm
             lambda _, killed=killed: killed[0] in [n for p, n in node.processes().items() if p != killed[1]],
         )
         node.wait_online()
-        # Each process reconnects to a new broker by itself, so the DCM can be there before the registry.
-        node.wait("the registry to respond", lambda _: True, ask=("registry", "status"))
-        assert call_as_user(node, put)[0]["error"] == "bus.denied", component
+        # Each process reconnects to a new broker by itself, so the registry can come and go after the DCM.
+        assert block_until(put_as_user, "the registry").get("error") == "bus.denied", component
         assert node.covey("-o", "json", "reload", "--plan").data["changed"] == [], component
         assert {plugin["name"]: plugin["state"] for plugin in node.call("dcm", "plugins")}["adapter"] == "blocked"
