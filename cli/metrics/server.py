@@ -50,7 +50,8 @@ class MetricsServer(ThreadingHTTPServer):
     """Serves `read_role` under /failover, and `render` at most other paths. Raises OSError if it cannot listen."""
 
     def __init__(self, host: str, port: int, render: Callable[[], str], read_role: Callable[[str], Role]) -> None:
-        self.render, self.read_role = render, read_role
+        self.render = render
+        self.read_role = read_role
         self.check_slots = threading.Semaphore(MAX_CONCURRENT_SCRAPES)
         self.scrape_slots = threading.Semaphore(MAX_CONCURRENT_SCRAPES)
         self.address_family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]

@@ -41,7 +41,8 @@ class LostSenders:
     def set_recovery(self, recovered_at: int) -> None:
         """Note the time of a recent recovery, or 0."""
         if recovered_at != self._recovered_at:
-            self._recovered_at, self.doubted_ids = recovered_at, {}
+            self._recovered_at = recovered_at
+            self.doubted_ids = {}
             self._wait_until = self._clock() + REPORT_WAIT_SECONDS
 
     async def decide(self, cls: str, ids: Collection[str], recovered_at: int) -> bool:

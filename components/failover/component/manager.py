@@ -41,6 +41,7 @@ STOP_EXTENSION_SECONDS = 10.0
 """The time that a leaving node asks for, again and again, while a service is still stopping."""
 
 VIEW_TIMEOUT_SECONDS = 0.5
+"""How long a stopping node waits to learn whether it was expelled. Without a response, it assumes that it was not."""
 
 CONFIRM_STOP_SECONDS = 3.0
 """Seconds for recording a stop in the registry."""

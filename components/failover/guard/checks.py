@@ -52,7 +52,8 @@ class Lapse:
     def end_gap(self, at: float) -> None:
         if self._began_at is not None:
             self._earlier_seconds = self.seconds(at)
-            self._began_at, self._ended_at = None, at
+            self._began_at = None
+            self._ended_at = at
 
     def gap_seconds(self, now: float) -> float:
         """Return the length of the gap in progress, or 0."""
@@ -137,7 +138,9 @@ class Check:
         tests_health = self._operation == "require" or is_check_only
         if self._failures and tests_health and seconds >= REPORTED_LAPSE_SECONDS:
             self.recovery = f"a test has failed for {seconds:.0f} s ({self.problem})"
-        self._failures, self.problem, self.tripped = 0, "", False
+        self._failures = 0
+        self.problem = ""
+        self.tripped = False
         self.transition = ""
 
     def _record_transition(self, now: float, transition: str, limit_seconds: float) -> None:
