@@ -141,7 +141,7 @@ def _summarize_held(situation: Situation) -> Summary:
 
 def steps_after_hold(situation: Situation) -> Iterator[ServiceStep]:
     """Yield what the end of the hold would do to a service."""
-    situation = replace(situation, held=False)
+    situation = replace(_without_failures(situation), held=False)
     name = situation.name
     state = situation.state
     active = situation.active_nodes
@@ -163,6 +163,16 @@ def steps_after_hold(situation: Situation) -> Iterator[ServiceStep]:
         yield ServiceStep(name, "adopt" if chosen in active else "start", chosen, _note_on_start(situation, chosen))
     elif not active:
         yield ServiceStep(name, "none", None, cause)
+
+
+def _without_failures(situation: Situation) -> Situation:
+    """Return the situation once the nodes have forgotten the service's failures, as they do when a hold ends."""
+    members = dict(situation.members)
+    for node, member in situation.members.items():
+        if status := member.services.get(situation.name):
+            status = msgspec.structs.replace(status, failed="")
+            members[node] = msgspec.structs.replace(member, services={situation.name: status})
+    return replace(situation, members=members)
 
 
 def _note_on_start(situation: Situation, node: str) -> str:
