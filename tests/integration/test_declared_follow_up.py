@@ -148,6 +148,24 @@ def test_a_site_that_fails_its_check_is_set_back_and_reloaded(node: HostedNode, 
     assert b"broken" not in (node.state / "live").read_bytes()
 
 
+def test_a_correction_that_is_undone_is_not_listed(node: HostedNode, world: Any, tmp_path: Path) -> None:
+    fault = tmp_path / "fault"
+    apply(node, site(rollout={"check": ["test", "!", "-e", str(fault)]}), seconds=5)
+
+    def edit(text: str) -> tuple[str, list[str]]:
+        world.sites["shop"]["Text"] = text
+        items(node)
+        node.clock.advance("10s")
+        corrections = node.call("resources", "declared")["corrected"]
+        return world.sites["shop"]["Text"], [each["message"] for each in corrections]
+
+    first = "Site 'shop' was corrected: Text is 'first', not 'old'"
+    assert edit("first") == ("old", [first])
+    fault.touch()
+    assert edit("second") == ("second", [first])
+    assert "was given up" in items(node)[0]["message"]
+
+
 def test_the_release_of_a_failed_new_resource_says_how_to_remove_it(node: HostedNode) -> None:
     apply(node, daemon())
     apply(node, site("broken", on_change=[RELOAD], rollout={"check": ["false"], "timeout": "1s"}), seconds=4)

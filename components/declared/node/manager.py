@@ -333,7 +333,7 @@ class DeclaredResources:
         """Have each class planned, and start a reconciler for each new one."""
         for cls, declared in self._workload.classes.items():
             if cls not in self._reconcilers:
-                sender = ChangeSender(cls, declared, self._surroundings, self._corrected.append)
+                sender = ChangeSender(cls, declared, self._surroundings, self._corrected)
                 on_idle = partial(self._mirror.save_applied, self._applied)
                 self._reconcilers[cls] = ClassReconciler(cls, self._convergence, self._surroundings, sender, on_idle)
                 self._tasks.create_task(self._reconcilers[cls].run())

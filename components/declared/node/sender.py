@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import MutableSequence, Sequence
 from contextlib import suppress
 from typing import get_args
 
@@ -45,19 +45,21 @@ _POSTPONED = "postponed"
 
 
 class ChangeSender:
-    """The calls to the controller of one class. `on_correction` is told of each correction of drift."""
+    """The calls to the controller of one class. `corrections` is the node's list of corrections of drift."""
 
     def __init__(
         self,
         cls: str,
         declared: DeclaredClass,
         surroundings: Surroundings,
-        on_correction: Callable[[DeclaredCorrection], None],
+        corrections: MutableSequence[DeclaredCorrection],
     ) -> None:
         self._cls = cls
         self._declared = declared
         self._surroundings = surroundings
-        self._on_correction = on_correction
+        self._corrections = corrections
+        self._last_corrections: dict[str, DeclaredCorrection] = {}
+        """By declaration, the correction that an undo would take back, because no other change has followed it."""
 
     async def save(self, changes: list[PlannedChange], observation: Observation) -> list[PlannedChange]:
         """Have the controller save the resources that an undo or a rollback may restore. Return the changes to make.
@@ -198,6 +200,7 @@ class ChangeSender:
         was_applied = entry.applied
         previous_error = entry.error
         change.finish(now(), observation, error)
+        self._last_corrections.pop(change.name, None)
         if error is not None:
             if previous_error is not None and previous_error.message == error.message:
                 return ""  # Endless retries must not flush the logs.
@@ -216,12 +219,14 @@ class ChangeSender:
         cause = assessment.message.removeprefix("differs: ") if assessment.action == "set" else "it does not exist"
         item = status_item(change.name, change.entry, assessment.state, f"was corrected: {cause}", "")
         log.warning("resources/%s: %s", change.name, item.message)
-        self._on_correction(DeclaredCorrection(change.name, item.cls, item.key, item.message, current_timestamp()))
+        correction = DeclaredCorrection(change.name, item.cls, item.key, item.message, current_timestamp())
+        self._corrections.append(correction)
+        self._last_corrections[change.name] = correction
 
     async def undo(self, resource_id: str) -> None:
         """Take the change of a reverting record back, and log and audit the result.
 
-        An undo that keeps failing is reported only once.
+        An undo that keeps failing is reported only once. If the change was a correction, it is no longer listed as one.
         """
         record = self._declared.records[resource_id]
         if not isinstance(record.state, Reverting):
@@ -232,6 +237,9 @@ class ChangeSender:
         except CoveyError as error:
             failure = error
         note_undo(now(), self._declared, record, failure)
+        correction = self._last_corrections.pop(record.name, None)
+        if correction is not None and correction in self._corrections:  # The list keeps only the latest ones.
+            self._corrections.remove(correction)
         is_repeated_failure = record.attempts.failures > 1  # A successful undo has reset the count.
         # The record no longer `has_failed` if somebody has removed the resource by hand during the request.
         if record.has_failed and not is_repeated_failure:
