@@ -179,11 +179,11 @@ upgrade-test: $(INSTALLED) $(RELEASES:%=$(VENV)/release-%/.installed)
 minimum-test:
 	$(PYTHON) -m venv --clear $(MINIMUM)
 	$(PYTHON) tests/support/minimum_versions.py >$(MINIMUM)/required.txt
-	$(PYTHON) tests/support/minimum_versions.py top etcd web dev >$(MINIMUM)/extras.txt
+	$(PYTHON) tests/support/minimum_versions.py top etcd postgresql web dev >$(MINIMUM)/extras.txt
 	$(MINIMUM)/bin/pip install --quiet --disable-pip-version-check -r $(MINIMUM)/required.txt -c $(MINIMUM)/extras.txt \
 		pytest pytest-xdist anyio hypothesis jsonschema cryptography watchfiles redis
 	$(MINIMUM)/bin/pip install --quiet --disable-pip-version-check --no-build-isolation -c $(MINIMUM)/required.txt \
-		-c $(MINIMUM)/extras.txt --editable '.[etcd,metrics,web]'
+		-c $(MINIMUM)/extras.txt --editable '.[etcd,metrics,postgresql,web]'
 	$(MINIMUM)/bin/pytest -q -n $(WORKERS) --ignore-glob='tests/unit/cli/test_cli_top*.py' \
 		--ignore=tests/unit/controllers/test_kit_types.py \
 		-k 'not a_changed_password_file and not a_rollback_of_an_etcd_with_passwords' \
