@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from covey.components.dcm.membership.replacement import WAITING_PREFIX
 from covey.config.cluster import default_node_name
 from covey.testing import Cluster, Node
 from support.dcm.enrolling_nodes import configure, formed, generating_keys, secret_of, waits_for, wipe
@@ -134,6 +135,32 @@ def test_a_rebuilt_host_keeps_its_name_and_a_namesake_waits_for_a_name_that_sett
     waits_for(old, "it was undefined or replaced as web1")
     assert list((old.state / "quarantine").iterdir())
     assert len(formed(new, "n1 web1", "n1")["nodes"]) == 2
+
+
+def test_a_host_that_applies_over_two_networks_counts_once(nodes: ClusterFactory, tmp_path: Path) -> None:
+    cluster = nodes(3)
+    generating_keys(cluster)
+    configure(cluster, servers=1)
+    server, old, new = cluster
+    server.start()
+    old.start()
+    formed(server, "n1 n2", "n1")
+    settings = {"covey": 1, "fencing": {"bmc": Devices(tmp_path).entry("bmc", ["n2"])}}
+    server.call("dcm", "cluster_apply", text=json.dumps(settings), timeout=60)
+    old.kill()
+    server.wait("n2 to leave the view", lambda status: status["view"]["members"] == [1])
+
+    text = new.file.read_text().replace("name: n3", "name: n2")
+    for index, adapter in enumerate(server.adapters):
+        if index:
+            new.kill()
+        host = adapter.partition("/")[0]
+        new.file.write_text(text.replace(server.address, f"{host}:{server.port}"))
+        new.start()
+        waits_for(new, "run `covey node replace n2`")
+    assert len(server.call("registry", "ls", prefix=WAITING_PREFIX)["items"]) == 2
+    assert server.call("dcm", "node_replace", number=2, timeout=90)["node"]["name"] == "n2"
+    formed(new, "n1 n2", "n1")
 
 
 def test_a_server_that_hears_no_member_bootstraps_and_doctor_reports_it(nodes: ClusterFactory) -> None:

@@ -133,7 +133,7 @@ class SponsorHandlers:
             return policy.definition_to_replace(application, facts)
         except CoveyError as error:
             if predecessor := error.details.get("predecessor"):
-                await replacement.record_waiting(bus, _as_successor(application, predecessor))
+                await replacement.record_waiting(bus, _as_successor(application, predecessor), application.endpoint)
             raise
 
     async def _gather_facts(
@@ -202,4 +202,5 @@ class SponsorHandlers:
 
 
 def _as_successor(application: Application, predecessor: str) -> replacement.Successor:
-    return replacement.Successor(predecessor, application.id, application.key, application.endpoint)
+    # The order of the endpoints depends on the network over which the host has applied.
+    return replacement.Successor(predecessor, application.id, application.key, tuple(sorted(application.endpoints)))

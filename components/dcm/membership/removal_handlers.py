@@ -96,10 +96,10 @@ class RemovalHandlers:
         while True:
             waiting = await replacement.read_successors(self._bus, replacement.WAITING_PREFIX)
             found = [each for each in waiting if each.predecessor == old.definition_id]
-            found = [each for each in found if endpoint in (None, each.endpoint)]
+            found = [each for each in found if endpoint is None or endpoint in each.endpoints]
             if len(found) > 1:
-                endpoints = ", ".join(each.endpoint for each in found)
-                raise Ambiguous(f"several hosts are waiting to replace {old.name}: {endpoints}", "add its address")
+                hosts = ", ".join(map(str, found))
+                raise Ambiguous(f"several hosts are waiting to replace {old.name}: {hosts}", "add its address")
             if found or endpoint or clock() >= deadline:
                 return next(iter(found), None)
             await asyncio.sleep(POLL_SECONDS)
@@ -116,7 +116,7 @@ class RemovalHandlers:
             if entry.definition.definition_id != old.definition_id:
                 return entry.definition
             await asyncio.sleep(POLL_SECONDS)
-        message = f"the host at {successor.endpoint} has not taken the place of {old.name}"
+        message = f"{successor} has not taken the place of {old.name}"
         raise Timeout(message, "`covey cluster status` on that host says why; then run this command again")
 
     async def _define(self, old: NodeDefinition, endpoint: str, token: str | None) -> NodeDefinition:

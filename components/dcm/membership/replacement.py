@@ -37,17 +37,20 @@ GRANT_TTL_SECONDS = 60.0
 
 
 class Successor(msgspec.Struct, frozen=True):
-    """A host with this `id`, public `key` and `endpoint`, and the definition id of its `predecessor`."""
+    """A host with this `id`, public `key` and sorted `endpoints`, and the definition id of its `predecessor`."""
 
     predecessor: str
     id: str
     key: str
-    endpoint: str
+    endpoints: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"the host at {' and '.join(self.endpoints)}"
 
 
-async def record_waiting(bus: Client, successor: Successor) -> None:
-    """Store that a host is waiting. It waits for one node at a time."""
-    await _store(bus, WAITING_PREFIX + escape_key_part(successor.endpoint), successor, WAITING_TTL_SECONDS)
+async def record_waiting(bus: Client, successor: Successor, endpoint: str) -> None:
+    """Store that a host is waiting, under the endpoint from which it has applied."""
+    await _store(bus, WAITING_PREFIX + escape_key_part(endpoint), successor, WAITING_TTL_SECONDS)
 
 
 async def record_grant(bus: Client, successor: Successor) -> None:
@@ -56,8 +59,11 @@ async def record_grant(bus: Client, successor: Successor) -> None:
 
 
 async def read_successors(bus: Client, prefix: str) -> list[Successor]:
-    """Return the records under one of the two prefixes. A predecessor may have been undefined since."""
-    return [entry.value_as(Successor) for entry in await read_prefix(bus, prefix)]
+    """Return the hosts under one of the two prefixes. A predecessor may have been undefined since.
+
+    A host that has applied over several networks has a record for each, and is returned once.
+    """
+    return list(dict.fromkeys(entry.value_as(Successor) for entry in await read_prefix(bus, prefix)))
 
 
 async def _store(bus: Client, key: str, successor: Successor, ttl: float) -> None:

@@ -8,7 +8,7 @@ from ....bus.rpc.client import Client
 from ....config.utilities.suggestions import format_some
 from ....errors import CoveyError
 from ...dcm.definitions import NodeDefinition
-from ...dcm.membership.replacement import WAITING_PREFIX, read_successors
+from ...dcm.membership.replacement import WAITING_PREFIX, Successor, read_successors
 from ...dcm.node.name_uses import read_settings_by_name
 from ...interfaces.health import Finding
 
@@ -29,15 +29,15 @@ async def check_node_names(bus: Client, nodes: Mapping[int, NodeDefinition], mem
     by_definition = {node.definition_id: node for node in nodes.values()}
     for successor in waiting:
         if node := by_definition.get(successor.predecessor):
-            findings.append(_describe_waiting_host(successor.endpoint, node, is_online=node.number in members))
+            findings.append(_describe_waiting_host(successor, node, is_online=node.number in members))
     return findings
 
 
-def _describe_waiting_host(endpoint: str, node: NodeDefinition, *, is_online: bool) -> Finding:
+def _describe_waiting_host(host: Successor, node: NodeDefinition, *, is_online: bool) -> Finding:
     hint = "give that host a name, an id and an address of its own"
     if is_online:
-        message = f"the host at {endpoint} cannot enrol, because it conflicts with {node.name}, which is online"
+        message = f"{host} cannot enrol, because it conflicts with {node.name}, which is online"
     else:
-        message = f"the host at {endpoint} is waiting to replace {node.name}"
+        message = f"{host} is waiting to replace {node.name}"
         hint = f"run `covey node replace {node.name}`, or {hint}"
     return Finding("doctor.enrolment", "warning", node.number, message, hint)
