@@ -255,6 +255,17 @@ REPRODUCTIONS = {
         """,
         {},
     ),
+    "relabelled-without-power": Reproduction(
+        """
+        label_service_hosts nodes='["n1", "n2"]'
+        wait seconds=75
+        lose_all_power seconds=20
+        wait seconds=1
+        label_service_hosts nodes='["n2", "n3"]'
+        wait seconds=75
+        """,
+        {},
+    ),
     "processes": Reproduction(
         """
         break_controller node=n1 fault=slow-changes seconds=null

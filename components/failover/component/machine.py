@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from ...interfaces.failover import ONLY_A_STOP, VERSION, State
 from ...interfaces.shutdown import SHUTDOWN
-from ..model.messages import ORDERED, Member, Mode, Status
+from ..model.messages import FOUND_ACTIVE, ORDERED, Member, Mode, Status
 from ..model.placement import Situation
 
 PREPARE_TIMEOUT_SECONDS = 1.0
@@ -71,6 +71,7 @@ class ServiceMachine:
         self._stopped_since: float | None = None
         self._was_blocked = False
         self._has_reported_stop = False
+        self._has_unseen_run = False  # The lock is an earlier daemon's, and this one has not seen the service run.
 
     def decide(
         self, now: float, situation: Situation, status: Status | None, token: int | None, *, retiring: bool = False
@@ -92,6 +93,10 @@ class ServiceMachine:
                 self._stopped_since = now
         decision = self._decide(now, situation, status, token, retiring)
         self._mode = decision.mode or self._mode
+        if decision.action in ("adopt", "acquire"):
+            self._has_unseen_run = decision.action == "adopt"
+        elif status is not None and status.phase == "running":
+            self._has_unseen_run = False
         return decision
 
     def _track_health(self, now: float, state: State, status: Status) -> None:
@@ -394,13 +399,13 @@ class ServiceMachine:
 
     def _hand_over(self, now: float, situation: Situation, status: Status | None) -> Decision:
         """Stop the service, record that, and release the lock."""
-        if not self._is_stopped_by_order(status):
+        if status is None or not self._is_stopped_by_order(status):
             return Decision("stop")
         state = situation.state
         replication = situation.replication
         if not state.is_owned_by(self._me):
             return Decision("stop", "release")
-        ended = replace(state.ended(self.cause.text if self.cause.is_failure else ""), fenced="")
+        ended = replace(state.ended(self._failure_at_hand_over(situation, status)), fenced="")
         if situation.stop_reason == SHUTDOWN and not situation.definition.failback:
             ended = replace(ended, target=state.target or self._me)  # It returns here, if this node does in time.
         if replication is None:
@@ -410,6 +415,15 @@ class ServiceMachine:
         if situation.stop_reason and not replication.has_seen_stop and not is_overdue:
             return Decision("stop")
         return Decision("stop", "write", replace(ended, roster=replication.after_stop()))
+
+    def _failure_at_hand_over(self, situation: Situation, status: Status) -> str:
+        """Return why the run has ended unplanned, or "". A reboot may have ended it before a planned hand-over."""
+        if self.cause.is_failure:
+            return self.cause.text
+        was_down_already = self._has_unseen_run and status.stop_cause not in (ORDERED, FOUND_ACTIVE)
+        if was_down_already and not (situation.stop_reason or situation.held):
+            return status.stop_cause or f"{self._me} was restarted"
+        return ""
 
     def _is_stopped_by_order(self, status: Status | None) -> bool:
         """Whether the service is stopped and the guard knows that it must stay so."""

@@ -16,7 +16,7 @@ from collections.abc import Collection, Sequence
 import msgspec
 
 from ...interfaces.failover import Definition, Phase, ResourceRef
-from ..model.messages import ORDERED, Order, Status, common_prefix
+from ..model.messages import FOUND_ACTIVE, ORDERED, Order, Status, common_prefix
 from ..model.steps import Effect, Kill, Operation, Outcome, Step
 from .checks import STALLED_START_SECONDS, AdditionFailure, Check, Failures, HoldDown
 from .replica import Duty
@@ -42,7 +42,6 @@ ABSENT = ("stopped", "missing")
 
 NO_RENEWAL = "its lease was not renewed in time"
 FOUND_FAILED = "a probe found it failed"
-FOUND_ACTIVE = "it was found active, but may not run here"
 UNAVAILABLE = "a resource is not available"
 
 

@@ -209,6 +209,9 @@ RECOVERED = "recovered"
 ORDERED = "it was ordered to"
 """The `stop_cause` that a guard reports for a *stop* order. Its component knows the reason for that order."""
 
+FOUND_ACTIVE = "it was found active, but may not run here"
+"""The `stop_cause` of resources that this guard has not started."""
+
 Mode = Literal["run", "keep", "stop", "leave"]
 """*keep* tolerates resources that were found active until the deadline. *leave* suspends all management."""
 
