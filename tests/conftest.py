@@ -14,6 +14,7 @@ import os
 import signal
 import sys
 import tempfile
+import zlib
 from collections import defaultdict
 from collections.abc import Generator, Iterator
 from pathlib import Path
@@ -115,6 +116,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if suite is not None:
         config.hook.pytest_deselected(items=[item for item in items if suite_of(item) != suite])
         items[:] = [item for item in items if suite_of(item) == suite]
+    if suite == "fast" and hasattr(config, "workerinput"):
+        # Mix the modules in a fixed order. Otherwise all workers end in the integration tests, and wait at once.
+        items.sort(key=lambda item: zlib.crc32(item.path.name.encode()))
     if suite == "system" and hasattr(config, "workerinput"):
         # Slow tests only compute, so beside tests with daemons they would make those daemons' timers expire.
         # At the end, they occupy the workers that would otherwise wait for the last long test.

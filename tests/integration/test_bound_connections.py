@@ -29,6 +29,7 @@ async def move(node: CommandNode, to: str) -> None:
     await node.bus.call("dcm", "node_move", to=to, timeout=120)
 
 
+@pytest.mark.slow
 def test_a_bound_connection_works_only_in_its_cluster(visitor: CommandNode, caplog) -> None:
     async def keep_writing(bus: covey.Connection) -> None:
         while True:
@@ -84,6 +85,7 @@ def test_a_bound_connection_works_only_in_its_cluster(visitor: CommandNode, capl
     visitor.run(scenario())
 
 
+@pytest.mark.slow
 def test_the_broker_stops_a_bound_client_that_has_not_noticed_the_move(visitor: CommandNode, monkeypatch) -> None:
     async def scenario() -> None:
         async with covey.connect(visitor.state, cluster="test") as bound, bound.subscribe("news") as news:

@@ -257,6 +257,7 @@ def test_a_renamed_node_follows_the_declarations_for_its_new_name(node: HostedNo
     assert (world.calls, states(node)) == (["n1 define ann", "n1 define bob"], {})
 
 
+@pytest.mark.slow
 def test_many_changes_do_not_keep_a_discovery_repeating(node: HostedNode, world: Any) -> None:
     world.faults.add("slow")
     virtual_clock.suspended.clear()  # The test acts while the controller's thread is at work.
@@ -485,6 +486,7 @@ def test_a_class_that_the_same_file_introduces_is_tried_on_one_node_first(world:
     assert (first.call("resources", "rollout_status")["state"], world.calls) == ("halted", ["n1 define ann"])
 
 
+@pytest.mark.slow
 def test_a_restart_of_the_resource_managers_does_not_halt_a_rollout(world: Any, cluster: Start) -> None:
     first, _ = cluster(2, controllers={"accounts": {}})
     world.faults.add("slow")
@@ -556,6 +558,7 @@ def test_only_a_difference_that_is_meant_to_stay_is_marked(node: HostedNode, wor
     assert {item["name"]: item.get("is_left") for item in items} == {"ann": True, "bob": None}
 
 
+@pytest.mark.slow
 def test_all_declarations_can_be_replaced_in_one_transaction(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     assert 2 * cluster_check.MAX_DECLARATIONS + 4 <= MAX_OPERATIONS
     monkeypatch.setattr(cluster_check, "MAX_DECLARATIONS", 2)

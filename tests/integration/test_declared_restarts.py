@@ -14,7 +14,7 @@ from covey.testing import clock, cluster
 
 __all__ = ["clock", "cluster"]  # fixtures
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 RELOAD = [{"class": "Note", "key": "note", "action": "Reload"}]
 

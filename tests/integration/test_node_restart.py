@@ -133,6 +133,7 @@ def test_an_outage_of_the_registry_needs_force_and_pauses_other_nodes(pumps: Any
     assert (service(server)["state"], pumps.journal) == ("running", ["Start n2"])
 
 
+@pytest.mark.slow
 def test_a_service_that_is_starting_postpones_the_restart(pumps: Any, cluster: MakeCluster) -> None:
     owner = start_service(cluster, size=1, servers=1)[1]
     pumps.running.clear()

@@ -105,6 +105,7 @@ async def test_replication_bypasses_the_brokers(folder: Path, curve: bool, monke
             assert (after[other]["by_brokers"], after[other]["lost"]) == (before[other]["by_brokers"], 0)
 
 
+@pytest.mark.slow
 async def test_a_failed_direct_link_falls_back_to_the_brokers_and_is_restored(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

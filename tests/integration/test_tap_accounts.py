@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+import pytest
 from covey.bus import codec
 from covey.bus.capture import capture_file
 from covey.bus.codec import encode_item
@@ -64,6 +65,7 @@ def summary(line: bytes | str) -> dict[str, int]:
     return totals
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_accounts_for_all_of_100_000_messages(folder: Path) -> None:
     async with run_broker(BrokerSettings(f"{folder}/run")), connect(folder) as bus:
         tap = start_covey(folder, "tap", "--topic", "app.*", "-o", "json")

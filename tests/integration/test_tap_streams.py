@@ -59,6 +59,7 @@ async def test_a_recording_continues_after_a_broker_restart(folder: Path) -> Non
     assert [first["gap"]] == end["gaps"] == last["gaps"] and "gap" not in second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["--buffer", "--write"])
 async def test_a_burst_is_kept_whole(option: str, folder: Path) -> None:
     value = "16MB" if option == "--buffer" else str(folder / "a.pcapng")

@@ -95,6 +95,7 @@ def test_entries_cross_the_line_once_and_keep_it_full(rate: int, is_paced: bool)
     assert sites.line.peak_queued_bytes < rate
 
 
+@pytest.mark.slow
 @both_rates
 @both_queues
 def test_a_snapshot_crosses_the_line_once_and_keeps_it_full(rate: int, is_paced: bool) -> None:

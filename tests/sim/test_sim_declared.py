@@ -28,6 +28,7 @@ def test_each_promise_holds(block):
             pytest.fail(f"play({seed % 6}, {episode}) breaks {play(seed % 6, episode)}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", range(BLOCKS))
 def test_each_promise_holds_while_labels_change(block):
     for seed in range(block, EPISODES, BLOCKS):
@@ -36,6 +37,7 @@ def test_each_promise_holds_while_labels_change(block):
             pytest.fail(f"play({seed % 6}, {episode}, LabelledWorld) breaks {play(seed % 6, episode, LabelledWorld)}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", range(BLOCKS))
 def test_each_promise_holds_with_two_owners(block):
     for seed in range(block, EPISODES, BLOCKS):

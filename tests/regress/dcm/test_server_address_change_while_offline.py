@@ -33,6 +33,7 @@ async def test_a_node_finds_a_server_that_moved_while_the_node_was_down(folder: 
             await until_state(three, "online")
 
 
+@pytest.mark.slow
 async def test_a_server_that_has_moved_informs_the_other_nodes(folder: Path) -> None:
 
     port = free_port()
