@@ -79,7 +79,7 @@ help:
 	@echo "  release-check       run this group and short forms of ha-test and explore, on the last commit (root, an idle host; PARTS=; hours, resumes)"
 	@echo "  pythons-test        run the demo and the tests in a fresh clone, as an ordinary user, on Python $(PYTHONS) (PYTHONS=; resumes)"
 	@echo "  upgrade-test        upgrade clusters under load from the releases $(RELEASES), and run their manuals (needs the git history; WORKERS=)"
-	@echo "  network-test        flood a cluster that has a server behind a slow line (root; DURATION=, CASES=, WORKERS=, RELEASE=; 25 minutes)"
+	@echo "  network-test        flood a cluster that has a server behind a slow line (root; DURATION=, CASES=, WORKERS=, RELEASE=; 45 minutes)"
 	@echo "  deb-test            install, upgrade and remove the package on three Debian containers (root, debootstrap, systemd-container; minutes)"
 	@echo "  etcd-test           run the engine-independent cluster tests on three etcd members (needs etcd)"
 	@echo "  scale-test          start labs of 64 and 128 nodes, overload one, and kill 16 nodes of each (an idle host with 8 GB; minutes)"
@@ -147,11 +147,11 @@ scale-test: $(INSTALLED) | $(COMPILED)
 	$(BIN)/python bench/scale.py --nodes 64 --quiet 30 --overload 20
 	$(BIN)/python bench/scale.py --nodes 128 --quiet 60
 
-# Each worker runs a cluster of its own, which needs a core. DURATION is the seconds of heavy traffic in each case.
+# Each worker runs a cluster of its own, which needs two cores. DURATION is the seconds of heavy traffic in each case.
 # CASES selects cases as pytest's -k does, as in CASES="heavy and far-lossy". With RELEASE, the nodes run that commit.
 network-test: $(INSTALLED) $(patsubst %,$(VENV)/release-%/.installed,27fcddd $(RELEASE)) | $(COMPILED)
 	COVEY_NETWORK_SECONDS=$(if $(filter command line,$(origin DURATION)),$(DURATION)) COVEY_NETWORK_RELEASE=$(RELEASE) \
-		$(BIN)/pytest -v --tb=short -n $(WORKERS:auto=2) $(sort $(wildcard tests/netns/test_slow_line_*.py)) -k "$(CASES)"
+		$(BIN)/pytest -v --tb=short -n $(WORKERS:auto=1) $(sort $(wildcard tests/netns/test_slow_line_*.py)) -k "$(CASES)"
 
 explore: $(INSTALLED)
 	PYTHONPATH=tests $(BIN)/python -m explore.run $(if $(filter command line,$(origin SEED)),--seed $(SEED)) $(if $(filter command line,$(origin DURATION)),--duration $(DURATION)) $(OPTIONS)
