@@ -263,12 +263,13 @@ class Store:
         if outcome := self.outcome_of(body.id):
             return outcome
         slot_key = (body.kind, body.slot)
-        retained = self._system.pop(slot_key, [])
-        for old in retained:
-            self._hash -= _hash_item("system", *slot_key, old)
-        retained = [*retained, RetainedEntry(self.index, self.epoch, body.body)][-body.keep :] if body.keep > 0 else []
-        for new in retained:
-            self._hash += _hash_item("system", *slot_key, new)
+        added = RetainedEntry(self.index, self.epoch, body.body)
+        # The list is a new one, because a snapshot in progress may still read the old.
+        retained = [*self._system.pop(slot_key, []), added]
+        # Only the entries that come and go are hashed, since a busy group retains megabytes.
+        self._hash += _hash_item("system", *slot_key, added)
+        while retained and len(retained) > body.keep:
+            self._hash -= _hash_item("system", *slot_key, retained.pop(0))
         if retained:
             self._system[slot_key] = retained
         return self._retain_outcome(body.id, Outcome(self.index, self.epoch, self.revision, True))
