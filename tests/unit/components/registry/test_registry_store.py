@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -338,3 +340,15 @@ def test_the_transactions_of_one_entry_are_evaluated_in_order() -> None:
     # The key exists by now.
     assert (store.index, store.revision, store.get("/app/a").value) == (1, 2, b"\x02")  # type: ignore[union-attr]
     assert [revision for revision, _ in store.changes(("/",), 1, 1000).events] == [1, 2]
+
+
+def test_an_append_to_a_full_slot_hashes_only_two_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = Store()
+    body = entries.SystemEntry("", "group", "busy", bytes(10_000), keep=16)
+    for index in range(1, 17):
+        store.apply(entries.Entry(1, index, 0, body))
+    hasher = Mock(wraps=blake2b)
+    monkeypatch.setattr("covey.components.registry.state.store.blake2b", hasher)
+    store.apply(entries.Entry(1, 17, 0, body))
+    assert hasher.call_count == 2
+    assert store.state_hash == store.compute_hash()
