@@ -44,6 +44,28 @@ def test_start_timeout_moves_a_service_whose_start_hangs(pumps, cluster) -> None
     assert "exceeded the start_timeout of 2 s" in node.call("failover", "why", name="water")["moved"]
 
 
+@pytest.mark.slow
+def test_a_crash_is_reported_if_a_planned_move_cuts_its_restart_short(pumps, cluster) -> None:
+    node = cluster(2, controllers={"pumps": {}})[1]
+    node.call("dcm", "cluster_apply", text=SERVICE + "    nodes: [n1, n2]\n", timeout=60)
+    assert wait_for_state(node, "running") == "n1"
+    pumps.slow.add("n1")
+    pumps.running.clear()
+    assert wait_for_state(node, "starting") == "n1"
+
+    def move(target: str) -> tuple[str, str]:
+        node.call("failover", "move", name="water", to=target, timeout=60)
+        assert wait_for_state(node, "running") == target
+        service = node.call("failover", "why", name="water")
+        return service["moved"], service["moved_at"]
+
+    incident = move("n2")
+    assert incident[0] == "from n1 to n2, because it failed (monitor of Pump main: Running is false)"
+    pumps.slow.clear()
+    assert move("n1") == incident
+    assert move("n2") == incident
+
+
 @pytest.mark.parametrize(("failed", "is_down"), [("", False), ("its start timed out", True)])
 def test_a_start_counts_as_down_at_once_if_the_service_has_failed_on_another_node(failed, is_down) -> None:
     definition = Definition((ResourceRef("A", "a"),))

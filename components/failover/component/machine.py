@@ -417,13 +417,15 @@ class ServiceMachine:
         return Decision("stop", "write", replace(ended, roster=replication.after_stop()))
 
     def _failure_at_hand_over(self, situation: Situation, status: Status) -> str:
-        """Return why the run has ended unplanned, or "". A reboot may have ended it before a planned hand-over."""
+        """Return why the run has ended unplanned, or "". A fault may have ended it before a planned hand-over."""
         if self.cause.is_failure:
             return self.cause.text
+        if situation.stop_reason or situation.held:
+            return ""
         was_down_already = self._has_unseen_run and status.stop_cause not in (ORDERED, FOUND_ACTIVE)
-        if was_down_already and not (situation.stop_reason or situation.held):
+        if was_down_already:
             return status.stop_cause or f"{self._me} was restarted"
-        return ""
+        return status.interruption
 
     def _is_stopped_by_order(self, status: Status | None) -> bool:
         """Whether the service is stopped and the guard knows that it must stay so."""

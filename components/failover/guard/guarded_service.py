@@ -180,6 +180,7 @@ class GuardedService:
             misconfigured=status.phase == "blocked" and self._is_misconfigured(),
             recovered=status.phase == "stopped" and self._recovered,
             recovery=self._recoveries.last,
+            interruption=self._recoveries.interruption,
             prepared=self._preparation is not None and self._preparation.done(),
         )
 

@@ -18,7 +18,11 @@ DAEMON_DOWN = "it was stopped while covey's daemon was down"
 
 
 class Recoveries:
-    """Follows the statuses of one service. `last` is the latest recovery."""
+    """Follows the statuses of one service. `last` is the latest recovery.
+
+    `interruption` says why the service needs a restart. It outlasts an order to stop, so that a planned hand-over that
+    cuts the restart short can record it.
+    """
 
     def __init__(self, *, should_be_active: bool, has_record: bool) -> None:
         """`should_be_active` means that the service ran under an earlier guard.
@@ -26,17 +30,17 @@ class Recoveries:
         If that guard left no record, it has stopped the service itself, and has exited because no daemon was connected.
         """
         self.last: Recovery | None = None
+        self.interruption = ""
         self._expects_running = should_be_active
         self._cause_if_stopped = GUARD_ENDED if has_record else DAEMON_DOWN
         self._phase = "probing"
         self._failed_at: float | None = None
-        self._interruption = ""  # Why the service needs a restart.
         self._is_stopping_copy = False
 
     def observe(self, wall_time: float, order: Order, status: Status, failed_at: float | None) -> None:
         """Take the status after each step of the runner. `failed_at` is the time of its last counted failure."""
-        if cause := self._new_interruption(status, failed_at):
-            self._interruption = cause
+        if order.mode == "run" and (cause := self._new_interruption(status, failed_at)):
+            self.interruption = cause
         if status.phase == "stopping" and self._phase != "stopping":
             self._is_stopping_copy = _is_second_copy(order, status)
         self._phase = status.phase
@@ -44,11 +48,11 @@ class Recoveries:
         if status.phase not in ("probing", "found") or order.mode == "leave":
             self._expects_running = False
 
-        if order.mode != "run":
-            self._interruption = ""
-        if self._interruption and status.phase == "running":
-            self.last = Recovery(wall_time, f"it was restarted, because {self._interruption}")
-            self._interruption = ""
+        if order.mode not in ("run", "stop"):
+            self.interruption = ""
+        if self.interruption and status.phase == "running":
+            self.last = Recovery(wall_time, f"it was restarted, because {self.interruption}")
+            self.interruption = ""
         if self._is_stopping_copy and status.phase == "stopped":
             self.last = Recovery(wall_time, "a second copy was found active, and was stopped")
             self._is_stopping_copy = False

@@ -141,7 +141,7 @@ class Status(StatusSummary, frozen=True):
     a reason that is no fault of the host, and `recovered` that it has succeeded with corrected settings. `prepared`
     means that a node that is expected to take the service over has loaded its controllers. `fence_problem` says
     why the node could not fence another. It is repeated in `failed`, so that all versions pass over the node.
-    `recovery` is the last one that this guard has made.
+    `recovery` is the last one that this guard has made, and `interruption` the cause of a restart that is unfinished.
 
     During a *hold-down*, the node meets requirements that it has lost before, but not yet for `hold_down` seconds.
     """
@@ -172,6 +172,7 @@ class Status(StatusSummary, frozen=True):
     instance: Instance | None = None
     recovery: Recovery | None = None
     hold_down: float = 0.0
+    interruption: str = ""
 
     @property
     def has_replica(self) -> bool:
