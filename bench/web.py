@@ -79,7 +79,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     with running_console(options.resources) as url:
         durations = {"api": list(time_requests(url, options.resources, options.rounds))}
-        if chromium := shutil.which("chromium"):
+        if chromium := shutil.which("chromium-headless-shell") or shutil.which("chromium"):
             durations["browser"] = list(time_page_loads(url, options.resources, options.rounds, chromium))
     print(f"first page of {options.resources:,} resources; floor {FLOOR_SECONDS:g} s, goal {GOAL_SECONDS:g} s")
     for name, seconds in durations.items():
