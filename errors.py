@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar
 
 EXIT_CODES: dict[int, str] = {
     0: "ok",
@@ -40,6 +40,8 @@ class CoveyError(Exception):
 
     code: str = "core.error"
     exit_code: ClassVar[int] = 1
+    may_have_run: bool = True
+    """False only if the handler of the failed call certainly did not start, so that the call can be repeated."""
     failed_call: str = ""
     """The topic of the bus operation that raised this error in this process, if one did."""
     class_names: tuple[str, ...] = ()
@@ -73,6 +75,14 @@ class CoveyError(Exception):
 
 
 by_code[CoveyError.code] = CoveyError
+
+_Error = TypeVar("_Error", bound=CoveyError)
+
+
+def not_run(error: _Error) -> _Error:
+    """Mark and return the error of a request that no handler has seen, and that none will see."""
+    error.may_have_run = False
+    return error
 
 
 class NotImplementedYet(CoveyError):
@@ -769,6 +779,7 @@ def from_wire(
     *,
     class_names: Sequence[str] = (),
     attributes: Mapping[str, Any] | None = None,
+    may_have_run: bool = True,
 ) -> CoveyError:
     """Rebuild an error received on the bus, as the nearest class that this process has defined.
 
@@ -786,6 +797,7 @@ def from_wire(
     state = vars(error)  # Assignments could run a subclass's properties.
     state |= {name: value for name, value in (attributes or {}).items() if _is_custom_attribute(cls, name)}
     state |= {"code": code, "message": message, "hint": hint, "details": details or {}}
+    state["may_have_run"] = may_have_run
     state["class_names"] = tuple(class_names)  # A process that lacks the class can still pass the error on.
     return error
 

@@ -244,8 +244,11 @@ def check_body(data: bytes | memoryview | msgspec.Raw) -> None:
         raise Malformed(f"invalid body: {error}", kind=kind) from None
 
 
-def encode_error(error: CoveyError) -> bytes:
-    """Return the body of an ERROR message, without known secrets. Details that cannot be encoded become strings."""
+def encode_error(error: CoveyError, may_have_run: bool = True) -> bytes:
+    """Return the body of an ERROR message, without known secrets. Details that cannot be encoded become strings.
+
+    `may_have_run` is about the request that is answered. The error's own attribute can be about a handler's call.
+    """
     # An error must always be delivered, but file names need not be Unicode and a subclass can hold values of any type.
     message = error.message if "message" in vars(error) else error.message or type(error).__name__
     return encode(
@@ -256,6 +259,7 @@ def encode_error(error: CoveyError) -> bytes:
             _sendable_values(error.details),
             error.class_names or msgspec.UNSET,
             _sendable_values(custom_attributes(error)) or msgspec.UNSET,
+            msgspec.UNSET if may_have_run else False,
         )
     )
 
@@ -280,8 +284,15 @@ def _printable(value: object) -> str:
 def decode_error(data: bytes | memoryview | msgspec.Raw) -> CoveyError:
     """Decode the body of an ERROR message into an exception; raises Malformed."""
     body = decode_error_body(data)
-    names, attributes = body.classes or (), body.attributes or {}
-    return from_wire(body.code, body.message, body.hint, body.details, class_names=names, attributes=attributes)
+    return from_wire(
+        body.code,
+        body.message,
+        body.hint,
+        body.details,
+        class_names=body.classes or (),
+        attributes=body.attributes or {},
+        may_have_run=body.may_have_run is not False,
+    )
 
 
 def decode_error_body(data: bytes | memoryview | msgspec.Raw) -> ErrorBody:

@@ -242,7 +242,10 @@ class Welcome(msgspec.Struct, frozen=True):
 
 
 class ErrorBody(msgspec.Struct, frozen=True):
-    """The body of an `ERROR`: see `covey.errors.from_wire`."""
+    """The body of an `ERROR`: see `covey.errors.from_wire`.
+
+    `may_have_run` is sent only when it is false. Releases up to 0.6.0 never send it, so their errors promise nothing.
+    """
 
     code: str
     message: str
@@ -250,6 +253,7 @@ class ErrorBody(msgspec.Struct, frozen=True):
     details: dict[str, Any] = {}
     classes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     attributes: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
+    may_have_run: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Subscribe(msgspec.Struct, frozen=True):

@@ -32,6 +32,7 @@ from ...errors import (
     Refused,
     Timeout,
     UsageError,
+    not_run,
 )
 from .. import codec, models
 from ..codec import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
@@ -258,7 +259,8 @@ class Client:
         broker tracks a request, 24 hours. With `cluster`, a service in a different cluster rejects the call.
 
         Raises the service's error, or NoService, UnknownNode, ServiceDied, Unreachable, Timeout, Overloaded,
-        UpstreamError or ConnectionLost. In a handler, the call ends at that handler's deadline at the latest.
+        UpstreamError or ConnectionLost. The error's `may_have_run` is false if the method certainly did not start.
+        In a handler, the call ends at that handler's deadline at the latest.
         """
         topic = f"{service}.{verb}"
         destination = self._destination(service, node) if node else service
@@ -267,7 +269,7 @@ class Client:
         budget, call_id = timeout, 0
         if executions and (remaining := remaining_seconds()) < timeout:
             if remaining <= 0:
-                raise Timeout(f"'{topic}' was not called: the caller of this handler has given up")
+                raise not_run(Timeout(f"'{topic}' was not called: the caller of this handler has given up"))
             # `budget` is the time that the service is given, and `timeout` the time for which this client waits.
             budget, timeout = remaining, min(timeout, remaining + NESTED_TIMEOUT_MARGIN_SECONDS)
         try:
@@ -284,6 +286,11 @@ class Client:
                 cluster or self.binding.cluster_id,
                 budget,
             )
+        except CoveyError as error:
+            self._calls.drop(call_id)
+            _mark_unsent(error, topic)
+            raise
+        try:
             return await future
         except BaseException as error:
             self._calls.drop(call_id)
@@ -339,7 +346,7 @@ class Client:
                 REQUEST, destination, topic, item, 0, cause or current_cause.get(), "", self.binding.cluster_id
             )
         except CoveyError as error:
-            error.failed_call = topic
+            _mark_unsent(error, topic)
             raise
 
     async def publish(self, topic: str, body: Any, *, cause: str = "") -> None:
@@ -367,7 +374,7 @@ class Client:
         try:
             self._outbox.add(EVENT, "", topic, self._encode(topic, body), 0, cause)
         except CoveyError as error:
-            error.failed_call = topic
+            _mark_unsent(error, topic)
             raise
 
     def subscribe(self, topic: str, *, node: int | str | None = None) -> Subscription:
@@ -724,6 +731,11 @@ class Client:
         self._registrar.connection_ended()
         self._outbox.discard()
         self._calls.fail_all("the broker disconnected")
+
+
+def _mark_unsent(error: CoveyError, topic: str) -> None:
+    error.failed_call = topic
+    error.may_have_run = False
 
 
 def _merge_arguments(arguments: object, keywords: dict[str, Any]) -> object:

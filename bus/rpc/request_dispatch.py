@@ -2,7 +2,7 @@
 
 A handler returns a result, a coroutine, or a future, which is cheaper because it needs no task. Overload must be
 reported before a handler starts, or the caller's retry would repeat its work. A plain function is therefore subject to
-the concurrency limit from the first time it returns a future.
+the concurrency limit from the first time it returns an awaitable.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from ...errors import (
     Unreachable,
     UpstreamError,
     WrongCluster,
+    from_wire,
 )
 from .. import codec
 from ..messages import Header, Kind, Role
@@ -73,7 +74,8 @@ NOT_EXECUTED_ERRORS = (
 )
 """The errors with which the bus rejects a request. They invite a retry, so those of a nested call are not passed on."""
 
-REPLY, LOOK = Kind.REPLY, Role.LOOK  # Looking up an enum member costs as much as a function call.
+_, REPLY, ERROR, *_ = Kind  # Looking up an enum member costs as much as a function call.
+LOOK = Role.LOOK
 
 _PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes, dict, list, tuple})
 """Result types that are known not to be awaitable."""
@@ -144,23 +146,20 @@ class RequestDispatcher:
                 return
             for index, arguments in enumerate(decoded):
                 if isinstance(arguments, CoveyError):
-                    self._respond(header, index, arguments)
+                    self._refuse(header, index, arguments)
                     continue
                 cause = header.cause(index)
                 current_cause.set(cause)
                 if verb.is_async and self._running_count >= limit and not verb.is_long_poll:
-                    self._respond(header, index, _overloaded_error(header, limit))
+                    self._refuse(header, index, _overloaded_error(header, limit))
                     continue
-                self._run_handler(
-                    header, index, verb, make_request(index, cause) if make_request else None, arguments, limit
-                )
+                self._run_handler(header, index, verb, make_request(index, cause) if make_request else None, arguments)
         finally:
             current_cause.set("")  # The loop handles other messages in this same context.
 
     def reject(self, header: Header, error: CoveyError) -> None:
-        """Fail every request in a message."""
-        for index in range(header.count):
-            self._respond(header, index, error)
+        """Fail every request in a message that no handler has seen."""
+        self._refuse(header, range(header.count), error)
 
     def cancel(self, source: str, call_id: int) -> None:
         """Cancel the handler of one request, unless it handles a whole batch."""
@@ -209,21 +208,18 @@ class RequestDispatcher:
         positions = [position for position, arguments in enumerate(decoded) if not isinstance(arguments, CoveyError)]
         if len(positions) < len(decoded):
             for position in sorted(set(range(len(decoded))) - set(positions)):
-                self._respond(header, position, decoded[position])
+                self._refuse(header, position, decoded[position])
             decoded = [decoded[position] for position in positions]
         if verb.is_async and self._running_count + len(positions) > limit:
-            self._respond(header, positions, _overloaded_error(header, limit))
+            self._refuse(header, positions, _overloaded_error(header, limit))
         elif positions:
             current_cause.set(header.cause(positions[0]))
-            self._run_handler(header, positions, verb, None, Requests(header, positions, decoded), limit)
+            self._run_handler(header, positions, verb, None, Requests(header, positions, decoded))
 
     def _run_handler(
-        self, header: Header, position: Position, verb: Verb, request: Request | None, arguments: Any, limit: int
+        self, header: Header, position: Position, verb: Verb, request: Request | None, arguments: Any
     ) -> None:
-        """Call a handler and respond with its result or error, now or when its awaitable is done.
-
-        An awaitable that is not yet a future is rejected as overloaded if `limit` requests are running.
-        """
+        """Call a handler and respond with its result or error, now or when its awaitable is done."""
         try:
             result = verb.run(request, arguments)
         except CoveyError as error:
@@ -243,16 +239,13 @@ class RequestDispatcher:
                 self._respond_when_done(next(self._numbers), header, position, verb, result)
             elif type(result) is not CoroutineType and not isinstance(result, Awaitable):
                 self._respond(header, position, result)
-            elif self._running_count < limit or verb.is_long_poll:
+            else:
+                verb.is_async = True
                 number = next(self._numbers)
                 task = self._loop.create_task(self._await_handler(number, result))
                 if not self._is_component:
                     executions[task] = Execution(self._loop.time() + header.budget if header.budget > 0 else math.inf)
                 self._respond_when_done(number, header, position, verb, task, result)
-            else:  # The handler has not started, so the caller can retry safely.
-                self._respond(header, position, _overloaded_error(header, limit))
-                if isinstance(result, Coroutine):
-                    result.close()
 
     async def _await_handler(self, number: int, awaitable: Awaitable[Any]) -> Any:
         """Respond with a handler's result, one loop iteration before `_on_done` could. That handles all other ends."""
@@ -358,27 +351,29 @@ class RequestDispatcher:
             for index, item_result in zip(position, result, strict=True):
                 self._respond(header, index, item_result)
             return
-        number = header.ids[position] if header.ids else 0
-        causes = header.causes or ("",)
-        cause = causes[position] if len(causes) > 1 else causes[0]
-        if not number:
-            if isinstance(result, CoveyError):  # A one-way request has no response, but the broker counts its errors.
-                self._outbox.add(Kind.ERROR, "", header.topic, self._encode_error(header, result), cause=cause)
-            return
-        kind = REPLY
         try:
             if isinstance(result, CoveyError):
-                kind, item = Kind.ERROR, self._encode_error(header, result)
+                kind, item = ERROR, self._encode_error(header, result)
+            elif header.ids and header.ids[position]:
+                kind, item = REPLY, codec.encode_item(result)
             else:
-                item = codec.encode_item(result)
-        except (CoveyError, TypeError, ValueError) as encoding_error:
-            error = (
-                encoding_error
-                if isinstance(encoding_error, CoveyError)
-                else CoveyError(f"the result cannot be sent: {encoding_error}")
-            )
-            kind, item = Kind.ERROR, codec.encode_error(error)
-        self._outbox.add(kind, header.source, header.topic, item, number, cause)
+                return  # Nobody wants the result of a one-way request.
+        except (CoveyError, TypeError, ValueError) as error:
+            kind, item = ERROR, codec.encode_error(_unsendable_error(header, error))
+        self._send_response(header, position, kind, item)
+
+    def _refuse(self, header: Header, position: Position, error: CoveyError) -> None:
+        """Fail requests whose handler has not been called."""
+        item = codec.encode_error(error, may_have_run=False)
+        for index in (position,) if isinstance(position, int) else position:
+            self._send_response(header, index, ERROR, item)
+
+    def _send_response(self, header: Header, index: int, kind: Kind, item: bytes) -> None:
+        number = header.ids[index] if header.ids else 0
+        causes = header.causes or ("",)
+        cause = causes[index] if len(causes) > 1 else causes[0]
+        # The error of a one-way request is for nobody, but the broker counts it.
+        self._outbox.add(kind, header.source if number else "", header.topic, item, number, cause)
 
     def _encode_error(self, header: Header, error: CoveyError) -> bytes:
         """Encode a handler's error. That of a nested call must not read as if this request had not been executed."""
@@ -411,6 +406,16 @@ def _stopped_error(name: str) -> ServiceDied:
 
 def _overloaded_error(header: Header, limit: int) -> Overloaded:
     return Overloaded(f"{header.destination} is already handling {limit} requests", "try again later")
+
+
+def _unsendable_error(header: Header, error: Exception) -> CoveyError:
+    """Return the error that replaces a result which cannot be encoded."""
+    summary = f"'{without_user_label(header.topic)}' ran, but the result cannot be sent"
+    if isinstance(error, TooLarge):
+        return TooLarge(f"{summary}: {error.message}", "request less data, or make the method return it in parts")
+    if isinstance(error, CoveyError):
+        return from_wire(error.code, f"{summary}: {error.message}", error.hint)
+    return CoveyError(f"{summary}: {error}")
 
 
 def _result_or_error(header: Header, future: asyncio.Future[Any]) -> Any:

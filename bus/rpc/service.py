@@ -204,7 +204,7 @@ class Verb:
         self.is_long_poll = _get_mark(function, "__covey_long_poll__", False) and not self.handles_batches
         self.function = function
         method = getattr(function, "__func__", None)
-        # The dispatcher also sets this when a plain function returns a future.
+        # The dispatcher also sets this when a plain function returns an awaitable.
         self.is_async = inspect.iscoroutinefunction(function) if method is None else _is_async(method)
 
     @property

@@ -14,7 +14,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from ...errors import CoveyError, Malformed, Overloaded, Timeout, TooLarge, UsageError
+from ...errors import CoveyError, Malformed, Overloaded, Timeout, TooLarge, UsageError, not_run
 from .. import codec
 from ..messages import HELLO, MAX_NAME_LENGTH, MAX_TIMEOUT_SECONDS, READ, WELCOME, Header, Hello, Kind
 from ..rpc.batching import MAX_TOPICS
@@ -73,7 +73,7 @@ class JsonClient:
                 raise Overloaded(f"{MAX_PENDING} requests are already in flight", "wait for their replies")
             header, body = _parse_request(number, frames[len(envelope) :])
         except CoveyError as error:
-            self._reply([*envelope, *_error_frames(error)])
+            self._reply([*envelope, *_error_frames(not_run(error))])
             return
         timeout_error = Timeout(
             f"no reply to '{header.topic}' within {header.budget:g} s", "the request may still take effect"
@@ -115,7 +115,7 @@ class JsonClient:
             if header.topic == HELLO:
                 self._hello_sent = False
                 for number in list(self._pending):
-                    self._finish(number, _error_frames(error))
+                    self._finish(number, _error_frames(not_run(error)))
 
     def close(self) -> None:
         """Forget the requests in flight."""
@@ -218,4 +218,6 @@ def _reply_frames(kind: Kind, item: Any) -> list[bytes]:
 
 
 def _error_frames(error: CoveyError) -> list[bytes]:
-    return [b"error", msgspec.json.encode(codec.decode_body(codec.encode_error(error)))]
+    # The field is always present here, because many languages read a missing one as false.
+    fields = codec.decode_body(codec.encode_error(error)) | {"may_have_run": error.may_have_run}
+    return [b"error", msgspec.json.encode(fields)]

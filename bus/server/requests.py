@@ -27,6 +27,7 @@ from ...errors import (
     UnknownNode,
     Unreachable,
     UsageError,
+    not_run,
 )
 from .. import codec
 from ..messages import (
@@ -241,12 +242,13 @@ class Exchange:
         if (node := node_of(key)) is not None:
             self.pools.set_capacities(node, {})
         details = {} if node is None else {"node": node}
-        outputs = self.fail(
-            self._select(lambda pending: pending.target == connection),
-            lambda pending: Unreachable(
-                f"{self.node_names.address(pending.destination)} cannot be reached: {reason}", hint, **details
-            ),
-        )
+
+        def make_error(pending: Pending) -> Unreachable:
+            address = self.node_names.address(pending.destination)
+            error = Unreachable(f"{address} cannot be reached: {reason}", hint, **details)
+            return error if reached else not_run(error)
+
+        outputs = self.fail(self._select(lambda pending: pending.target == connection), make_error)
         return outputs + self.pools.dispatch_all(self.clock())
 
     def is_read_only(self, source: str) -> bool:
@@ -469,13 +471,13 @@ class Exchange:
         """Fail a request that was not sent."""
         if error.details.get("busy"):  # Declining an offer is normal traffic, and not counted as a loss.
             header = job.header
-            return self.make_error(job.origin, header.ids, job.source, header.topic, header.causes, error)
+            return self.make_error(job.origin, header.ids, job.source, header.topic, header.causes, not_run(error))
         return self.reject(job.origin, job.source, job.header, error)
 
     def cancel(self, source: str, number: int) -> list[Output]:
         """Drop a call that is still waiting, or tell its provider that the caller has given up."""
         if job := self.pools.cancel((source, number)):
-            error = Cancelled("the caller cancelled the request before it started")
+            error = not_run(Cancelled("the caller cancelled the request before it started"))
             return self.make_error(job.origin, (number,), source, job.header.topic, job.header.causes, error)
         pending = self.pending.get(source, {}).get(number)
         if pending is None:
@@ -631,9 +633,10 @@ class Exchange:
     def replace_dropped_reply(self, origin: Endpoint, response: Header) -> list[Output]:
         """Return the error that replaces a response when the caller's window is full."""
         self.counters["replies_refused"] += response.count
-        error = Overloaded("response dropped: this client's receive queue is full", "read faster, or request less data")
+        hint = "the request may have taken effect; request less data at once"
+        error = Overloaded("response dropped: this client's receive queue is full", hint)
         if origin.window is None:
-            error = Overloaded(f"response dropped: the link from {self.own_label} is full", "request less data")
+            error = Overloaded(f"response dropped: the link from {self.own_label} is full", hint)
         return self.make_error(origin, response.ids, response.destination, response.topic, response.causes, error)
 
     def fail(self, requests: Iterable[tuple[str, int]], make_error: Callable[[Pending], CoveyError]) -> list[Output]:
@@ -665,7 +668,7 @@ class Exchange:
         if sum(map(len, causes)) > MAX_TRACE_IDS_LENGTH:
             causes = ()
         header = Header(ERROR, ids, source, destination, topic, count, causes=causes)
-        body = codec.join_items([codec.encode_error(error)] * count)
+        body = codec.join_items([codec.encode_error(error, error.may_have_run)] * count)
         if endpoint is self.locator.endpoint:
             return self.locator.handle_probe_responses(header, body)
         self.on_error(header, body)
@@ -674,7 +677,7 @@ class Exchange:
     # --- helpers --------------------------------------------------------------------------------------------
 
     def reject(self, origin: Endpoint, source: str, header: Header, error: CoveyError) -> list[Output]:
-        """Answer each request of a message with an error. One-way requests are only counted."""
+        """Fail the requests of a message that no handler has seen. One-way requests are only counted."""
         ids, causes = header.ids, header.causes
         if header.abouts:
             if len(causes) > 1:
@@ -684,7 +687,7 @@ class Exchange:
         if not ids:
             return []
         self.counters["requests_overloaded" if isinstance(error, Overloaded) else "no_target"] += len(ids)
-        return self.make_error(origin, ids, source, header.topic[:MAX_NAME_LENGTH], causes, error)
+        return self.make_error(origin, ids, source, header.topic[:MAX_NAME_LENGTH], causes, not_run(error))
 
     def _find_target(self, origin: Endpoint, header: Header) -> Endpoint:
         """Return the local client or the link that a request goes to, and cache the route where that is safe.

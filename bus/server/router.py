@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from ...errors import CoveyError, Denied, Malformed, TooLarge, UnknownNode, UsageError, WrongCluster
+from ...errors import CoveyError, Denied, Malformed, TooLarge, UnknownNode, UsageError, WrongCluster, not_run
 from .. import codec
 from ..messages import (
     ALL_NODES,
@@ -428,7 +428,7 @@ class Router:
             ]
             if not header.ids:
                 self.counters["notes_dropped"] += header.count
-            return self.exchange.fail(requests, lambda _: error) + pools.dispatch_all(self.exchange.clock())
+            return self.exchange.fail(requests, lambda _: not_run(error)) + pools.dispatch_all(self.exchange.clock())
         endpoints: dict[str, Any] = {"local": self.clients, "peer": self.inbound_peers, "join": self.join_peers}
         endpoint: Endpoint | None = endpoints.get(output.connection.port, {}).get(output.connection.key)
         if output.kind is Kind.EVENT and endpoint:

@@ -336,7 +336,7 @@ async def test_requests_over_the_limit_are_rejected_before_their_handler_runs(se
     server.dispatcher.services["store"].max_concurrent = 2
 
     server.call("later", {"key": "a"}, {"key": "b"}, {"key": "c"}, role=Role.ADMIN)
-    server.call("chosen", {"key": "d"}, ids=(4,), role=Role.ADMIN)
+    server.call("wait", {"key": "d"}, ids=(4,), role=Role.ADMIN)
     assert [number for number, _, _ in server.responses] == [3, 4]
     assert server.errors() == [errors.Overloaded] * 2
     assert [key for key, _ in server.store.seen] == ["a", "b"]
