@@ -16,10 +16,11 @@ from .fields.field_types import Days, Hours, Name
 from .fields.quantities import Duration, between
 from .fields.setting_marks import PUBLIC, Setting
 from .fields.strict_model import StrictModel
+from .loading.conditional_defaults import ConditionalDefaults
 from .loading.error_locator import Problem
 from .loading.error_messages import suggestion_hint, validation_error
 from .loading.findings import Finding, quoted, render_findings
-from .loading.loader import ConditionalDefaults, read_bytes
+from .loading.loader import read_bytes
 from .loading.verbatim import Verbatim
 from .webhooks import WebhookSection
 

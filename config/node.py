@@ -47,11 +47,12 @@ from .fields.label_types import Labels
 from .fields.quantities import Duration, Size, between
 from .fields.setting_marks import PUBLIC
 from .host.local_users import known_names, uids_of
+from .loading.conditional_defaults import ConditionalDefaults
 from .loading.error_locator import Part, Problem
 from .loading.error_messages import as_yaml, closest_repair, suggestion_hint, validation_error
 from .loading.findings import Finding, quoted, sort_findings
 from .loading.fixes import DROP, Repair
-from .loading.loader import ConditionalDefaults, load, read
+from .loading.loader import load, read
 from .loading.verbatim import KeepText
 from .registry import RegistrySection, registry_problems
 from .utilities.file_modes import source_of
@@ -297,6 +298,13 @@ class NodeConfig(Settings, ConditionalDefaults):
     def with_defaults(data: Any) -> Any:
         """Add the settings that a file with a `cluster` section may omit."""
         return with_cluster_defaults(data)
+
+    @staticmethod
+    def suggest_default(path: tuple[str | int, ...]) -> str:
+        """Suggest the `cluster` section for each key that it supplies."""
+        if _get_nested(with_cluster_defaults({"cluster": {}}), *map(str, path)) is None:
+            return ""
+        return "add a 'cluster:' section (name, servers, secret)"
 
     def model_post_init(self, context: Any) -> None:
         """Record the file's location, for resolving relative paths and for reloading."""

@@ -14,6 +14,7 @@ from pydantic_core import ErrorDetails
 
 from ..utilities.suggestions import closest_match
 from . import error_messages
+from .conditional_defaults import ConditionalDefaults
 from .expected_types import Expected
 from .findings import Finding, Position, Severity, Source
 from .fixes import Fix, Repair, Span
@@ -188,6 +189,8 @@ class ErrorLocator:
         field = self._fields_at(parent).get(key)
         example = error_messages.as_yaml(field.examples[0]) if field is not None and field.examples else "…"
         hint = f"write {key}: {example}"
+        if issubclass(self.model, ConditionalDefaults) and (edit := self.model.suggest_default(located.path)):
+            hint = f"{edit}, or {hint}"
         repair = Repair(f"{key}: {example}", sure=field is not None and _is_constant(field), how="add")
         # Several missing keys can share their mapping's position, so it is not marked as reported.
         position = self._position_of(parent, at_key=True)

@@ -21,6 +21,7 @@ from pydantic_core import ErrorDetails
 
 from ... import errors
 from ..utilities.atomic_files import write_atomic
+from .conditional_defaults import ConditionalDefaults
 from .drop_ins import parse_with_drop_ins
 from .error_locator import ErrorLocator, Part, Problem
 from .error_messages import validation_error
@@ -41,15 +42,6 @@ MAX_FIX_PASSES = 10
 """Maximum passes of `apply_safe_fixes`. Fixing a syntax error can reveal further errors."""
 
 Check = Callable[[Any, Mapping[str, Any]], Iterable[Problem | Part | VerbatimAt | Expected]]
-
-
-class ConditionalDefaults:
-    """Base for models whose defaults depend on other settings."""
-
-    @staticmethod
-    def with_defaults(data: Any) -> Any:
-        """Return a file's plain data, which may have any shape, with the omitted values added."""
-        return data
 
 
 def load(

@@ -1,0 +1,19 @@
+"""Lets a model make required keys optional, depending on the rest of the file."""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+class ConditionalDefaults:
+    """Base for models whose defaults depend on other settings."""
+
+    @staticmethod
+    def with_defaults(data: Any) -> Any:
+        """Return a file's plain data, which may have any shape, with the omitted values added."""
+        return data
+
+    @staticmethod
+    def suggest_default(path: tuple[str | int, ...]) -> str:
+        """Return the edit that would give a missing key a default, or "" if there is none."""
+        return ""

@@ -1,0 +1,3 @@
+node: {name: n1}
+#1 config.missing add a 'cluster:' section (name, servers, secret), or write adapters:
+security: {key: {file: n1.key}}
