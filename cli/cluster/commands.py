@@ -106,7 +106,7 @@ def render_status(status: ClusterStatus) -> list[Block]:
     return [
         Fields(summary),
         "",
-        Table(("number", "name", "state", "addresses", "id"), rows, "no nodes"),
+        Table(("number", "name", "state", "addresses", "id"), rows, "no nodes", fit=[4], more="see `covey node show`"),
         "",
         "registry",
         *render_registry_status(status.registry),

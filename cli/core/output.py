@@ -18,6 +18,7 @@ from functools import cache
 from logging import ERROR, INFO, WARNING
 from typing import TYPE_CHECKING, Any
 
+from ...config.utilities.suggestions import format_some
 from ...errors import CoveyError
 from ...plugins import journal
 from .options import Settings
@@ -30,6 +31,9 @@ COLUMN_GAP = 2
 
 MIN_COLUMN_WIDTH = 20
 """Minimum width of a truncated column."""
+
+MAX_UNWRAPPED_SHARE = 0.6
+"""The share of the terminal's width up to which a column is not wrapped to make room for optional ones."""
 
 STYLES = {
     "online": "green",
@@ -273,7 +277,7 @@ def print_table(table: Table) -> None:
         console.print(to_rich_table(fitted))
     if hidden:
         print_note(
-            f"columns hidden to fit the terminal: {', '.join(hidden)}" + (f" ({table.more})" if table.more else "")
+            f"columns hidden to fit the terminal: {format_some(hidden)}" + (f" ({table.more})" if table.more else "")
         )
 
 
@@ -291,11 +295,8 @@ def to_rich_table(table: Table) -> RichTable:
 
 
 def fit_table(table: Table, width: int) -> tuple[Table, list[str]]:
-    """Drop the optional columns that do not fit; return the table and their names.
-
-    Wide columns can wrap, so each counts as at most a quarter of the width.
-    """
-    sizes = [min(size, max(width // 4, MIN_COLUMN_WIDTH)) + COLUMN_GAP for size in column_widths(table)]
+    """Drop the optional columns that do not fit; return the table and their names."""
+    sizes = [_reserved_width(size, width) + COLUMN_GAP for size in column_widths(table)]
     visible = set(range(len(sizes))) - set(table.fit)
     free_width = width + COLUMN_GAP - sum(sizes[index] for index in visible)
     for index in table.fit:
@@ -306,6 +307,13 @@ def fit_table(table: Table, width: int) -> tuple[Table, list[str]]:
     rows = [[row[index] for index in indexes] for row in table.rows]
     hidden = [table.columns[index] for index in range(len(sizes)) if index not in visible]
     return replace(table, columns=[table.columns[index] for index in indexes], rows=rows, fit=()), hidden
+
+
+def _reserved_width(column_width: int, terminal_width: int) -> int:
+    """Return the space that a column needs. A very wide one wraps, since it would otherwise displace all others."""
+    if column_width <= MAX_UNWRAPPED_SHARE * terminal_width:
+        return column_width
+    return max(terminal_width // 4, MIN_COLUMN_WIDTH)
 
 
 def _truncate_last_column(table: Table, width: int) -> Table:

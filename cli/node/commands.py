@@ -268,7 +268,8 @@ def ls() -> int:
         if any(node.labels for node in nodes):
             columns.append("labels")
             rows = [[*row, node.labels or None] for row, node in zip(rows, nodes, strict=True)]
-        return [Table(columns, rows, "this node is not in a cluster")]
+        hint = "see `covey node show`"
+        return [Table(columns, rows, "this node is not in a cluster", fit=[columns.index("id")], more=hint)]
 
     return run_query(request, render)
 

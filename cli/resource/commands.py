@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -19,6 +18,7 @@ from ..core.waiting import confirm_subject, yes_option
 from . import actions
 from .assignments import assignment_parameters, read_assignments
 from .class_text import class_text
+from .column_priority import sort_by_priority
 from .declarations import Declarations
 from .named_nodes import add_names, fetch_names
 
@@ -175,7 +175,8 @@ def _render_list(data: list[Row], declared: Declarations, requested: str | None,
         )
     columns = ["node", *keys, *names, "age", *note_column]
     first = 1 + len(keys)
-    fit = [first + names.index(name) for name in _by_priority(names, declared)] + [first + len(names)]
+    by_priority = sort_by_priority(data[0].cls, names, declared.is_dynamic) if data else []
+    fit = [first + names.index(name) for name in by_priority] + [first + len(names)]
     hint = "use --columns NAME,… or `covey resource show`"
     fit = fit if requested is None else []
     return [Table(columns, rows, empty, literal=True, fit=fit, more=hint)]
@@ -194,14 +195,6 @@ def _parse_columns(requested: str, known: list[str], keys: list[str]) -> list[st
         if name not in known:
             raise UsageError(f"unknown attribute {name!r}", f"available: {', '.join(known)}")
     return [name for name in dict.fromkeys(chosen) if name not in keys]
-
-
-def _by_priority(names: list[str], declared: Declarations) -> list[str]:
-    """Order attributes by priority for a narrow table, alternating persistent and dynamic ones."""
-    persistent = [name for name in names if not declared.is_dynamic(name)]
-    dynamic = [name for name in names if name not in persistent]
-    turns = zip_longest(persistent, dynamic)
-    return [name for turn in turns for name in turn if name is not None]
 
 
 @command.subcommand(
