@@ -18,7 +18,6 @@ from typing import Any
 
 import msgspec
 
-from ...config.utilities.atomic_files import write_atomic
 from ...errors import CoveyError, Malformed, UsageError
 from .. import codec
 from ..capture.flight_recorder import TAP_TOPIC_PREFIX, Recorder
@@ -68,6 +67,7 @@ from .interface import Security
 from .local_sockets import LocalSockets
 from .names import read_names
 from .open_files import OpenFiles
+from .retained_files import RetainedFiles
 from .router import NO_SUBSCRIBER, Router
 
 SWEEP_SECONDS = 1.0
@@ -175,10 +175,9 @@ class Broker:
         self.router.fanout.on_local = self._local.publisher.publish
         listeners[self.endpoint] = self._local
         self.router.names = read_names(run_directory)
-        self._retained_file = run_directory / "last"
-        with suppress(OSError):
-            self.router.fanout.retained.load(self._retained_file.read_bytes())
-            self.router.fanout.retained.rename(self.router.node.number)
+        self._retained_files = RetainedFiles(run_directory, self.router.fanout.retained)
+        self._retained_files.load()
+        self.router.fanout.retained.rename(self.router.node.number)
         self.listen(self.settings.adapters)
         self._sweep()
 
@@ -196,8 +195,7 @@ class Broker:
         """Close all sockets."""
         if self._sweeper:
             self._sweeper.cancel()
-            self._saved_at = 0.0
-            self._save_retained()
+            self._retained_files.close()
         self.links.close()
         if self.join_port:
             self.join_port.close()
@@ -614,12 +612,10 @@ class Broker:
 
     def _save_retained(self) -> None:
         """Save the retained events for the next broker."""
-        retained, now = self.router.fanout.retained, time.monotonic()
-        if retained.changed and now - self._saved_at > MIN_SAVE_INTERVAL_SECONDS:
+        now = time.monotonic()
+        if self._retained_files.is_outdated and now - self._saved_at > MIN_SAVE_INTERVAL_SECONDS:
             self._saved_at = now
-            with suppress(OSError, CoveyError):  # If the disk is full, the next sweep tries again.
-                write_atomic(self._retained_file, retained.save(), mode=0o600, sync=False, sole_writer=True)
-                retained.changed = False
+            self._retained_files.save()
 
     def _sweep(self) -> None:
         self._sweeper = call_aligned(SWEEP_SECONDS, self._sweep)

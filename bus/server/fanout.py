@@ -19,7 +19,8 @@ from ..messages import MAX_NAME_LENGTH, TALLY, Header, Kind, Subscribe, Tally, m
 from ..peers.endpoints import Endpoint, LocalClient, Output, broker_message
 from ..peers.session import PEER_TIMEOUT_SECONDS
 from ..transport.compression import compress
-from .retained import Key, RetainedEvent, RetainedEvents
+from .retained import RetainedEvent, RetainedEvents
+from .retained_shares import Key
 from .tallies import Tallies
 
 MAX_SUBSCRIPTIONS = 1000

@@ -7,18 +7,20 @@ the subscriber takes its last item.
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import msgspec
 
-from ...errors import Malformed
 from .. import codec
-from ..messages import MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Header, Kind, Subscribe, topic_matches
+from ..messages import MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Header, Role, Subscribe, topic_matches
+from .retained_shares import Candidate, Key, select_within
+
+log = logging.getLogger(__name__)
 
 MAX_DISCONNECTED_PER_TOPIC = 10
 """Events of disconnected sources per topic that count as recent. Older ones are superseded."""
@@ -29,13 +31,11 @@ MAX_SUPERSEDED_EVENTS = 1000
 MAX_EVICTION_COUNTS = 10_000
 """Counters of evicted events, one for each topic and second."""
 
-MAX_SAVED_EVENTS, MAX_SAVED_BYTES = 1000, 256 * 1024
-"""Events and bytes that survive a broker restart, newest first."""
+FILL_AFTER_EVICTION = 0.95
+"""The fraction of each limit that an eviction leaves in use. It compares all events, so it makes room for many."""
 
-Key = tuple[int, str, str]
-"""Node (0: this one), source, topic."""
-
-SavedEvents = list[tuple[bytes, bytes, float]]
+EVICTION_WARNING_SECONDS = 3600.0
+"""Minimum seconds between two warnings about evictions."""
 
 
 class RetainedEvent(NamedTuple):
@@ -72,8 +72,9 @@ class RetainedEvents:
     def __init__(self, is_reserved_topic: Callable[[str], bool] = lambda topic: False) -> None:
         self.events: dict[Key, RetainedEvent] = {}  # Oldest first.
         self.bytes = 0
-        self.changed = False
-        """Whether there are unsaved changes."""
+        self.unsaved: set[Key] = set()
+        """The events of local programs that were added, superseded or dropped since the last save."""
+        self._warned_at = -math.inf
         self._is_reserved_topic = is_reserved_topic
         self._disconnected: dict[Key, None] = {}  # The keys whose source has disconnected, earliest first.
         self._superseded: dict[Key, None] = {}  # Those among them that are evicted first.
@@ -92,12 +93,10 @@ class RetainedEvents:
         first_run_at = previous.first_run_at if previous is not None else header.run / 1e6
         event = self.events[key] = RetainedEvent(header, body, size, min(header.at / 1e6 or now, now), first_run_at)
         self.bytes += size
-        # Events of other nodes and of components are no reason to save.
-        if not (key[0] or self.changed or self._is_reserved_topic(key[2])):
-            self.changed = True
+        self._mark_unsaved(key)
         self._sources.setdefault((key[0], key[2]), set()).add(key[1])
         while self.bytes > MAX_RETAINED_BYTES or len(self.events) > MAX_RETAINED_EVENTS:
-            self._evict(next(iter(self._superseded or self._disconnected or self.events)))
+            self._make_room()
         return event
 
     def count_earlier_runs(self, key: Key, run: int) -> int:
@@ -115,7 +114,9 @@ class RetainedEvents:
             if len(sources) > MAX_DISCONNECTED_PER_TOPIC:
                 keys = ((0, source, key[2]) for source in sources)
                 recent = [other for other in keys if other in self._disconnected and other not in self._superseded]
-                self._superseded |= dict.fromkeys(sorted(recent, key=self._published_at)[:-MAX_DISCONNECTED_PER_TOPIC])
+                for older in self.oldest_first(recent)[:-MAX_DISCONNECTED_PER_TOPIC]:
+                    self._superseded[older] = None
+                    self._mark_unsaved(older)
         while len(self._superseded) > MAX_SUPERSEDED_EVENTS:
             self._evict(next(iter(self._superseded)))
 
@@ -188,30 +189,35 @@ class RetainedEvents:
         for key in [key for key in self.events if key[0] == 0 and key[1].rpartition("@")[0] == name]:
             self._drop(key)
 
-    def save(self) -> bytes:
-        """Serialize the newest events, except those of components."""
-        saved: SavedEvents = []
-        remaining_bytes = MAX_SAVED_BYTES
-        keys = [key for key in self.events if key not in self._superseded]
-        for key in sorted(keys, key=self._published_at, reverse=True)[:MAX_SAVED_EVENTS]:
-            header, body, size, at, first_run_at = self.events[key]
-            if size <= remaining_bytes and not self._is_reserved_topic(key[2]):
-                remaining_bytes -= size
-                frame = codec.encode_header(msgspec.structs.replace(header, at=int(at * 1e6)))
-                saved.append((frame, bytes(body), first_run_at))
-        return msgspec.msgpack.encode(saved[::-1])
+    def discard(self, key: Key) -> None:
+        """Drop an event if it is retained."""
+        if key in self.events:
+            self._drop(key)
 
-    def load(self, saved: bytes) -> None:
-        """Restore the output of `save`, skipping corrupt data. Sources count as disconnected until they publish."""
-        with suppress(msgspec.MsgspecError, Malformed, RecursionError):
-            for frame, body, first_run_at in msgspec.msgpack.decode(saved, type=SavedEvents):
-                header = codec.decode_header(frame)
-                name, _, number = header.source.rpartition("@")
-                if header.kind is Kind.EVENT and codec.is_valid_header(header) and name and number.isdecimal():
-                    key = (0, header.source, header.topic)
-                    self.retain(key, header, body, len(frame) + len(body))
-                    self.events[key] = self.events[key]._replace(first_run_at=first_run_at)
-                    self._disconnected[key] = None
+    def restore(self, header: Header, body: bytes, size: int, first_run_at: float) -> None:
+        """Retain an event that an earlier broker has saved. Its source counts as disconnected until it publishes."""
+        key = (0, header.source, header.topic)
+        event = self.retain(key, header, body, size)
+        if key in self.events:
+            self.events[key] = event._replace(first_run_at=first_run_at)
+            self._disconnected[key] = None
+
+    def outlives_broker(self, key: Key) -> bool:
+        """Whether an event is retained, and the next broker should have it too."""
+        return key in self.events and key not in self._superseded and not self._is_reserved_topic(key[2])
+
+    def oldest_first(self, keys: Iterable[Key]) -> list[Key]:
+        """Sort events by the time of their publication."""
+        return sorted(keys, key=self._published_at)
+
+    def select_within(self, keys: Iterable[Key], max_events: int, max_bytes: int) -> set[Key]:
+        """Return those events that get a share of a limited room. Among equals, the earlier in `keys` is preferred."""
+        candidates = []
+        for key in keys:
+            event = self.events[key]
+            is_component = event.header.role is Role.COMPONENT or self._is_reserved_topic(key[2])
+            candidates.append(Candidate(key, event.size, event.header.uid, is_component, key not in self._disconnected))
+        return select_within(candidates, max_events, max_bytes)
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the byte count or an index disagrees with the stored events."""
@@ -223,6 +229,34 @@ class RetainedEvents:
 
     def _published_at(self, key: Key) -> float:
         return self.events[key].at
+
+    def _mark_unsaved(self, key: Key) -> None:
+        node, _, topic = key
+        if not node and key not in self.unsaved and not self._is_reserved_topic(topic):
+            self.unsaved.add(key)
+
+    def _make_room(self) -> None:
+        """Evict a superseded event, or else the oldest events of the publishers that have the most."""
+        if self._superseded:
+            self._evict(next(iter(self._superseded)))
+            return
+        newest_first = reversed(self.events)
+        connected_first = sorted(newest_first, key=lambda key: key in self._disconnected)
+        max_events = math.ceil(MAX_RETAINED_EVENTS * FILL_AFTER_EVICTION)
+        max_bytes = math.ceil(MAX_RETAINED_BYTES * FILL_AFTER_EVICTION)
+        kept = self.select_within(connected_first, max_events, max_bytes)
+        evicted = [key for key in self.events if key not in kept]
+        for key in evicted:
+            self._evict(key)
+        self._warn_of_eviction(evicted[0])
+
+    def _warn_of_eviction(self, key: Key) -> None:
+        node, source, topic = key
+        now = time.monotonic()
+        # New subscribers get the events of another node from that node, so they lose nothing with a copy here.
+        if not node and now - self._warned_at > EVICTION_WARNING_SECONDS:
+            self._warned_at = now
+            log.warning("too many retained events: new subscribers lose old ones, such as %r of %s", topic, source)
 
     def _evict(self, key: Key) -> None:
         """Drop an event for lack of space. If no later event of its source can reveal the gap, count it."""
@@ -239,6 +273,7 @@ class RetainedEvents:
 
     def _drop(self, key: Key) -> None:
         self.bytes -= self.events.pop(key).size
+        self._mark_unsaved(key)
         if self._disconnected:
             self._disconnected.pop(key, None)
             self._superseded.pop(key, None)

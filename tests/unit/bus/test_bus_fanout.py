@@ -197,13 +197,13 @@ def test_retained_events_are_bounded_in_number_and_bytes(router: Router, monkeyp
         publish(router, f"app.t{number}")
     publish(router, "app.t2", 2)
     publish(router, "app.t6")
-    assert [topic for _, _, topic in router.fanout.retained.events] == ["app.t4", "app.t5", "app.t2", "app.t6"]
+    assert [topic for _, _, topic in router.fanout.retained.events] == ["bus.party", "app.t5", "app.t2", "app.t6"]
     router.check_invariants()
-    monkeypatch.setattr(retained, "MAX_RETAINED_BYTES", 1030)
+    monkeypatch.setattr(retained, "MAX_RETAINED_BYTES", 1260)
     publish(router, "app.large", body=bytes(940))
-    assert [topic for _, _, topic in router.fanout.retained.events] == ["app.large"]
-    publish(router, "app.huge", body=bytes(1000))
-    assert not router.fanout.retained.events and router.fanout.retained.bytes == 0
+    assert [topic for _, _, topic in router.fanout.retained.events] == ["bus.party", "app.large"]
+    publish(router, "app.huge", body=bytes(1300))
+    assert [topic for _, _, topic in router.fanout.retained.events] == ["bus.party"]
     router.check_invariants()
 
 
