@@ -96,16 +96,13 @@ class Capture:
             self.view.stream.print_status(f"tap on {places}{'; press Ctrl-C to stop' if self._live else ''}")
             if self.view.hides_routine:
                 self.view.stream.print_status("routine traffic, such as heartbeats, is hidden; --routine shows it")
-            async with asyncio.TaskGroup() as group:
-                for tap in self.taps:
-                    group.create_task(self._read(tap))
-        except* CoveyError as errors:
-            assert isinstance(errors.exceptions[0], CoveyError)
-            failure = errors.exceptions[0]
+            await self._read_all()
+        except CoveyError as error:
+            failure = error
             on_error(failure)
-        except* BrokenPipeError:
+        except BrokenPipeError:
             self.view.output_failed = True
-            raise BrokenPipeError from None
+            raise
         finally:
             await self._finish()
         return failure
@@ -203,6 +200,15 @@ class Capture:
 
         await asyncio.gather(*(call(tap) for tap in self.taps if tap.connected))
         return dict(sorted(responses.items()))
+
+    async def _read_all(self) -> None:
+        """Read all taps at once. The first exception ends them all, and is raised as itself."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                for tap in self.taps:
+                    group.create_task(self._read(tap))
+        except ExceptionGroup as errors:  # In Python 3.11.2, `except*` wraps what its block raises in a new group.
+            raise errors.exceptions[0] from None
 
     async def _read(self, tap: BrokerTap) -> None:
         while not self.stop_requested.is_set() and not tap.gone:
