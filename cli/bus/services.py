@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ...config.utilities.routine import is_long_poll
 from ..core.output import Block, Table, one_line
 from ..core.session import Session
 from ..tap.brokers import Brokers, Histograms, Measurement
 from ..tap.latency import latency_rows
-from ..tap.long_polls import is_long_poll
 from ..tap.processes import is_built_in
 
 if TYPE_CHECKING:

@@ -7,11 +7,10 @@ from contextlib import contextmanager
 from itertools import count
 from typing import TYPE_CHECKING
 
+from ...config.utilities.routine import POLL_PREFIX
+
 if TYPE_CHECKING:
     from ...bus.rpc.client import Client
-
-POLL_PREFIX = "poll:"
-"""Begins the trace id of each such request."""
 
 _poll_numbers = count(1)
 

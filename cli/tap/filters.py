@@ -22,8 +22,8 @@ from ...config.expressions.expression import (
     quote,
 )
 from ...config.expressions.predicate import FieldType, Predicate, compile_predicate
+from ...config.utilities.routine import COMPONENTS
 from ...errors import BadExpression
-from .routine import COMPONENTS
 
 BODY = "body"
 _FIELDS = {**FIELDS, BODY: FieldType("any")}

@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...config.utilities.routine import is_long_poll
 from ..core.command_types import standalone_command
 from ..core.node_names import NODE
 from ..core.options import DURATION
 from ..core.output import Block, Table, one_line
 from ..core.session import Session, run_query
 from .brokers import Brokers
-from .long_polls import is_long_poll, long_polls_option
+from .routine import long_polls_option
 
 if TYPE_CHECKING:
     from ...bus.server.interface import LatencyHistogram, Side

@@ -9,11 +9,11 @@ from typing import Any
 
 import click
 
+from ...config.utilities.routine import is_long_poll
 from ..core.command_types import command_summary
 from ..core.options import DURATION, Converter, settings
 from ..core.output import Fields, Stream, print_note
-from .long_polls import is_long_poll, long_polls_option
-from .routine import routine_option
+from .routine import long_polls_option, routine_option
 from .view import View
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, TypeVar
 
-from .routine import COMPONENTS
+from ...config.utilities.routine import COMPONENTS
 
 if TYPE_CHECKING:
     from ...bus.capture.record import Record

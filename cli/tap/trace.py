@@ -12,11 +12,12 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from ...config.utilities.routine import COMPONENTS
 from ...errors import NoService
 from ..core.output import print_note
 from .pairs import PairView
 from .processes import ANONYMOUS, Processes, is_from_broker, service_of
-from .routine import COMPONENTS, is_expected
+from .routine import is_expected
 from .view import format_message
 
 if TYPE_CHECKING:

@@ -8,12 +8,12 @@ from functools import partial
 import click
 
 from ...config.utilities.install_hints import install_hint, requirements_of
+from ...config.utilities.routine import is_long_poll, is_routine_topic
 from ..core.command_types import standalone_command
 from ..core.options import DURATION, settings
 from ..core.output import Stream, print_blocks, print_note
 from ..core.session import Session, run_in_session
-from ..tap.long_polls import is_long_poll, long_polls_option
-from ..tap.routine import is_routine_topic, is_terminal, routine_option
+from ..tap.routine import is_terminal, long_polls_option, routine_option
 from .sampling import LiveSampler, Sample, SampleSource
 from .tables import render_sample
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ...bus.capture.record import Record
-from ..tap.long_polls import is_long_poll
+from ...config.utilities.routine import is_long_poll
 from ..tap.open_requests import OpenRequests, latency_ms
 from ..tap.processes import ANONYMOUS, Processes, service_of
 from ..tap.routine import is_expected

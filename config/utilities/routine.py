@@ -1,0 +1,90 @@
+"""Routine traffic: what covey sends all the time, whatever its users do.
+
+The flight recorder stores it apart, and `tap`, `top` and the console can hide it.
+"""
+
+from __future__ import annotations
+
+from ...errors import Cancelled, KeyNotFound, NoService
+
+POLL_PREFIX = "poll:"
+"""Begins the trace id of a status request that `top`, the console or a waiting command repeats."""
+
+COMPONENTS = ("bus", "controllers", "dcm", "failover", "groups", "liveness", "registry", "resources")
+"""The addresses of covey's own processes that work in the background."""
+
+# Heartbeats, replication and renewals are routine whoever has caused them.
+_UPKEEP = {
+    "bus": ("cancel", "counters", "tap", "tap_names", "tapped", "vouch"),
+    "dcm": ("ping",),
+    "groups": ("message.beat",),
+    "liveness": ("message.probekey",),
+    "registry": ("lease_renew", "message.heartbeat", "message.append", "message.appended"),
+}
+
+# These methods only read. They are routine in a trace that a component has begun.
+_CHECKS = {
+    "bus": ("echo", "latencies", "links", "traffic"),
+    "controller": ("discover", "next_page", "ping", "read", "revision"),
+    "dcm": (
+        *("cluster_status", "contributions", "controller_is_current", "doctor_report", "features", "health", "local"),
+        *("network_traffic", "node_assess", "plugins", "drift_report", "settings_status"),
+        *("address_ls", "section.conditions.dump", "section.resources.dump", "health_brief"),
+        *("node_show", "whereabouts"),
+        "reload",  # The drift report asks for its plan.
+    ),
+    "failover": ("findings", "ls"),
+    "liveness": ("paths", "seen", "status", "traffic"),
+    "registry": ("get", "links", "ls", "status", "traffic"),
+    "resources": (
+        *("class", "controllers", "declared", "declared_local", "findings", "health_alerts_local", "rollout_status"),
+        *("undecided_local", "rollout_findings"),
+    ),
+}
+
+# These methods wait for something to happen, so their latency says nothing about speed.
+_LONG_POLLS = frozenset(
+    {
+        "bus.tap_next",
+        "dcm.components_settled",
+        "dcm.function_wait",
+        "dcm.life",
+        "groups.await_vote",
+        "groups.poll",
+        "registry.watch",
+        "registry.watch.user",
+        "resources.action_wait",
+        "resources.wait_local",
+        "resources.watch",
+        "resources.watch_local",
+    }
+)
+
+
+def is_long_poll(topic: str) -> bool:
+    """Whether a topic is one of covey's long polls."""
+    return topic in _LONG_POLLS or (topic.startswith("controller.") and topic.endswith(".reports"))
+
+
+def is_expected_error(topic: str, code: str | None) -> bool:
+    """Whether an error reports no fault: a cancelled long poll, a missing key or a failed probe."""
+    if topic.endswith(".ping"):
+        return code == NoService.code
+    return code == Cancelled.code if is_long_poll(topic) else code == KeyNotFound.code
+
+
+def is_routine_traffic(topic: str, cause: str) -> bool:
+    """Whether a call or an event is routine, whatever its outcome. `cause` is its trace id."""
+    if cause.startswith(POLL_PREFIX):
+        return True
+    return is_routine_topic(topic, by_component=cause.partition("@")[0] in COMPONENTS)
+
+
+def is_routine_topic(topic: str, *, by_component: bool) -> bool:
+    """Whether a topic is routine, given whether one of covey's components has begun the trace."""
+    service, _, method = topic.partition(".")
+    if service == "controller":
+        method = method.rpartition(".")[2]
+    if is_long_poll(topic) or method in _UPKEEP.get(service, ()):
+        return True
+    return by_component and method in _CHECKS.get(service, ())
