@@ -199,7 +199,7 @@ def test_retained_events_are_bounded_in_number_and_bytes(router: Router, monkeyp
     publish(router, "app.t6")
     assert [topic for _, _, topic in router.fanout.retained.events] == ["bus.party", "app.t5", "app.t2", "app.t6"]
     router.check_invariants()
-    monkeypatch.setattr(retained, "MAX_RETAINED_BYTES", 1260)
+    monkeypatch.setattr(retained, "MAX_RETAINED_BYTES", 1220)
     publish(router, "app.large", body=bytes(940))
     assert [topic for _, _, topic in router.fanout.retained.events] == ["bus.party", "app.large"]
     publish(router, "app.huge", body=bytes(1300))
