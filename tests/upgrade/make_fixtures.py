@@ -1,6 +1,6 @@
 """Write the files that the files test_released_*.py open. Run it with the interpreter of a release:
 
-    PYTHONPATH=tests .venv/release-27fcddd/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/27fcddd
+    PYTHONPATH=tests .venv/release-407499e/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/407499e
 
 It needs etcd, PostgreSQL, and pytest in that environment. The nodes have generated identities and no controllers for
 hardware, so that no host data is stored. Their keys, passwords and secrets are throwaway values that protect nothing.
@@ -26,6 +26,7 @@ from covey.config.cluster_secret import read_secrets
 from covey.testing import Cluster, Node
 from support.nodes.backup_package import KEY, SECOND
 from support.registry.etcd import running_etcd
+from upgrade.make_actor_fixtures import record_actor_state
 from upgrade.make_declared_fixtures import record_declared_state
 from upgrade.make_replicated_fixtures import record_replicated_service
 from upgrade.recording import (
@@ -243,5 +244,6 @@ if __name__ == "__main__":
     record_backups_without_leases(directory)
     record_etcd_engine(directory)
     record_declared_state(directory / "declared")
+    record_actor_state(directory / "actor")
     record_replicated_service(directory / "replicated")
     (directory / "covey.service").write_text(render_packaged_unit())

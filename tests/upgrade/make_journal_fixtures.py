@@ -1,31 +1,20 @@
 """Record the journals that a release writes during changes. Run it with that release's interpreter and source:
 
-    python tests/upgrade/make_journal_fixtures.py SOURCE >tests/upgrade/fixtures/COMMIT/journals.json
+    PYTHONPATH=SOURCE/tests python tests/upgrade/make_journal_fixtures.py SOURCE \\
+        >tests/upgrade/fixtures/COMMIT/journals.json
 
 It drives the simulated host of the release's own unit tests, and keeps each journal with the host's state at that time.
 """
 
-import asyncio
 import base64
 import copy
 import json
 import sys
 from importlib import import_module
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 CASES = [("new", True, []), ("new", False, []), ("broken", True, []), ("unwritable", True, ["write unwritable"])]
 """The new text of a site, whether it has `rollout:`, and the faults of the host."""
-
-
-def encode_journal(tests, records):
-    """Return the file that the release's `Journal` writes for some records."""
-    package = tests.Convergence.__module__.rpartition(".")[0]
-    with TemporaryDirectory() as directory:
-        journal = import_module(f"{package}.journal").Journal(Path(directory))
-        journal.records = records
-        asyncio.run(journal.save())
-        return b"".join(file.read_bytes() for file in Path(directory).iterdir())
 
 
 def record(tests, text, is_guarded, faults):
@@ -38,7 +27,7 @@ def record(tests, text, is_guarded, faults):
         if host.disk != before and any(host.records.values()):
             state = {"resources": copy.deepcopy(host.resources), "live": host.live}
             case = {"text": text, "is_guarded": is_guarded, "faults": faults}
-            snapshots.append(case | state | {"journal": base64.b64encode(encode_journal(tests, host.records)).decode()})
+            snapshots.append(case | state | {"journal": base64.b64encode(host.disk).decode()})
 
     host.save = save_and_keep
     host.assign(tests.site(text, "600", tests.POLICY if is_guarded else None), "t1")

@@ -9,7 +9,8 @@ V0_2 = "6645589"  # Added leases, failover, enrolment and the etcd engine.
 V0_3 = "60d644b"  # Added declared resources, the settings history, webhooks, scheduled backups and the quota.
 V0_4 = "60786a9"  # Added files, rollouts, the hold, applications, fence devices, silences and replicated services.
 V0_5 = "27fcddd"  # Added parked changes, turns for removals, and format 2 of the journal and of a database's identity.
-RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5)
+V0_6 = "407499e"  # Added labels, owners, actors, paced links, and format 3 of the journal and of saved files.
+RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6)
 
 FIXTURES = Path(__file__).parent / "fixtures"
 

@@ -18,7 +18,7 @@ from covey.components.alerts.silences import SILENCES_PREFIX, active_silences
 from covey.components.declared.model.compatibility import ReleasedJournal
 from covey.components.declared.model.declaration import Declaration
 from covey.components.declared.model.removals import Removals
-from covey.components.declared.node.journal import FileJournal
+from covey.components.declared.node.journal import FileJournal, _File
 from covey.components.declared.node.states import Checking, GivenUp, SetBack
 from covey.components.declared.rollouts.state import Progress, Report
 from covey.components.declared.rollouts.stored import decode_changes
@@ -30,8 +30,6 @@ from covey.controllers.builtin.file.store import Store
 from covey.controllers.schema.description import load_description
 from upgrade.releases import FIXTURES, V0_4, V0_5, since
 from upgrade.test_released_files import contains
-
-pytestmark = pytest.mark.parametrize("release", [FIXTURES / name / "declared" for name in since(V0_4)], ids=since(V0_4))
 
 MOTD = "/proc/self/cwd/host/motd"
 """The declared path, which is in the working directory of the process that reads it."""
@@ -53,6 +51,11 @@ def read_json(file: Path) -> Any:
 def is_whole(decoded: Any, stored: Any) -> bool:
     """Return whether today's types have kept everything in a stored JSON value."""
     return contains(json.loads(msgspec.json.encode(decoded)), stored)
+
+
+@pytest.fixture(params=since(V0_4))
+def release(request: pytest.FixtureRequest) -> Path:
+    return FIXTURES / request.param / "declared"
 
 
 @pytest.fixture
@@ -100,7 +103,7 @@ def test_the_journal_of_a_change_in_progress_is_read_whole(release: Path) -> Non
     (record,) = [each for each in journal.records["Note"].values() if each.name == "shopping"]
     assert isinstance(record.state, Checking) and record.undo == SetBack({"Text": "milk"})
     stored = msgspec.msgpack.decode((release / "declared.journal").read_bytes())
-    assert is_whole(msgspec.convert(stored, ReleasedJournal), stored)
+    assert is_whole(msgspec.convert(stored, ReleasedJournal if stored["format"] < 3 else _File), stored)
 
 
 def test_sent_alerts_are_read_whole(state: Path) -> None:
@@ -130,7 +133,9 @@ def test_a_change_whose_validation_was_interrupted_is_undone(release: Path, stat
     assert Path(MOTD).read_text() == "first\n"
 
 
+@pytest.mark.parametrize("release", [V0_4, V0_5], indirect=True)
 def test_a_change_that_was_given_up_stays_so(release: Path, tmp_path: Path) -> None:
+    """The journals of these releases have phases, which are migrated to states."""
     stored = msgspec.msgpack.decode((release / "declared.journal").read_bytes())
     for record in stored["records"]["Note"].values():
         record["phase"] = "held" if stored["format"] == 1 else "given_up"

@@ -1,4 +1,4 @@
-"""Classes with `scope: cluster` beside the last release: its nodes, and the programs that were written for it."""
+"""Classes with `scope: cluster` beside 0.5.0, which has none: its nodes, and the programs that were written for it."""
 
 from __future__ import annotations
 
@@ -10,11 +10,9 @@ import pytest
 from covey.testing import Node
 from support.waiting import block_until
 from upgrade.mixed_cluster import CURRENT, PYTHONS, bootstrap, form_with_three_servers, join, nodes_of, upgrade
-from upgrade.releases import RELEASES
+from upgrade.releases import V0_5
 
 pytestmark = pytest.mark.long
-
-LAST_RELEASE = RELEASES[-1]
 
 WATCHER = """
 import asyncio, covey
@@ -50,7 +48,7 @@ def write(path: Path, value: str) -> None:
 
 def test_no_node_acts_until_the_last_one_is_upgraded(tmp_path: Path) -> None:
     write(tmp_path / "value", "a")
-    with nodes_of(LAST_RELEASE, CURRENT, isolation="process") as cluster:
+    with nodes_of(V0_5, CURRENT, isolation="process") as cluster:
         old, new = cluster
         add_class(new, tmp_path / "value")
         bootstrap(old)
@@ -71,7 +69,7 @@ def test_a_released_watcher_sees_nothing_vanish_when_the_actor_is_killed(tmp_pat
         (status,) = cluster[1].wait("an actor", lambda rows: rows and rows[0]["node"], ask=("resources", "actors"))
         actor = cluster[status["node"]]
         other = next(node for node in cluster if node is not actor)
-        command = [PYTHONS[LAST_RELEASE], "-Pc", WATCHER]
+        command = [PYTHONS[V0_5], "-Pc", WATCHER]
         with subprocess.Popen(command, env=other.environment, stdout=file) as watcher:
             try:
                 block_until(output.read_text, "the first listing")
