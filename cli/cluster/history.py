@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...config.utilities.suggestions import format_some
 from ..core.command_types import standalone_command
 from ..core.hazards import if_safe_option
 from ..core.output import Block, Table
@@ -152,6 +153,8 @@ def rollback(
         changes = sorted(planned.changes, key=lambda change: change.action != "delete")
         count = max(MAX_NAMED_CHANGES, sum(change.action == "delete" for change in changes))
         question = f"Roll back to {name_source(planned)} ({_name_changes(changes, len(changes), count)})?"
+        if kept := [f"{each.cls} {each.key}" for each in planned.cancelled_removals or ()]:
+            question = f"This cancels the removal of {format_some(kept)}. {question}"
         if planned.owners and owner is None:
             question = f"This affects the entries of {', '.join(planned.owners)}. {question}"
         return question if changes else ""

@@ -134,7 +134,10 @@ def _render_result(data: Applied) -> Iterator[Block]:
     counts = Counter[str](change.action for change in data.changes)
     if counts and isinstance(data.current_version, int):
         yield f"the settings are {'still' if data.plan else 'now'} at version {data.current_version}"
-    if not counts and data.node_changes:
+    if not counts and data.cancelled_removals:
+        outcome = "would be cancelled; nothing was written" if data.plan else "cancelled"
+        yield f"the settings already match {source}; {len(data.cancelled_removals)} pending removal(s) {outcome}"
+    elif not counts and data.node_changes:
         yield f"no changes: the settings already match {source}, but the resources above may not"
     elif not counts:
         yield f"no changes: the cluster already matches {source}"

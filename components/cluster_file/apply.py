@@ -39,14 +39,14 @@ from ..dcm.lifecycle.rpc_context import RpcContext
 from ..dcm.node.cluster_queries import read_hold
 from ..dcm.node_transactions import Transaction
 from ..declared.model.declaration import FILE_CLASS
-from ..declared.store.removals import take_back_removals
+from ..declared.store.removals import read_removals
 from ..interfaces.cluster_file import Applied, Change, ContentSource, Origin, Question, RolledBack
 from ..interfaces.hold import HELD
 from ..interfaces.resources import call_resources
 from ..registry.settings import MAX_OPERATIONS
 from ..sections import versions
-from ..sections.owners import list_affected
-from ..sections.plan import ClusterFile, Plan, Planner
+from ..sections.owners import entry_path, list_affected
+from ..sections.plan import MAX_AUDITED_CHANGES, ClusterFile, Plan, Planner
 from ..sections.service import TIMEOUT_SECONDS
 from .controller_section import check_failover_services
 from .declared_units import check_declared_units, warn_of_refused_actions
@@ -71,9 +71,6 @@ MAX_KEYS = MAX_OPERATIONS - 1
 
 MAX_SKIPPED_VERSIONS = 3
 """The versions for whose files a rollback warns that it leaves them alone."""
-
-MAX_AUDITED_CHANGES = 100
-"""Changes that an audit record names."""
 
 
 class _Conditions(NamedTuple):
@@ -168,7 +165,8 @@ class ClusterFileHandlers:
         wanted = await self._history.content(version)
         current = await self._history.current()
         rollback = Rollback(version, wanted, current, owner, summaries)
-        warnings = rollback.warnings
+        if await self._may_cancel_removals(version, owner):
+            rollback.include("resources")  # Its planner cancels them, even if no declaration changes.
         if missing := sorted(rollback.sections.keys() - (await self._planners.read_settings(0)).keys()):
             message = f"version {version} changes the section '{missing[0]}', and no component of this node serves it"
             raise Refused(message, "see `covey plugin ls`, or use another node")
@@ -190,10 +188,8 @@ class ClusterFileHandlers:
             dump = f"covey cluster dump --version {version}{_owner_option(owner)}"
             advice = f"to apply a corrected copy, edit the output of `{dump}`"
             raise InvalidFile(error.message, "; ".join(filter(None, (error.hint, advice))), **error.details) from None
-        if "resources" not in rollback.changed:  # Equal declarations do not mean that nothing is pending.
-            warnings += await take_back_removals(self._bus, version, owner, applied.plan)
         skipped = await self._warn_of_skipped_files(version, owner, _file_paths(wanted) | _file_paths(current))
-        applied = msgspec.structs.replace(applied, warnings=[*warnings, *(applied.warnings or ()), *skipped])
+        applied = msgspec.structs.replace(applied, warnings=[*rollback.warnings, *(applied.warnings or ()), *skipped])
         return RolledBack(**msgspec.structs.asdict(applied), version=version)
 
     @verb(Role.OPERATOR)
@@ -271,6 +267,13 @@ class ClusterFileHandlers:
             except NoService:
                 raise not_running_error(planner.sections[0]) from None
         return settings
+
+    async def _may_cancel_removals(self, version: int, owner: str | None) -> bool:
+        removals, _ = await read_removals(self._bus)
+        if not removals.items:
+            return False
+        status = await call_resources(self._bus, timeout=TIMEOUT_SECONDS).rollout_status()
+        return any(item.is_taken_back(version, owner, status.unfinished or ()) for item in removals.items)
 
     async def _warn_of_skipped_files(self, version: int, owner: str | None, known: set[str]) -> list[str]:
         """Name the files that only the versions in between have declared, since a rollback does not see them."""
@@ -379,14 +382,8 @@ class ClusterFileHandlers:
             nonlocal plan, version, must_ask
             version = await self._read_version(conditions)
             plan = await self._plan_file(msgspec.structs.replace(file, version=version), planners)
-            changes = plan.all_changes
-            if plan.owner:
-                record["owner"] = plan.owner
-            record["count"] = len(changes)
-            record["changes"] = [
-                f"{change.action} {change.section}/{change.name}" for change in changes[:MAX_AUDITED_CHANGES]
-            ]
-            if not changes:
+            record.update(_audit_details(plan))
+            if not plan.all_changes and not plan.cancelled_removals:
                 return None, plan
             _require_role(request, plan)
             if conditions.confirmed is not None and conditions.confirmed != _digest(plan):
@@ -447,10 +444,30 @@ def _file_paths(content: versions.Content) -> set[str]:
     return {str(values["Path"]) for values in all_values if "Path" in values}
 
 
+def _audit_details(plan: Plan) -> dict[str, Any]:
+    """Describe a plan for the audit log. Cancellations come first, since the history has no record of them."""
+    changes = [
+        f"cancel the removal of {each.cls} {each.key} (resources/{each.name})" for each in plan.cancelled_removals
+    ]
+    changes += [f"{change.action} {change.section}/{change.name}" for change in plan.all_changes]
+    details: dict[str, Any] = {"count": len(changes), "changes": changes[:MAX_AUDITED_CHANGES]}
+    if plan.owner:
+        details["owner"] = plan.owner
+    if unfinished := [entry_path(section, name) for section, names in plan.unfinished.items() for name in names]:
+        details["unfinished"] = unfinished[:MAX_AUDITED_CHANGES]
+    return details
+
+
 def _require_role(request: Request, plan: Plan) -> None:
-    if request.role < plan.role:
-        hint = f"an admin must apply the changes of {', '.join(plan.privileged)}"
-        raise Denied(f"these changes require the role {plan.role.name.lower()}; nothing was changed", hint)
+    if request.role >= plan.role:
+        return
+    steps = []
+    if plan.privileged:
+        steps.append(f"apply the changes of {', '.join(plan.privileged)}")
+    if resources := [f"{each.cls} {each.key}" for each in plan.cancelled_removals]:
+        steps.append(f"cancel the removal of {format_some(resources)}")
+    message = f"these changes require the role {plan.role.name.lower()}; nothing was changed"
+    raise Denied(message, f"an admin must {' and '.join(steps)}")
 
 
 def without_duplicates(findings: list[Finding]) -> list[Finding]:
@@ -462,10 +479,12 @@ def without_duplicates(findings: list[Finding]) -> list[Finding]:
 
 
 def _digest(plan: Plan) -> str:
-    """Identify what a user confirms: the changes, with the values that they replace, and the interruptions."""
+    """Identify what a user confirms: the changes with the values that they replace, interruptions and cancellations."""
     changes = sorted(plan.all_changes, key=lambda change: (change.section, change.name))
     interruptions = [effect for effect in plan.effects if effect.interrupts]
-    return hashlib.sha256(msgspec.json.encode([changes, interruptions], order="sorted")).hexdigest()
+    return hashlib.sha256(
+        msgspec.json.encode([changes, interruptions, plan.cancelled_removals], order="sorted")
+    ).hexdigest()
 
 
 def _apply_result(planned: Plan, revision: int | None, version: int, *, plan: bool) -> Applied:
@@ -482,5 +501,6 @@ def _apply_result(planned: Plan, revision: int | None, version: int, *, plan: bo
         unfinished={section: names for section, names in planned.unfinished.items() if names},
         digest=_digest(planned) if plan else msgspec.UNSET,
         owner=planned.owner or msgspec.UNSET,
+        cancelled_removals=planned.cancelled_removals or msgspec.UNSET,
         owners=list_affected(planned.all_changes) or msgspec.UNSET,
     )

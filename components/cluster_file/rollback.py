@@ -18,28 +18,31 @@ ROLLBACK_COMMAND = "cluster rollback"
 class Rollback:
     """The `sections` that lead from the `current` settings to the `wanted` ones of a `version`, with pruning.
 
-    With an `owner`, they have only its entries. `changed` names the sections in which more than owners differ.
+    With an `owner`, they have only its entries.
     """
 
     def __init__(
         self, version: int, wanted: Content, current: Content, owner: str | None, summaries: Sequence[VersionSummary]
     ) -> None:
         self.sections: dict[str, dict[str, Any]] = {}
-        self.changed: set[str] = set()
         self.warnings: list[str] = []
         if owner is not None:
             wanted = self._limit_to_owner(version, wanted, current, owner, summaries)
             current = current.of_owner(owner)
+        self._wanted = wanted
         reassigned = {split_path(path)[0] for path in find_reassigned(current.owners, wanted.owners)}
         for section in wanted.settings | current.settings:
             entries = wanted.settings.get(section, {})
             if entries is None:
                 self.warnings.append(f"the section '{section}' is left as it is: version {version} has no record of it")
-            elif entries != current.settings.get(section, {}):
+            elif entries != current.settings.get(section, {}) or section in reassigned:
                 self.sections[section] = entries
-                self.changed.add(section)
-            elif section in reassigned:
-                self.sections[section] = entries
+
+    def include(self, section: str) -> None:
+        """Add a section even if it does not differ, unless the version has no record of it."""
+        entries = self._wanted.settings.get(section, {})
+        if entries is not None:
+            self.sections[section] = entries
 
     def _limit_to_owner(
         self, version: int, wanted: Content, current: Content, owner: str, summaries: Sequence[VersionSummary]

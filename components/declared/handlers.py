@@ -14,6 +14,7 @@ from ...controllers.schema.queries import (
     AssignedResources,
     ClusterMember,
 )
+from ...errors import Denied
 from ..interfaces.cluster_file import Change
 from ..interfaces.health import Finding
 from ..interfaces.resources import (
@@ -24,20 +25,20 @@ from ..interfaces.resources import (
     call_resources,
 )
 from ..interfaces.rollouts import RolloutStatus
-from ..resources.change_roles import require_role
 from ..resources.effects import EffectRunner
 from ..resources.messages import (
-    ChangeRequest,
     DescribeClass,
 )
 from ..resources.rpc.change_router import audit
 from ..resources.rpc.cluster_queries import MAX_POLL_SECONDS, ClusterQueries
-from ..sections.plan import ClusterFile
+from ..sections.owners import entry_path
+from ..sections.plan import MAX_AUDITED_CHANGES, ClusterFile
 from .apply.ansible_variables import without_key_order
 from .apply.review import Review
 from .apply.scope_checks import describe_ignored_nodes
 from .apply.section import DeclarationSection
-from .model.declaration import Declaration
+from .model.declaration import SECTION, Declaration
+from .model.removals import Removal
 from .node.controller_view import list_members
 from .node.enforcement import Enforcement
 from .node.previews import preview_diffs
@@ -107,10 +108,13 @@ class DeclaredHandlers:
     @verb(Role.OPERATOR)
     async def rollout_retry(self, request: Request) -> RolloutStatus:
         """Continue a rollout that cannot go on by itself, and make all nodes retry their failed declarations."""
+        before = await self._declared.own.rollouts.status()
+        unfinished = [entry_path(SECTION, name) for name in before.unfinished or ()]
         is_retried = await self._declared.own.rollouts.retry("halted", "stuck", "waiting")
         # A node may also be failing outside a turn, so all nodes start over even if no rollout was retried.
         await self._section.start_over()
-        await audit(self._bus, request.source, request.uid, "rollout_retry", "done", {"new_rollout": is_retried})
+        details = {"new_rollout": is_retried, "unfinished": unfinished[:MAX_AUDITED_CHANGES]}
+        await audit(self._bus, request.source, request.uid, "rollout_retry", "done", details)
         return await self._declared.own.rollouts.status()
 
     @verb(Role.COMPONENT)
@@ -185,9 +189,16 @@ class DeclaredHandlers:
         Without `of_node`, all nodes keep it. The caller needs the role that undefining it would need, in every version
         of the class.
         """
-        for variant in await self._cluster.variants.fetch_variants(cls):
-            require_role(ChangeRequest("undefine", cls, role=request.role), variant.description)
-        kept = await give_up_removal(self._bus, cls, key, of_node)
+        descriptions = [variant.description for variant in await self._cluster.variants.fetch_variants(cls)]
+
+        def may_cancel(removal: Removal) -> bool:
+            return request.role >= Role.ADMIN or not removal.needs_admin_to_cancel(descriptions)
+
+        try:
+            kept = await give_up_removal(self._bus, cls, key, of_node, may_cancel)
+        except Denied as error:
+            await audit(self._bus, request.source, request.uid, "resource_keep", error.code, {"class": cls, "key": key})
+            raise
         await audit(self._bus, request.source, request.uid, "resource_keep", "done", msgspec.to_builtins(kept))
         return kept
 

@@ -98,6 +98,14 @@ class Conditions(TypedDict, total=False):
     undefine: list[tuple[str, str, str]]
 
 
+class CancelledRemoval(Result, frozen=True):
+    """A resource whose pending removal ends, on some nodes or on all. `name` is that of its former declaration."""
+
+    name: str
+    cls: str = msgspec.field(name="class")
+    key: str
+
+
 class Applied(Result, frozen=True, kw_only=True):
     """What an apply has changed, or would change. `kept` names the objects that the file omits, by section.
 
@@ -123,6 +131,8 @@ class Applied(Result, frozen=True, kw_only=True):
     """The owner that the file names, or to which the rollback is limited."""
     owners: Maybe[list[str]] = UNSET
     """The owners whose entries change."""
+    cancelled_removals: Maybe[list[CancelledRemoval]] = UNSET
+    """These are not settings, so they do not count for `changed`."""
 
     def raises(self, questions: Collection[Question]) -> bool:
         """Return whether it has anything that one of these questions is about."""

@@ -10,7 +10,7 @@ import msgspec
 from ...bus.messages import Role
 from ...config.loading.findings import Finding
 from ...controllers.schema.key_notation import key_text, names_resource
-from ..interfaces.cluster_file import Change, ContentSource, Effect, NodeChange
+from ..interfaces.cluster_file import CancelledRemoval, Change, ContentSource, Effect, NodeChange
 from ..interfaces.registry import RegistryEntry
 from .owners import Owners, entry_path
 
@@ -28,6 +28,9 @@ APPLICATIONS_SECTION = "applications"
 
 GUARDS = "/guards/"
 """A comparison cannot cover keys that do not exist yet, so writers of a section compare and rewrite a guard key."""
+
+MAX_AUDITED_CHANGES = 100
+"""Changes that an audit record names."""
 
 
 class PlannedClass(msgspec.Struct, frozen=True):
@@ -162,6 +165,7 @@ class Plan(msgspec.Struct):
     delete: list[str] = []
     node_changes: list[NodeChange] = []
     effects: list[Effect] = []
+    cancelled_removals: list[CancelledRemoval] = []
     follow_up: list[str] = []
     """The sections whose planners are told of the apply even if they have no changes."""
     unfinished: dict[str, list[str]] = {}
@@ -233,6 +237,7 @@ class Plan(msgspec.Struct):
         self.changes += other.changes
         self.node_changes += other.node_changes
         self.effects += other.effects
+        self.cancelled_removals += other.cancelled_removals
         self.follow_up += other.follow_up
         self.kept |= other.kept
         self.unfinished |= other.unfinished

@@ -12,14 +12,17 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....config.utilities.suggestions import format_some
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.key_notation import key_text
 from ....errors import ChangedMeanwhile, Refused, Unsupported
 from ...client.features import has_feature, require_feature
+from ...interfaces.cluster_file import CancelledRemoval
 from ...interfaces.hold import REMOVALS_KEY
 from ...registry.client import NODES_PREFIX, read_prefix
+from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored
 from ..model.actors import Actors, actor_definitions
@@ -73,6 +76,7 @@ def declared_resources(
 
 async def plan_removals(
     bus: Client,
+    variants: ClassVariants,
     file: ClusterFile,
     plan: Plan,
     before: Mapping[str, Declaration],
@@ -90,7 +94,7 @@ async def plan_removals(
     stored, revision = await read_removals(bus)
     ended_absences = {name: each for name, each in before.items() if _has_absence(each) and each != after.get(name)}
     may_add = bool(file.undefine or ended_absences)
-    may_cancel = bool(stored.items) and before != after
+    may_cancel = bool(stored.items) and (before != after or file.is_rollback)
     if not may_add and not may_cancel:
         return RemovalUpdate(stored, stored)
 
@@ -101,7 +105,8 @@ async def plan_removals(
     classes = {cls: descriptions for cls, descriptions in classes.items() if cls in relevant}
     definitions = [entry.value for entry in await read_prefix(bus, NODES_PREFIX)] + actor_definitions(actors)
     planner = _RemovalPlanner(file, plan, before, after, classes, definitions)
-    kept = planner.drop_cancelled(stored, unfinished)
+    kept = planner.drop_obsolete(stored)
+    kept = await _take_back(variants, file, plan, kept, unfinished)
     added = []
     if may_add:
         settings = (await read_stored(bus, CONTROLLERS_PREFIX)).revisions
@@ -117,6 +122,29 @@ async def plan_removals(
     plan.compare[REMOVALS_KEY] = revision
     plan.put[REMOVALS_KEY] = msgspec.to_builtins(result)
     return RemovalUpdate(stored, result)
+
+
+async def _take_back(
+    variants: ClassVariants, file: ClusterFile, plan: Plan, pending: Removals, unfinished: Collection[str]
+) -> Removals:
+    """Return the removals that stay pending after a rollback. Add the others to its plan, with the role they need."""
+    version = file.rollback_to
+    if version is None:
+        return pending
+    taken_back = [item for item in pending.items if item.is_taken_back(version, file.owner, unfinished)]
+    for cls in {item.cls for item in taken_back}:
+        descriptions = [variant.description for variant in await variants.fetch_variants(cls)]
+        if any(item.needs_admin_to_cancel(descriptions) for item in taken_back if item.cls == cls):
+            plan.role = Role.ADMIN
+    for each in _list_cancelled(taken_back):
+        plan.cancelled_removals.append(each)
+        plan.warnings.append(f"this cancels the unfinished removal of {each.cls} {each.key}, which stays as it is")
+    return pending.without(lambda item, _: item.is_taken_back(version, file.owner, unfinished))
+
+
+def _list_cancelled(removals: Collection[Removal]) -> list[CancelledRemoval]:
+    names = {item.resource: item.name for item in removals}
+    return [CancelledRemoval(name, cls, key) for (cls, key), name in sorted(names.items())]
 
 
 class _RemovalPlanner:
@@ -140,12 +168,11 @@ class _RemovalPlanner:
         self._declared = {number: declared_resources(after, classes, name) for number, name in self._node_names.items()}
         """The resources of each node after the apply."""
 
-    def drop_cancelled(self, stored: Removals, unfinished: Collection[str]) -> Removals:
-        """Return the stored removals that stay pending, and warn about the cancelled ones.
+    def drop_obsolete(self, stored: Removals) -> Removals:
+        """Return the stored removals that stay pending, and add the cancelled ones to the plan.
 
-        A removal ends on a node that is no longer defined, or that has the resource declared again. A rollback also
-        cancels the `unfinished` removals that were confirmed after the version to which it returns. Raises Refused if
-        that would cancel a removal of another owner.
+        A removal ends on a node that is no longer defined, or that has the resource declared again. The declaration
+        already needs the role of the class. Raises Refused if that would cancel a removal of another owner.
         """
 
         def is_of_former_node(_: Removal, node: int) -> bool:
@@ -159,13 +186,10 @@ class _RemovalPlanner:
             if not self._file.may_change(item.owner):
                 message = f"{item.owner} is removing {item.cls} {item.key}, and declaring it would cancel that"
                 raise Refused(message, "nothing was changed; wait for the removal, or apply with --take-over")
-        for cls, key in sorted({item.resource for item in cancelled}):
-            self._plan.warnings.append(f"{cls} {key} is declared again, which cancels its pending removal")
-        version = self._file.rollback_to
-        if version is None:
-            return kept
-        self._plan.warnings += kept.describe_taken_back(version, self._file.owner, unfinished)
-        return kept.without(lambda item, _: item.is_taken_back(version, self._file.owner, unfinished))
+        for each in _list_cancelled(cancelled):
+            self._plan.cancelled_removals.append(each)
+            self._plan.warnings.append(f"{each.cls} {each.key} is declared again, which cancels its pending removal")
+        return kept
 
     def list_new(
         self, ended_absences: Mapping[str, Declaration], online: Collection[int], settings: Mapping[str, int]

@@ -5,7 +5,7 @@ Planning it takes these steps, each of which has a module of its own:
 1. Parse the entries, and replace their contents by references.
 2. Review them: their numbers and the role that they need.
 3. Check the changed ones against the cluster. An error ends the plan here.
-4. Add the confirmed removals.
+4. Add the confirmed removals, and the cancelled ones.
 5. Ask each node what it would do.
 6. Add the rollout.
 """
@@ -137,7 +137,7 @@ class DeclarationSection(SectionPlanner):
         old = await bind_to_appliers(self._bus, plan, bind_selectors(old, labels), new, nodes)
         online = list_online(self._variants.table, actors, file.classes)
         removals = await plan_removals(
-            self._bus, file, plan, old, new, review.classes, online, unfinished.names, actors
+            self._bus, self._variants, file, plan, old, new, review.classes, online, unfinished.names, actors
         )
 
         if file.role >= plan.role:  # The nodes read the secret files, so the preview needs the role of the changes.
@@ -148,7 +148,7 @@ class DeclarationSection(SectionPlanner):
             plan.effects = declared_effects(old, new, rows, file.undefine)
         else:
             plan.warnings.append("the declarations were not checked on the nodes; only an admin's plan does that")
-        if changes:
+        if changes or plan.cancelled_removals:
             plan_actors(plan, stored_actors, actors)
             await plan_rollout(self._bus, self._variants, file, plan, enforced, wanted, removals, actors, left_alone)
         return plan

@@ -8,6 +8,8 @@ from typing import Any
 import msgspec
 
 from ....bus.messages import Role
+from ....controllers.schema.classes import ClassDescription
+from ...resources.change_roles import requires_admin
 from .declaration import (
     Declaration,
     RolloutPolicy,
@@ -59,6 +61,15 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
             return False
         return self.name in unfinished and (self.follows is None or self.follows >= version)
 
+    def needs_admin_to_cancel(self, descriptions: Collection[ClassDescription]) -> bool:
+        """Return whether only an admin may cancel this removal, given the known versions of its class.
+
+        While no online node has the class, the role of the user who has confirmed the removal decides.
+        """
+        if not descriptions:
+            return self.role >= Role.ADMIN
+        return any(map(requires_admin, descriptions))
+
     @property
     def tombstone_name(self) -> str:
         """The name under which it is rolled out, which no declaration can have. Each node may have another key."""
@@ -83,11 +94,6 @@ class Removals(msgspec.Struct, frozen=True):
             if nodes := [node for node in item.nodes if not is_over(item, node)]:
                 items.append(msgspec.structs.replace(item, nodes=nodes))
         return Removals(items, self.definitions)
-
-    def describe_taken_back(self, version: int, owner: str | None, unfinished: Collection[str]) -> list[str]:
-        """Return a warning for each resource whose removal a rollback to `version` cancels."""
-        resources = sorted({item.resource for item in self.items if item.is_taken_back(version, owner, unfinished)})
-        return [f"this cancels the unfinished removal of {cls} {key}, which stays as it is" for cls, key in resources]
 
     def tombstones(self) -> dict[str, Declaration]:
         """Return a *tombstone* for each removal: a declaration, so that it takes turns as any change does."""

@@ -9,10 +9,10 @@ import msgspec
 from ....bus.rpc.client import Client
 from ....controllers.schema.classes import CLUSTER_SCOPE, resource_id
 from ....controllers.schema.key_notation import names_resource
-from ....errors import ResourceNotFound
+from ....errors import Denied, ResourceNotFound
 from ...interfaces.hold import REMOVALS_KEY
 from ...interfaces.registry import Comparison, Operation, call_registry
-from ...interfaces.resources import KeptResource, call_resources
+from ...interfaces.resources import KeptResource
 from ...sections.service import read_stored
 from ..model.removals import Removal, Removals
 
@@ -39,8 +39,10 @@ async def drop_removals(bus: Client, is_over: Callable[[Removal, int], bool]) ->
             return
 
 
-async def give_up_removal(bus: Client, cls: str, key: str, of_node: int | None) -> KeptResource:
-    """Drop the pending removal of a resource, on one node or on all. Raises ResourceNotFound.
+async def give_up_removal(
+    bus: Client, cls: str, key: str, of_node: int | None, may_cancel: Callable[[Removal], bool]
+) -> KeptResource:
+    """Drop the pending removal of a resource, on one node or on all. Raises ResourceNotFound and Denied.
 
     The resource then stays. `key` is as the user has written it: the key's value, `NAME=VALUE,…`, or the resource's id.
     """
@@ -52,29 +54,16 @@ async def give_up_removal(bus: Client, cls: str, key: str, of_node: int | None) 
             return False
         return item.key == key or names_resource(key, resource_id(node, item.values), item.values)
 
+    def is_given_up(item: Removal, node: int) -> bool:
+        if not is_meant(item, node):
+            return False
+        if not may_cancel(item):
+            raise Denied(f"cancelling the removal of {cls} {item.key} requires the role admin", "nothing was changed")
+        return True
+
     stored, _ = await read_removals(bus)
     nodes = sorted({max(node, CLUSTER_SCOPE) for item in stored.items for node in item.nodes if is_meant(item, node)})
     if not nodes:
         raise ResourceNotFound(f"no removal of {cls} '{key}' is pending", "`covey cluster drift` lists those that are")
-    await drop_removals(bus, is_meant)
+    await drop_removals(bus, is_given_up)
     return KeptResource(cls, key, nodes)
-
-
-async def take_back_removals(bus: Client, version: int, owner: str | None, plan: bool) -> list[str]:
-    """Cancel the unfinished removals that were confirmed after the `version` to which a rollback returns.
-
-    This is for a rollback that changes no declaration, and so does not plan the section, which would cancel them.
-    Return a warning for each. With `plan`, only the warnings are returned, and nothing is cancelled.
-    """
-    stored, _ = await read_removals(bus)
-    if not stored.items:
-        return []
-    unfinished = set((await call_resources(bus).rollout_status()).unfinished or ())
-    warnings = stored.describe_taken_back(version, owner, unfinished)
-    if plan or not warnings:
-        return warnings
-    await drop_removals(bus, lambda item, _: item.is_taken_back(version, owner, unfinished))
-    taken_back = {item.name for item in stored.items if item.is_taken_back(version, owner, unfinished)}
-    if unfinished <= taken_back:
-        await call_resources(bus).rollout_retry()  # This ends the halt, since nothing is left to try.
-    return warnings

@@ -19,7 +19,7 @@ from ..messages import SERVICE, ChangeRequest
 from ..peers import PeerMethods, call_peer
 from ..settings import Settings
 from .action_history import MAX_FINISHED_RUNS, Run, select_recent
-from .change_router import ChangeRouter
+from .change_router import ChangeRouter, audit_cancellation
 from .cluster_queries import MAX_POLL_SECONDS, ClusterQueries
 
 Limit = Annotated[int, msgspec.Meta(ge=0, le=MAX_FINISHED_RUNS)]
@@ -60,6 +60,8 @@ class ActionHandlers:
     async def action_cancel(self, request: Request, *, run: str) -> ActionRun:
         """Drop a queued action or ask a running one to stop, and return its item. A finished one is left as it is."""
         peer = call_peer(self._bus, node=await self._find_node(run))
+        if request.role < Role.ADMIN:
+            await self._require_role_to_cancel(request, await peer.wait_local(run=run, after=None, wait=0))
         return await peer.cancel_local(run=run, who=request.source, uid=request.uid)
 
     @verb(Role.COMPONENT)
@@ -101,6 +103,19 @@ class ActionHandlers:
         """Record the progress that a local controller reports."""
         if run in self._changes.history.runs:
             self._changes.history.runs[run].add_reports(reports)
+
+    async def _require_role_to_cancel(self, request: Request, run: ActionRun) -> None:
+        """Raise Denied if an action is unfinished, and an operator may not run it."""
+        if run.ended is not None:
+            return
+        variants = await self._cluster.variants.fetch_variants(run.cls)
+        actions = [each.description.action(run.action) for each in variants if run.node in each.nodes]
+        roles = {action.role for action in actions if action}
+        # While its class is unavailable, only the user who has submitted it is known to have the role.
+        is_allowed = roles == {"operator"} if roles else run.uid == request.uid
+        if not is_allowed:
+            await audit_cancellation(self._bus, run, request.source, request.uid, Denied.code)
+            raise Denied(f"cancelling {run.action} of a {run.cls} requires the role admin", "the action continues")
 
     def _require_peer(self, request: Request) -> None:
         if request.service != SERVICE:

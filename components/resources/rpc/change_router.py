@@ -158,8 +158,7 @@ class ChangeRouter:
             run.mark_cancelling()
         else:
             self._runner.feed(Withdrawn(summary.run, "it was cancelled"))
-        details = {"class": summary.cls, "id": summary.id, "action": summary.action, "run": summary.run}
-        await audit(self._bus, caller, uid, "resource_cancel", "done", details)
+        await audit_cancellation(self._bus, summary, caller, uid, "done")
 
     async def _find_actor(self, request: Request, change: ChangeRequest) -> int | None:
         """Return the node that must make a change if its class is cluster-scoped. It gets half of the caller's time."""
@@ -274,6 +273,12 @@ def _audit_details(change: ChangeRequest, resource_id: str | None) -> dict[str, 
 
 def _new_id() -> str:
     return secrets.token_hex(6)
+
+
+async def audit_cancellation(bus: Client, run: ActionRun, caller: str, uid: int, outcome: str) -> None:
+    """Record an attempt to cancel an action."""
+    details = {"class": run.cls, "id": run.id, "action": run.action, "run": run.run}
+    await audit(bus, caller, uid, "resource_cancel", outcome, details)
 
 
 async def audit(bus: Client, caller: str, uid: int, what: str, outcome: str, details: dict[str, Any]) -> None:

@@ -289,6 +289,10 @@ class Edits(Area):
         if unshown := changed - _names(plan.data["changes"]):
             suffix = "/at-once" if overlapped else ""
             self.world.report(f"unconfirmed-change{suffix}", f"`covey {line}` also changed {sorted(unshown)}")
+        announced = plan.data.get("cancelled_removals", ())
+        cancelled = [each for each in outcome.data.get("cancelled_removals", ()) if each not in announced]
+        if cancelled:
+            self.world.report("unconfirmed-cancellation", f"`covey {line}` also cancelled the removals {cancelled}")
         if changed != _names(outcome.data["changes"]):
             self.world.report("misreported-change", f"`covey {line}` changed {sorted(changed)}: {outcome.data}")
 
