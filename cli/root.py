@@ -142,7 +142,7 @@ class Root(click.Group):
                 raise click.UsageError(f"{args[0]!r} is a subcommand; try {suggestions}", ctx=ctx)
             for failure in () if ctx.resilient_parsing else self._plugin_failures:
                 print_warning(failure)
-            fail_unknown_command(ctx, args[0], [*builtin, *self._plugin_commands()])
+            fail_unknown_command(ctx, args, [*builtin, *self._plugin_commands()])
         return super().resolve_command(ctx, args)
 
     def _subcommands_of(self, ctx: click.Context, group: str) -> list[str]:

@@ -8,8 +8,8 @@ from typing import Any
 import click
 
 from ...config.utilities.node_names import NodeFormatter
-from ...errors import CoveyError, Timeout, UsageError
-from ..core.command_types import standalone_command
+from ...errors import CoveyError, NoService, Timeout, UsageError
+from ..core.command_types import Command, standalone_command
 from ..core.node_names import NODE
 from ..core.options import settings
 from ..core.output import Block, Stream, binary_field, print_note, to_json, to_plain
@@ -17,8 +17,27 @@ from ..core.session import Session, run_in_session, run_query
 from ..tap.brokers import fetch_names
 
 
-@standalone_command(
+class _CallCommand(Command):
+    """Explains a missing method, since the tap shows a call as the single word `SERVICE.VERB`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except click.MissingParameter as error:
+            word = ctx.params.get("service")
+            if not isinstance(word, str):
+                raise
+            service, _, verb = word.rpartition(".")
+            if service:
+                hint = f"the service and the method are two words: `covey call {service} {verb}`"
+            else:
+                hint = f"`covey call {word} describe` lists the methods"
+            raise UsageError(error.format_message(), hint) from None
+
+
+@click.command(
     "call",
+    cls=_CallCommand,
     examples=[
         "covey call registry describe",
         "covey call greeter greet name=world times=2 --node any",
@@ -62,7 +81,14 @@ def call(service: str, verb: str, pairs: tuple[str, ...], node: str | None, labe
     async def request(session: Session) -> Any:
         bus = session.bus
         cluster = bus.node.cluster_id if settings().cluster is not None else ""
-        return await bus.call(service, verb, arguments, node=node, timeout=session.remaining_seconds, cluster=cluster)
+        timeout = session.remaining_seconds
+        try:
+            return await bus.call(service, verb, arguments, node=node, timeout=timeout, cluster=cluster)
+        except NoService as error:
+            from .service_hints import improve_hint
+
+            await improve_hint(session, error, service, lambda name: f"use --node {name} or --node any")
+            raise
 
     return run_query(request, _render)
 

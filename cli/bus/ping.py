@@ -40,6 +40,7 @@ def command(target: str, count: int) -> int:
         import asyncio
 
         from ...bus.rpc.interface import ping
+        from .service_hints import improve_hint
 
         number = await node_number(session, node_argument) if node_argument else None
         now = asyncio.get_running_loop().time
@@ -48,8 +49,9 @@ def command(target: str, count: int) -> int:
             start = now()
             try:
                 await ping(session, service, node=number)
-            except NoService:
+            except NoService as error:
                 if node_argument or not await _is_node(session, service):
+                    await improve_hint(session, error, service, lambda name: f"ping {service}@{name}")
                     raise
                 hint = f"ping one of its services: covey ping dcm@{service}"
                 raise UsageError(f"{service!r} is a node, not a service", hint) from None

@@ -7,7 +7,6 @@ from typing import Any
 
 import click
 
-from ...config.utilities.suggestions import closest_match
 from .options import GlobalOption, global_options
 
 Function = Callable[..., Any]
@@ -85,7 +84,7 @@ class CommandGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if self.get_command(ctx, args[0]) is None and not args[0].startswith("-"):
-            fail_unknown_command(ctx, args[0], self.list_commands(ctx))
+            fail_unknown_command(ctx, args, self.list_commands(ctx))
         return super().resolve_command(ctx, args)
 
 
@@ -103,8 +102,10 @@ def command_summary(command: click.Command) -> str:
     return " ".join((command.short_help or command.help or "").split("\n\n")[0].split())
 
 
-def fail_unknown_command(context: click.Context, name: str, known: Iterable[str]) -> None:
-    """Raise a usage error for an unknown command, suggesting similar names."""
-    similar = closest_match(name, known)
-    suggestion = f" Did you mean {similar}?" if similar else ""
-    raise click.UsageError(f"unknown command {name!r} for `{context.command_path}`.{suggestion}", ctx=context)
+def fail_unknown_command(context: click.Context, words: list[str], known: list[str]) -> None:
+    """Raise a usage error for the unknown command with which `words` begin, and suggest what to run instead."""
+    from .command_hints import suggest_command
+
+    group = context.command_path.removeprefix(context.find_root().command_path).split()
+    message = f"unknown command {words[0]!r} for `{context.command_path}`. {suggest_command(group, words, known)}"
+    raise click.UsageError(message.rstrip(), ctx=context)
