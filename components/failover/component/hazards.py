@@ -45,7 +45,7 @@ class HostFacts:
     mount: ResourceRef | None = None
 
 
-def inspect_host(definition: Definition, watchdog: str | None) -> HostFacts:
+def inspect_host(definition: Definition, watchdog: str | None, *, is_lab: bool = False) -> HostFacts:
     """Check the host, without touching the service's resources."""
     hazards = list(_takeover_hazards(definition))
     watchdog_problem = inspect_watchdog(watchdog) if watchdog else ""
@@ -53,7 +53,7 @@ def inspect_host(definition: Definition, watchdog: str | None) -> HostFacts:
         hazards.append(_watchdog_hazard(watchdog_problem))
     has_watchdog = bool(watchdog) and not watchdog_problem
     mount = next(filter(is_mount, definition.resources), None)
-    return HostFacts(_kill_obstacle(definition), has_watchdog, bool(definition.fence), tuple(hazards), mount)
+    return HostFacts(_kill_obstacle(definition, is_lab), has_watchdog, bool(definition.fence), tuple(hazards), mount)
 
 
 async def inspect_units(context: covey.ComponentContext, definition: Definition) -> list[Hazard]:
@@ -124,17 +124,19 @@ def _watchdog_hazard(problem: str) -> Hazard:
     )
 
 
-def _kill_obstacle(definition: Definition) -> str:
+def _kill_obstacle(definition: Definition, is_lab: bool) -> str:
     if not definition.kill:
         return "`kill` is false"
     if delegated := next(filter(is_delegated, definition.resources), None):
         return f"{delegated} runs outside the service's cgroup"
+    if is_lab:
+        return ""  # The other obstacles concern how covey is installed, and a lab runs from a user's shell.
     if cgroup_root() is None:
         return "cgroup v2 is not mounted"
     if os.geteuid() and any(map(is_unit, definition.resources)):
         return "covey does not run as root"
     if not all(map(is_unit, definition.resources)) and delegated_cgroup() is None:
-        return "covey cannot create cgroups (its unit needs Delegate=yes)"
+        return "covey cannot create cgroups (it needs root, or a unit with Delegate=yes)"
     return ""
 
 

@@ -85,7 +85,8 @@ class Planner:
         for name in ready:
             await self._plan(name)
             if plan := self.plans.get(name):
-                self.hosts[name] = inspect_host(plan.definition, self._context.options.watchdog)
+                is_lab = self._context.local.settings.get("lab", False)
+                self.hosts[name] = inspect_host(plan.definition, self._context.options.watchdog, is_lab=is_lab)
         waits_changed = waits != self.waits
         self.waits = waits
         # Without services, the new list of online nodes is still a change.

@@ -167,7 +167,7 @@ class FailoverService:
         digests = await asyncio.gather(*(inspect_settings(self._context, each) for each in services.values()))
         for name, definition in services.items():
             status = Status(hazards=tuple(await inspect_units(self._context, definition)))
-            host = inspect_host(definition, watchdog)
+            host = inspect_host(definition, watchdog, is_lab=self._context.local.settings.get("lab", False))
             hazards[name] = collect_hazards(host, status, has_fence_device=has_device, watchdog_taken=is_taken)
         return Inspection(VERSION, hazards, dict(zip(services, digests, strict=True)))
 

@@ -92,6 +92,14 @@ def test_an_agent_that_starts_its_processes_through_a_daemon_needs_another_prote
     assert collect_hazards(inspect_host(Definition((ref,), fence=("true",)), None), Status()) == ()
 
 
+def test_a_lab_warns_of_a_services_own_kill_obstacle_but_not_of_missing_cgroups(monkeypatch):
+    monkeypatch.setattr("covey.components.failover.component.hazards.delegated_cgroup", lambda: None)
+    resources = (ResourceRef("Flag", "web"),)
+    assert "cgroup" in inspect_host(Definition(resources), None).kill_obstacle
+    assert not inspect_host(Definition(resources), None, is_lab=True).kill_obstacle
+    assert inspect_host(Definition(resources, kill=False), None, is_lab=True).kill_obstacle
+
+
 def test_an_absent_registry_server_is_named_instead_of_advice_to_add_one():
     members = {
         "n1": Member({"web": status_with("running", VALUES)}),
