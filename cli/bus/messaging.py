@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from ...config.utilities.node_names import NodeFormatter
-from ...errors import CoveyError, NoService, Timeout, UsageError
+from ...errors import CoveyError, NoService, NoVerb, Timeout, UsageError
 from ..core.command_types import Command, standalone_command
 from ..core.node_names import NODE
 from ..core.options import settings
@@ -84,6 +84,11 @@ def call(service: str, verb: str, pairs: tuple[str, ...], node: str | None, labe
         timeout = session.remaining_seconds
         try:
             return await bus.call(service, verb, arguments, node=node, timeout=timeout, cluster=cluster)
+        except NoVerb as error:
+            if "@" in service:  # That is how the tap and `covey ping` name a service on a node.
+                name, _, place = service.partition("@")
+                error.hint = f"name the node separately: `covey call {name} {verb} --node {place}`"
+            raise
         except NoService as error:
             from .service_hints import improve_hint
 

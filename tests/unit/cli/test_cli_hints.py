@@ -54,3 +54,7 @@ def test_a_missing_service_is_looked_for_on_the_reachable_nodes(
     result = covey(*line.split())
     assert result.exit_code == NoService.exit_code
     assert hint in result.stderr
+
+
+def test_a_call_with_the_taps_spelling_of_a_node_is_told_the_option(covey: Any, bus: Any) -> None:
+    assert "`covey call stock reserve --node n2`" in covey("call", "stock@n2", "reserve").stderr
