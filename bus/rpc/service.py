@@ -21,6 +21,7 @@ from .. import models
 from ..annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
 from ..codec import DECODE_ERRORS, check_body, split_items
 from ..messages import MAX_CONCURRENT_REQUESTS, Header, Role, split_address
+from .method_schemas import describe_arguments, describe_result
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 Arguments = TypeVar("Arguments", bound=msgspec.Struct)
@@ -269,15 +270,13 @@ class Verb:
         return f"{self.name}({', '.join(field.name if field.required else f'{field.name}=…' for field in fields)})"
 
     def describe(self) -> dict[str, Any]:
-        """Return name, summary, role and the JSON Schema of the arguments."""
-        schema = msgspec.json.schema(self.signature.arguments, schema_hook=models.schema)
-        definition = schema.get("$defs", {}).get(self.name, schema)
-        arguments = {key: definition[key] for key in ("properties", "required") if key in definition}
+        """Return name, summary, role and the JSON Schemas of the arguments and the result."""
         return {
             "verb": self.name,
             "summary": self.summary,
             "role": self.role.name.lower(),
-            "arguments": arguments,
+            "arguments": describe_arguments(self.signature.arguments),
+            "result": describe_result(_unwrap(self.function), self.handles_batches),
         }
 
 
@@ -399,8 +398,8 @@ class Service:
         return {"service": self.name}
 
     def describe(self) -> list[dict[str, Any]]:
-        """List the methods with their arguments and required roles."""
-        if self._description is None:  # It takes ten milliseconds, and any user may call it.
+        """List the methods with their arguments, results and required roles."""
+        if self._description is None:  # It takes tens of milliseconds, and any user may call it.
             self._description = [method.describe() for method in self.verbs.values()]
         return self._description
 

@@ -1,0 +1,65 @@
+"""The schemas that `describe` returns are complete, and match what a method takes and returns."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import pytest
+from covey.bus.rpc.service import Service
+from jsonschema import Draft202012Validator
+from pydantic import BaseModel
+
+
+@dataclass
+class Line:
+    count: int
+
+
+@dataclass
+class Order:
+    lines: list[Line]
+    replaces: Order | None = None
+
+
+class Basket(BaseModel):
+    lines: list[Line]
+
+
+async def place(order: Order) -> Order:
+    return order
+
+
+def save(order: Basket) -> Basket:
+    return order
+
+
+def enqueue(order: Order) -> Order | asyncio.Future[Order]:
+    return order
+
+
+def describe(name: str, handler: Any) -> dict[str, Any]:
+    return Service("shop", {name: handler}).verbs[name].describe()
+
+
+@pytest.mark.parametrize(
+    ("name", "handler"),
+    [("place", place), ("Order", place), ("place:now", partial(place)), ("save", save), ("enqueue", enqueue)],
+)
+def test_the_schemas_validate_nested_types(name: str, handler: Any) -> None:
+    method = describe(name, handler)
+    assert method["arguments"]["required"] == ["order"]
+    for count, is_valid in ((1, True), ("one", False)):
+        order = {"lines": [{"count": count}]}
+        assert Draft202012Validator(method["arguments"]).is_valid({"order": order}) == is_valid
+        assert Draft202012Validator(method["result"]).is_valid(order) == is_valid
+
+
+@pytest.mark.parametrize("annotation", ["Any", "Undefined", "Line | Order", "not a type", "asyncio.Future"])
+def test_a_result_without_a_usable_type_may_be_anything(annotation: str) -> None:
+    def handler() -> None: ...
+
+    handler.__annotations__ = {"return": annotation}
+    assert describe("run", handler)["result"].keys() <= {"description"}
