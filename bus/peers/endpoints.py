@@ -112,6 +112,7 @@ class LocalClient(Endpoint):
     `pending` holds its requests in flight by id. `source` is its current wire name and `sources` all it has had.
     `published` and `served` record whether it ever did so. A `read_only` client has given up its user's role.
     `backlogs` is its last answer to `BACKLOG`. `cluster_id` is the cluster that it is bound to, if any.
+    `last_message_at` is on the monotonic clock, and `server/responsiveness.py` defines `is_unresponsive`.
     """
 
     __slots__ = (
@@ -121,6 +122,8 @@ class LocalClient(Endpoint):
         "cluster_id",
         "follows_nodes",
         "is_draining",
+        "is_unresponsive",
+        "last_message_at",
         "name",
         "pending",
         "pid",
@@ -145,6 +148,8 @@ class LocalClient(Endpoint):
         self.cluster_id = ""
         self.role = role
         self.read_only = self.cancellable = self.is_draining = False
+        self.is_unresponsive = False
+        self.last_message_at = 0.0
         self.uid = uid
         self.pid = pid
         self.source = f"{name}@{number}"

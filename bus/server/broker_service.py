@@ -339,6 +339,7 @@ def _build_status(broker: Broker) -> BrokerStatus:
                 queue_bytes=client.window.bytes if client.window else 0,
                 subscriptions=len(client.subscriptions),
                 events_dropped=client.dropped,
+                unresponsive=client.is_unresponsive,
             )
             for client in clients
         ],

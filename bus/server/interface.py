@@ -27,7 +27,10 @@ class Security(Result, frozen=True):
 
 
 class ClientStatus(Result, frozen=True):
-    """A local client. `waiting` counts its pending requests, and `queue` the messages that it has not acknowledged."""
+    """A local client. `waiting` counts its pending requests, and `queue` the messages that it has not acknowledged.
+
+    It is `unresponsive` if it provides a service and has stopped answering the broker.
+    """
 
     name: str
     services: list[str]
@@ -39,6 +42,7 @@ class ClientStatus(Result, frozen=True):
     queue_bytes: int
     subscriptions: int
     events_dropped: int
+    unresponsive: Maybe[bool] = UNSET
 
 
 class WorkerStatus(Result, frozen=True):

@@ -4,6 +4,8 @@ Requests are queued while the broker calls `bus.status` on every peer, which all
 lists the service gets them and is cached. A request is sent a second time only if the cached peer's broker rejected it
 with NoService, which proves that no handler saw it. The same call, as a *survey*, finds the peers' balanced workers.
 
+A node whose providers are all unresponsive is only a *fallback*: it gets the requests if the search finds no other.
+
 Pure: no I/O.
 """
 
@@ -43,13 +45,17 @@ MAX_QUEUED_BYTES = 64 * 1024 * 1024
 
 @dataclass(frozen=True)
 class Unrouted:
-    """A request message whose node is not known yet. `expires_at` is on the monotonic clock."""
+    """A request message whose node is not known yet. `expires_at` is on the monotonic clock.
+
+    `fallback` is this node's number if it has an unresponsive provider.
+    """
 
     origin: LocalClient
     service: str
     header: Header
     body: bytes
     expires_at: float
+    fallback: int | None = None
 
     @property
     def size(self) -> int:
@@ -65,10 +71,12 @@ class _Search:
     # Requests that arrived after the probes were sent. If this search fails, they get one of their own.
     latecomers: list[Unrouted] = field(default_factory=list)
     failed: list[int] = field(default_factory=list)
+    fallback: int | None = None
 
 
 class _Client(msgspec.Struct):
     services: list[str]
+    unresponsive: bool = False  # Releases before 0.7.0 do not report it.
 
 
 class _Pool(msgspec.Struct):
@@ -198,7 +206,10 @@ class Locator:
         outputs = self._report_capacities(node, status)
         if status is None:
             search.failed.append(node)
-        if status and any(service in client.services for client in status.clients):
+        providers = [client for client in status.clients if service in client.services] if status else []
+        if providers:
+            search.fallback = node
+        if status and any(not client.unresponsive for client in providers):
             del self._searches[service]
             # A balanced service is not cached, because the pools choose a node for each of its requests.
             if not any(pool.service == service and pool.balanced for pool in status.pools):
@@ -240,6 +251,7 @@ class Locator:
         return outputs
 
     def _fail_search(self, service: str) -> list[Output]:
+        """End a search that has found no responsive provider."""
         search = self._searches.pop(service)
         silent_nodes = ", ".join(map(self._node_names.node, sorted([*search.failed, *search.probes.values()])))
         error = NoService(
@@ -248,7 +260,11 @@ class Locator:
         outputs: list[Output] = []
         for request in search.queue:
             self._queued_bytes -= request.size
-            outputs += self._reject(request.origin, request.origin.source, request.header, error)
+            fallback = search.fallback if request.fallback is None else request.fallback
+            if fallback is None:
+                outputs += self._reject(request.origin, request.origin.source, request.header, error)
+            else:
+                outputs += self._deliver(request, fallback)
         # The service may have started after its node was probed and before these requests were made.
         return outputs + (self._start_search(service, search.latecomers) if search.latecomers else [])
 

@@ -13,6 +13,9 @@ sends no invitations. So that its own callers cannot starve a request, one that 
 
 A node whose last worker drains reports a capacity of 0, and invites the brokers that have made offers until they pass.
 They keep their waiting requests for it, unless they know a worker that is not draining. No new request joins those.
+
+An unresponsive worker (see `responsiveness.py`) has no free slot, so its node declines offers as if it were busy. It is
+the last resort for the requests that no responsive worker could take, however long they waited.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -88,6 +91,11 @@ class Worker:
         """The number of slots."""
         return self.options.concurrency or MAX_CONCURRENT_REQUESTS
 
+    @property
+    def is_unresponsive(self) -> bool:
+        """Whether it has stopped answering the broker."""
+        return self.client.is_unresponsive
+
 
 @dataclass(eq=False, slots=True)
 class RemoteNode:
@@ -102,6 +110,11 @@ class RemoteNode:
     last_turn: int = 0
     is_draining: bool = False
     """Whether it has no capacity, but still invites requests for its last worker."""
+    is_unresponsive: bool = False
+    """Whether it has declined the last offer because all of its workers are unresponsive."""
+
+
+Target = Worker | RemoteNode
 
 
 @dataclass(eq=False, slots=True)
@@ -132,9 +145,14 @@ class Pool:
         return bool(self.draining and self.callers and not self.workers)
 
     @property
+    def responsive_workers(self) -> list[Worker]:
+        """The local workers that answer the broker."""
+        return [worker for worker in self.workers if not worker.is_unresponsive]
+
+    @property
     def offer_takers(self) -> list[Worker]:
         """The workers that may get another node's request."""
-        return [self.draining] if self.draining and self.drains_callers else self.workers
+        return [self.draining] if self.draining and self.drains_callers else self.responsive_workers
 
     @property
     def has_free_slot(self) -> bool:
@@ -288,6 +306,10 @@ class Pools:
         """Whether a service is shared on this node."""
         return service in self.by_service and bool(self.by_service[service].workers)
 
+    def has_responsive_workers(self, service: str) -> bool:
+        """Whether a service has a worker on this node that answers the broker."""
+        return service in self.by_service and bool(self.by_service[service].responsive_workers)
+
     def is_balanced(self, service: str) -> bool:
         """Whether requests for `service@any` are balanced. The local workers decide, if there are any."""
         pool = self.by_service.get(service)
@@ -321,9 +343,10 @@ class Pools:
         """Give a request to a worker, or queue it. The service must have local workers or be balanced."""
         pool = self.by_service[service]
         if job.header.topic.endswith(_BUILTIN_METHODS):
-            if pool.workers:
-                return self._assign_locally(job, min(pool.workers, key=_load), now)
-            return self._assign_remotely(job, pool, min(pool.available_nodes, key=_load), False, now)
+            nodes = pool.available_nodes if is_balanced else []
+            responsive_nodes = [node for node in nodes if not node.is_unresponsive]
+            targets: Sequence[Target] = pool.responsive_workers or responsive_nodes or pool.workers or nodes
+            return self._assign(job, pool, min(targets, key=_load), now)
         share = ROLE_SHARES[min(job.role, Role.COMPONENT)]
         if pool.queued >= MAX_QUEUED_REQUESTS * share or self._held_bytes + job.size > MAX_HELD_BYTES * share:
             error = Overloaded(f"too many requests are waiting for a worker of '{service}'", "try again later")
@@ -350,6 +373,8 @@ class Pools:
         if invites:
             pool.declined.setdefault(job.origin, next(self._turns))
         error = NoService(f"all workers of '{service}' are busy", busy=True, invites=invites)
+        if not pool.offer_takers:
+            error.details["unresponsive"] = True
         return self._carrier.reject_job(job, error)
 
     def handle_invitation(self, service: str, number: int, link: Connection, now: float) -> list[Output]:
@@ -358,6 +383,7 @@ class Pools:
         pool = self.by_service.get(service)
         if pool and (node := pool.nodes.get(number)):
             node.busy_until = 0.0
+            node.is_unresponsive = False
             while pool.balanced_queue and pool.may_offer_to(node):
                 offer = self._assign_remotely(self._unhold(pool.balanced_queue.popleft()), pool, node, True, now)
                 outputs += offer
@@ -397,6 +423,7 @@ class Pools:
                 continue
             job = self._release(key)
             rejection = _decode_rejection(header, body)
+            node.is_unresponsive = rejection is not None and bool(rejection.details.get("unresponsive"))
             if rejection is None:
                 node.busy_until = 0.0
                 continue
@@ -477,9 +504,9 @@ class Pools:
             queue = pool.oldest_queue()
             # Until the other nodes have reported, a burst must not all go to the workers that are already known.
             limit = 1 if queue is pool.balanced_queue and self._is_surveying(now) else None
-            targets: list[Worker | RemoteNode] = []
+            targets: list[Target] = []
             if pool.has_free_slot:
-                targets += [worker for worker in pool.workers if _is_free(worker, limit)]
+                targets += [worker for worker in pool.responsive_workers if _is_free(worker, limit)]
             nodes = [node for node in pool.nodes.values() if _is_free(node, limit)] if pool.balanced_queue else []
             # With no free local worker, only a balanced request can proceed, even if a local one is older.
             if not targets:
@@ -502,7 +529,23 @@ class Pools:
                 outputs += self._assign_locally(job, target, now)
             else:
                 outputs += self._assign_remotely(job, pool, target, has_free_slot, now)
+        if pool.queued and not pool.responsive_workers:
+            outputs += self._dispatch_to_unresponsive(pool, now)
         return outputs + self._invite(pool, before_turn=math.inf, now=now)
+
+    def _dispatch_to_unresponsive(self, pool: Pool, now: float) -> list[Output]:
+        """Assign the requests that only unresponsive workers can take. The pool has no responsive local worker."""
+        outputs = self._fill_slots(pool, pool.local_queue, pool.workers, now)
+        nodes = pool.available_nodes
+        if self._is_surveying(now) or any(not node.is_unresponsive for node in nodes):
+            return outputs
+        return outputs + self._fill_slots(pool, pool.balanced_queue, [*pool.workers, *nodes], now)
+
+    def _fill_slots(self, pool: Pool, queue: deque[Job], targets: Sequence[Target], now: float) -> list[Output]:
+        outputs: list[Output] = []
+        while queue and (free := [target for target in targets if _is_free(target, None)]):
+            outputs += self._assign(self._unhold(queue.popleft()), pool, min(free, key=_load), now)
+        return outputs
 
     def _invite(self, pool: Pool, before_turn: float, now: float) -> list[Output]:
         """Reserve free slots for the peers that were declined before a turn, so that they alternate with the queues."""
@@ -536,6 +579,12 @@ class Pools:
             oldest = min(queues, key=lambda queue: queue[0].arrived_at)
             outputs += self._assign_locally(self._unhold(oldest.popleft()), worker, now)
         return outputs
+
+    def _assign(self, job: Job, pool: Pool, target: Target, now: float) -> list[Output]:
+        """Give a request to a local worker, or put it into the queue of another node."""
+        if isinstance(target, Worker):
+            return self._assign_locally(job, target, now)
+        return self._assign_remotely(job, pool, target, False, now)
 
     def _assign_locally(self, job: Job, worker: Worker, now: float) -> list[Output]:
         if not job.is_wanted(now):
@@ -604,11 +653,11 @@ class Pools:
         return sorted(jobs, key=lambda job: job.arrived_at)
 
 
-def _is_free(target: Worker | RemoteNode, limit: int | None) -> bool:
+def _is_free(target: Target, limit: int | None) -> bool:
     return len(target.active) < min(target.capacity, limit or target.capacity)
 
 
-def _load(target: Worker | RemoteNode) -> tuple[float, int]:
+def _load(target: Target) -> tuple[float, int]:
     """Order by the fraction of occupied slots. Equally loaded targets take turns."""
     return len(target.active) / target.capacity, target.last_turn
 

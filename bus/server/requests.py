@@ -70,6 +70,7 @@ from .jobs import Job, JobKey, clamp_timeout, expiry_of, split_into_jobs, with_r
 from .latencies import Latencies
 from .locator import Locator, Unrouted
 from .pools import Pools
+from .responsiveness import Responsiveness
 
 MAX_IN_FLIGHT = 10_000
 """Maximum requests in flight per client or peer. Lower roles get a share of it."""
@@ -114,6 +115,7 @@ class Exchange:
         """Returns the monotonic time, for the inputs that do not carry it."""
         self.locator = Locator(self.send_own, self._send_located, self.reject, self.set_capacities)
         self.pools: Pools = Pools(self, self.locator.is_surveying)
+        self.responsiveness = Responsiveness()
         self._find_client = find_client
         self.node_numbers: dict[str, int] = {}  # By node name.
         self.node_names = NodeFormatter()
@@ -214,6 +216,8 @@ class Exchange:
             for number, pending in endpoint.pending.items():
                 if pending.origin is not endpoint:
                     self.pending.setdefault(pending.source, {})[number] = pending
+                else:
+                    self._record_missed_call(pending)
             endpoint.pending.clear()
             if not endpoint.served:
                 return []  # It cannot have pending requests. Skipping the search keeps a mass disconnect cheap.
@@ -273,6 +277,7 @@ class Exchange:
             pending.origin.in_flight -= 1
             self.counters["expired"] += 1
             self.latencies.record_unanswered(pending.topic, 1, pending.route)
+            self._record_missed_call(pending)
         for job in self.pools.expire(now):
             self.counters["expired"] += 1
             self.latencies.record_unanswered(job.header.topic, 1, job.origin.route)
@@ -408,13 +413,23 @@ class Exchange:
         """Route a request for `service@name` or `service@any`."""
         if node == ANY_NODE and self._is_balanced(service):
             return self._balance(origin, service, header, body, now)
-        if node == ANY_NODE and service not in self.services:
-            return self.locator.route(Unrouted(origin, service, header, bytes(body), expiry_of(header, now)), now)
+        if node == ANY_NODE and not self._has_responsive_provider(service):
+            fallback = self.node.number if service in self.services else None
+            request = Unrouted(origin, service, header, bytes(body), expiry_of(header, now), fallback)
+            return self.locator.route(request, now)
         number = self.node.number if node == ANY_NODE else self.node_numbers.get(node)
         if number is None:
             hint = "`call_all` calls all nodes" if node == ALL_NODES else "`covey node ls` lists the nodes"
+            if not self.node.number:
+                hint = "this node is starting or in no cluster; if it is starting, try again in a moment"
             raise UnknownNode(f"unknown node '{node}'", hint)
         return self._send_to_number(origin, service, number, header, body, now)
+
+    def _has_responsive_provider(self, service: str) -> bool:
+        provider = self.services.get(service)
+        if provider is None:
+            return False
+        return not provider.is_unresponsive or self.pools.has_responsive_workers(service)
 
     def _send_to_number(
         self, origin: LocalClient, service: str, node: int, header: Header, body: Any, now: float
@@ -757,6 +772,10 @@ class Exchange:
             for item_header, item in items
             for output in self.reply(connection, source, item_header, bytes(item), now)
         ]
+
+    def _record_missed_call(self, pending: Pending) -> None:
+        if pending.target.port == "local" and (provider := self._find_client(pending.target.key)):
+            self.responsiveness.record_missed_call(provider)
 
     def _select(self, predicate: Callable[[Pending], bool]) -> list[tuple[str, int]]:
         seen: set[int] = set()  # A client's table may be listed under two names.

@@ -64,6 +64,7 @@ from ..peers.endpoints import (
 )
 from ..transport.traffic import service_of
 from . import suspension
+from .early_lookups import EarlyLookups
 from .fanout import MAX_PEER_SUBSCRIPTIONS, MAX_SUBSCRIPTIONS, Fanout
 from .grants import Grants
 from .locator import SEARCH_SECONDS
@@ -120,6 +121,7 @@ class Router:
         self._swept_at = deque([time.monotonic()], maxlen=3)
         # Subscriptions that arrived before this node had its number.
         self._deferred_subscriptions: list[tuple[InboundPeer, Header, Any]] = []
+        self._early_lookups = EarlyLookups()
         self.names = Names()
         # The run and last sequence number, by name and topic.
         self._sequences: dict[tuple[str, str], tuple[int, int]] = {}
@@ -244,6 +246,8 @@ class Router:
             outputs += self._change_identity(node)
         for client in self.clients.values() if has_other_nodes else ():
             outputs += self._make_resolution(client, ALL_NODES) if client.follows_nodes else []
+        for client, header, body in self._early_lookups.release():
+            outputs += self.from_client(client.connection.key, header, body, self.exchange.clock())
         return outputs
 
     def _change_identity(self, node: NodeInfo) -> list[Output]:
@@ -272,7 +276,8 @@ class Router:
     def sweep(self, now: float) -> list[Output]:
         """Run once a second: expire requests, retry subscriptions and deliveries, and publish loss counters."""
         self._swept_at.append(time.monotonic())
-        outputs = self.exchange.sweep(now)
+        outputs = self.exchange.responsiveness.sweep(self.clients.values(), self.node.number)
+        outputs += self.exchange.sweep(now)
         for node, topic in self.fanout.subscriptions_to_repeat():
             if self._link_for(node, topic) in self._open_links:
                 outputs += self._renew_subscription(node, topic)
@@ -297,6 +302,7 @@ class Router:
         client = self.clients.get(key)
         if client is None:
             return self._request_hello(Connection("local", key))
+        client.last_message_at = now
         if not codec.is_valid_header(header):
             count_malformed(self.counters, "header")
             return []
@@ -317,6 +323,8 @@ class Router:
     def _handle_client_control(self, client: LocalClient, header: Header, body: Any) -> list[Output]:
         if header.topic == READ:
             return self._handle_ack(client, header)
+        if self._early_lookups.hold(client, header, body):
+            return []
         if header.topic in (SUBSCRIBE, UNSUBSCRIBE):
             return self._handle_subscription(client, header, body)
         if header.topic == RESOLVE:

@@ -188,6 +188,7 @@ class Health(Result, frozen=True):
     crash_loops: tuple[str, ...] = ()
     black_holes: tuple[BlackHole, ...] = ()
     faulty_links: tuple[LinkLoad, ...] = ()
+    provider_findings: tuple[Finding, ...] = ()
 
 
 class DoctorReport(Result, frozen=True):

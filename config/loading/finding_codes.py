@@ -197,6 +197,8 @@ FINDINGS: dict[str, str] = {
     "receiver can take. If that lasts, events are dropped. `covey bus status` shows the topics that fill the link.",
     "doctor.packet_loss": "A link has lost at least 0.5% of its packets in the last minute, and at least ten. TCP "
     "repeats them, but becomes slow. The line is faulty or full.",
+    "doctor.unresponsive": "A program provides a service, but has stopped answering its broker. It is stopped, or a "
+    "handler blocks its event loop. Until it answers, it gets only the requests that no other provider can take.",
     "doctor.protocol": "Two nodes use incompatible protocol versions. Install the same covey version on both.",
     "doctor.version": "Two nodes run different covey versions. This is intended only during a rolling upgrade.",
     "doctor.drift": "A node differs from the others, from its own file or from the cluster's settings, or that could "

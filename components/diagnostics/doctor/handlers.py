@@ -35,6 +35,7 @@ from . import checks, probes, systemd_unit, udp_paths
 from .black_holes import find_black_holes
 from .confirmation import confirm_failures
 from .node_names import check_node_names
+from .providers import check_providers
 
 FUNCTION_PREFIX = "doctor."
 """Prefix of the functions by which plugin components contribute findings."""
@@ -282,6 +283,7 @@ class DoctorHandlers:
             used=used,
             open_files=probes.open_files_limit(),
             unit_findings=await asyncio.to_thread(systemd_unit.check_own_unit, health.number or None, health.name),
+            provider_findings=await check_providers(local_node.bus, health.number or None, health.name),
             crashed=dict(self._daemon.crashed),
             plugins=tuple((row.name, row.reason) for row in plugins if row.state == "failed"),
         )

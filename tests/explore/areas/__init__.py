@@ -13,6 +13,7 @@ from .files import Files
 from .floods import Floods
 from .hazards import Hazards
 from .holds import Holds
+from .hung_workers import HungWorkers
 from .interruptions import Interruptions
 from .keys import Keys
 from .labels import Labels
@@ -49,6 +50,7 @@ AREAS = (
     Keys,
     Events,
     Calls,
+    HungWorkers,
     Floods,
     Locks,
     Applications,
