@@ -18,7 +18,7 @@ NEWEST := $(VENV)/newest
 ANSIBLE := $(VENV)/ansible
 STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py
 
-.PHONY: release-check pythons-test newest-python-test scale-test network-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test actor-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: nodejs-packages release-check pythons-test newest-python-test scale-test network-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test actor-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -48,6 +48,7 @@ help:
 	@echo "  docs                build the manual in $(SITE)/html; warnings are errors"
 	@echo "  newest-python-test  run the tests of plugins and handlers on Python $(lastword $(PYTHONS))"
 	@echo "  test                run the unit, regression, simulation and integration tests, except slow ones, and a few with real daemons"
+	@echo "  nodejs-packages     install the npm packages with which test-system runs examples/nodejs (needs npm)"
 	@echo "  test-system         run CI's other tests: real daemons, the manual, the web console, network namespaces and slow tests"
 	@echo
 	@echo "After changing a protocol:"
@@ -139,6 +140,14 @@ test: $(INSTALLED) | $(COMPILED)
 
 test-system: $(INSTALLED) | $(COMPILED)
 	$(BIN)/pytest -n auto --suite=system
+
+# The tests of examples/nodejs are skipped without these. zeromq ships its binaries, so no script needs to run.
+nodejs-packages: $(VENV)/nodejs/.installed
+
+$(VENV)/nodejs/.installed: examples/nodejs/package.json | $(INSTALLED)
+	install -D -m 644 $< $(@D)/package.json
+	npm install --prefix $(@D) --no-package-lock --ignore-scripts --no-audit --no-fund
+	@touch $@
 
 bench-test: $(INSTALLED) | $(COMPILED)
 	$(BIN)/pytest -n 2 tests/cluster/test_benchmarks.py
