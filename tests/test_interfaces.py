@@ -28,7 +28,10 @@ def test_each_interface_matches_its_handlers() -> None:
 
 def calls_by_string(path: Path) -> Iterator[str]:
     """Yield each call like `bus.call("dcm", "node_ls")`, whose method no type checker sees."""
-    for node in ast.walk(ast.parse(path.read_text())):
+    source = path.read_text()
+    if ".call(" not in source and ".send(" not in source:
+        return  # Parsing every file would take seconds.
+    for node in ast.walk(ast.parse(source)):
         match node:
             case ast.Call(func=ast.Attribute(attr="call" | "send"), args=[_, ast.Constant(value=str(verb)), *_]):
                 if verb not in {"describe", "ping", "message"}:  # These are the same for every service.

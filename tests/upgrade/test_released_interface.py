@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import yaml
-from upgrade.interface import breaks, current
+from upgrade.interface import Interface, breaks, current
 from upgrade.releases import FIXTURES, RELEASES
 
 CORRECTED = {
@@ -16,11 +16,16 @@ CORRECTED = {
 """Released schemas that were wrong about the output, and defaults that were too short. The upgrade guide lists each."""
 
 
+@pytest.fixture(scope="module")
+def interface() -> Interface:
+    return current()
+
+
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_interface_of_a_release_is_kept(release: str) -> None:
-    released = yaml.safe_load((FIXTURES / release / "interface.yaml").read_bytes())
+def test_the_interface_of_a_release_is_kept(release: str, interface: Interface) -> None:
+    released = yaml.load((FIXTURES / release / "interface.yaml").read_bytes(), yaml.CSafeLoader)
     assert len(released) > 500
-    assert set(breaks(released, current())) - CORRECTED == set()
+    assert set(breaks(released, interface)) - CORRECTED == set()
 
 
 def test_removals_and_new_requirements_are_breaks_but_additions_are_not() -> None:
