@@ -11,6 +11,7 @@ import functools
 import gc
 import inspect
 import os
+import re
 import signal
 import sys
 import tempfile
@@ -34,7 +35,12 @@ SYSTEM_DIRECTORIES = [TESTS / name for name in ("cluster", "ha", "netns", "web")
 SUITES = ("fast", "system", "long")
 """CI runs the first two. The third has whole files, which need the preparations of their own make targets."""
 SUITE_MARKERS = {"fast": ("smoke",), "system": ("system", "slow")}
-"""For each suite, the markers that move a test into it from a directory of the other suite."""
+"""For each suite, the markers that move a test into it from a directory or file of the other suite."""
+SYSTEM_FILE_MARKER = re.compile(r"^pytestmark = .*mark\.(slow|system)\b", re.MULTILINE)
+"""Moves a whole file, which the fast suite then does not import."""
+
+SYSTEM_LIBRARIES = {"aiohttp", "cryptography", "mypy", "numpy", "playwright", "redis", "textual", "watchfiles"}
+"""The libraries that `make test` does not install."""
 
 LAST_START = {"ha": 0.3, "netns": 0.7, "cluster": 0.85}
 """For directories with long tests, the fraction of a parallel run by which their last test starts."""
@@ -66,10 +72,18 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @functools.cache
+def is_in_system_directory(path: Path) -> bool:
+    return any(map(path.is_relative_to, SYSTEM_DIRECTORIES))
+
+
+@functools.cache
 def default_suite(path: Path) -> str:
-    if "mark.long" in path.read_text():
+    source = path.read_text()
+    if "mark.long" in source:
         return "long"
-    return "system" if any(map(path.is_relative_to, SYSTEM_DIRECTORIES)) else "fast"
+    if is_in_system_directory(path) or SYSTEM_FILE_MARKER.search(source):
+        return "system"
+    return "fast"
 
 
 @functools.cache
@@ -117,8 +131,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=[item for item in items if suite_of(item) != suite])
         items[:] = [item for item in items if suite_of(item) == suite]
     if suite == "fast" and hasattr(config, "workerinput"):
-        # Mix the modules in a fixed order. Otherwise all workers end in the integration tests, and wait at once.
-        items.sort(key=lambda item: zlib.crc32(item.path.name.encode()))
+        # The tests with real daemons come first, so that one worker runs them and they share their clusters.
+        # Mix the other modules in a fixed order. Otherwise all workers end in the integration tests, and wait at once.
+        items.sort(key=lambda item: 0 if is_in_system_directory(item.path) else zlib.crc32(item.path.name.encode()))
     if suite == "system" and hasattr(config, "workerinput"):
         # Slow tests only compute, so beside tests with daemons they would make those daemons' timers expire.
         # At the end, they occupy the workers that would otherwise wait for the last long test.
@@ -130,7 +145,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def is_only_slow(item: pytest.Item) -> bool:
     """Return whether a test of the system suite is there for its duration alone."""
-    return default_suite(item.path) == "fast" and not item.get_closest_marker("system")
+    return not is_in_system_directory(item.path) and not item.get_closest_marker("system")
 
 
 def spread_directories(items: list[pytest.Item]) -> None:
@@ -150,6 +165,15 @@ def pytest_collection_finish() -> None:
     """Keep the garbage collector from rescanning thousands of collected tests."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_system_libraries(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Notice in a complete environment, such as CI's, that `make test` would fail in a fresh clone."""
+    yield
+    if request.config.getoption("suite") == "fast":
+        imported = sorted(SYSTEM_LIBRARIES & sys.modules.keys())
+        assert not imported, f"an earlier test imported {imported}, which `make test` does not install: mark it as slow"
 
 
 @pytest.fixture(scope="module", autouse=True)

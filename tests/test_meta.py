@@ -279,6 +279,11 @@ def test_the_version_matches_pyproject() -> None:
     assert covey.__version__ == _pyproject()["project"]["version"]
 
 
+def test_the_dev_extra_includes_the_test_extra() -> None:
+    extras = _pyproject()["project"]["optional-dependencies"]
+    assert set(extras["test"]) <= set(extras["dev"])
+
+
 def test_every_pure_module_is_listed() -> None:
     assert not {path for path in SOURCES if claims_purity(path)} - PURE, "add these to tests/pure_modules.txt"
 

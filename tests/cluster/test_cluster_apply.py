@@ -25,7 +25,6 @@ responses:
 """
 
 
-@pytest.mark.smoke
 def test_repeated_commands_change_nothing(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
     first, second = lab = nodes(2)
     for node in lab:

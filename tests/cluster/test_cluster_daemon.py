@@ -52,7 +52,7 @@ def test_a_port_in_use_is_reported(shared: Cluster, nodes: ClusterFactory, isola
 # --- shutdown --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("isolation", ["process", pytest.param("inline", marks=pytest.mark.smoke)])
+@pytest.mark.parametrize("isolation", ["process", "inline"])
 def test_sigterm_leaves_the_view_gracefully(reusable: ReusableCluster, isolation: str) -> None:
     lab = reusable(2, isolation)
     first, second = lab

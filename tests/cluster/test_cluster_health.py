@@ -55,7 +55,6 @@ def wait_until_recorded(node: Node) -> None:
     node.wait("deliveries", lambda rows: not any(row["pending"] for row in rows), ask=("resources", "condition_ls"))
 
 
-@pytest.mark.smoke
 def test_the_loss_and_return_of_a_node_reach_the_receiver(cluster: Callable[..., Cluster], receiver: Receiver) -> None:
     server, client = cluster(2)
     server.call("resources", "condition_define", text=CONDITIONS.replace("URL", receiver.url))

@@ -189,7 +189,6 @@ class Votes(threading.Thread):
                 assert number not in self.seen[0], f"{outcome}, but the members received {number} as decided"
 
 
-@pytest.mark.smoke
 def test_writes_and_votes_continue_when_the_primary_is_killed(three_servers: Cluster) -> None:
     """Its node also coordinates the groups, so it may die at any point of a vote."""
     before = status(three_servers[1])

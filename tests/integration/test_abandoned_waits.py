@@ -43,6 +43,7 @@ def wait_for_service(bus: covey.SyncConnection) -> None:
     bus.wait_for_service("none", timeout=None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cancelled", [False, True])
 @pytest.mark.parametrize("wait", [wait_for_lock, wait_for_change, wait_for_service])
 async def test_the_wait_of_a_blocking_handler_ends_when_its_caller_gives_up(
@@ -98,6 +99,7 @@ async def test_a_blocking_handler_keeps_its_lock_after_its_caller_gives_up(state
         assert await caller.locks() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_a_join_that_is_cut_off_leaves_the_group(
     node: HostedNode, monkeypatch: pytest.MonkeyPatch, is_cancelled: bool

@@ -16,6 +16,8 @@ from support.nodes.job_controller import Jobs
 
 __all__ = ["clock", "cluster"]
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Jobs]:
@@ -105,7 +107,6 @@ def test_a_queued_action_can_be_cancelled_and_an_invalid_one_is_refused_at_once(
     assert jobs.marks == ["begin-1", "end-1"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2], ids=["local", "forwarded"])
 def test_queued_work_is_dropped_when_its_caller_gives_up(
     jobs: Jobs, cluster: Callable[..., HostedCluster], count: int
@@ -159,7 +160,6 @@ def test_a_retry_never_runs_beside_an_action_that_timed_out(node: HostedNode, jo
     assert node.call("resources", "run", **job_arguments("Plain", "2"))["result"] == {"Tag": "2"}
 
 
-@pytest.mark.slow
 def test_retry_from_an_action_reaches_the_caller_after_one_attempt(node: HostedNode, jobs: Jobs) -> None:
     with pytest.raises(covey.Retry, match="locked"):
         node.call("resources", "run", **job_arguments("Busy"))
@@ -176,6 +176,7 @@ def test_only_the_caller_sees_secret_results(node: HostedNode) -> None:
     assert detached["warnings"] == ["Key is sensitive, so a detached run does not keep it"]
 
 
+@pytest.mark.smoke
 def test_the_history_and_detached_actions_are_bounded(
     node: HostedNode, jobs: Jobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:

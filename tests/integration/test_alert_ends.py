@@ -18,7 +18,7 @@ from support.http_receiver import Receiver, http_receiver
 
 __all__ = ["clock", "cluster"]  # fixtures
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 Start = Callable[..., HostedCluster]
 UP = {"class": "Host", "event": 'Name != ""', "responses": ["pager"]}
@@ -42,7 +42,6 @@ def news(node: HostedNode, receiver: Receiver, after: str = "3s") -> list[tuple[
     return sorted((body["condition"], body["node_name"], body["state"], body.get("reason")) for body in bodies)
 
 
-@pytest.mark.slow
 def test_undefining_a_node_or_a_condition_ends_its_alerts(cluster: Start, receiver: Receiver) -> None:
     node = cluster(nodes=2, controllers={"host": {}})[1]
     own = {"class": "NodeHealth", "event": "Quorate", "responses": ["pager"]}
@@ -103,7 +102,6 @@ def test_an_invalid_or_unsupported_silence_is_refused(cluster: Start, monkeypatc
     assert node.call("resources", "condition_silences") == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["the node was renamed", "the node was undefined"])
 def test_the_alerts_of_a_renamed_node_end_under_its_old_name(cluster: Start, receiver: Receiver, reason: str) -> None:
     node, other = cluster(nodes=2)
@@ -134,7 +132,6 @@ def test_doctor_shows_a_rejected_end_for_three_days(cluster: Start, receiver: Re
     assert [each for each in node.call("resources", "findings") if each["code"] == "doctor.delivery"] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cls", "keeps_response"), [("Host", True), ("Host", False), ("ClusterNode", True), ("NodeHealth", True)]
 )

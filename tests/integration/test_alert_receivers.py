@@ -21,7 +21,7 @@ from support.http_receiver import Receiver, http_receiver
 
 __all__ = ["clock", "cluster", "node"]  # fixtures
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 KEY = "0123456789abcdef" * 2
 
@@ -80,7 +80,6 @@ def test_a_pagerduty_incident_is_resolved_after_an_outage_and_a_rename(
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "is_retried", "is_kept"), [(400, False, False), (403, True, False), (408, True, True)]
 )
@@ -146,7 +145,6 @@ def test_a_full_registry_is_reported(node: HostedNode, receiver: Receiver) -> No
     assert states(receiver, "registry-nearly-full") == states(receiver, "registry-full") == ["fired", "rearmed"]
 
 
-@pytest.mark.slow
 def test_failing_and_overdue_backups_are_reported(node: HostedNode, receiver: Receiver, tmp_path: Path) -> None:
     route_built_ins(node, receiver.url, backups={"nightly": {"directory": str(tmp_path), "every": "20s"}})
     tmp_path.chmod(0o777)

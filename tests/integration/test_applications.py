@@ -28,6 +28,8 @@ from support.waiting import wait_until
 
 __all__ = ["clock", "cluster", "node"]  # fixtures
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., HostedCluster]
 
 SHOP = {
@@ -135,7 +137,6 @@ def test_an_application_may_use_its_own_names_and_nothing_else(cluster: Start) -
     first.run(main())
 
 
-@pytest.mark.slow
 def test_connected_clients_follow_edits_and_have_nothing_while_their_node_is_offline(cluster: Start) -> None:
     first, second = cluster(2)
 

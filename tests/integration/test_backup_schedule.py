@@ -21,7 +21,7 @@ from covey.testing import HostedNode, clock, cluster, node
 
 __all__ = ["clock", "cluster", "node"]  # fixtures
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 
 def apply(node: HostedNode, directory: Path | str, **settings: Any) -> Any:
@@ -110,6 +110,7 @@ def test_the_section_is_planned_dumped_and_rolled_back(node: HostedNode, tmp_pat
     assert node.call("backups", "ls") == [] and list(tmp_path.iterdir()) == [path]
 
 
+@pytest.mark.smoke
 def test_backups_rotate_through_clock_steps_and_lost_files(node: HostedNode, tmp_path: Path) -> None:
     directory = tmp_path / "new" / "covey"
     apply(node, directory, every="1m", keep=2)

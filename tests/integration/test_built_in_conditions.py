@@ -15,6 +15,8 @@ from covey.testing import HostedCluster, HostedNode, clock, cluster
 
 __all__ = ["clock", "cluster"]  # fixtures
 
+pytestmark = pytest.mark.slow
+
 NODE_DOWN = {"class": "ClusterNode", "event": 'State == "down"'}
 CHAT = {"responses": ["chat"]}
 

@@ -63,6 +63,7 @@ async def test_nothing_is_accepted_until_descriptors_are_free(local, monkeypatch
         await wait_until(lambda: local.broker.plain_subscribers == admission.BATCH_CONNECTIONS)
 
 
+@pytest.mark.slow
 async def test_a_silent_connection_is_closed_to_free_descriptors(local, monkeypatch):
     with socket.socket(socket.AF_UNIX) as silent:
         silent.setblocking(False)

@@ -41,6 +41,7 @@ async def read_until(events: Subscription, last_body: object) -> list[covey.Even
     return received
 
 
+@pytest.mark.slow
 async def test_all_follows_the_defined_nodes_through_a_broker_restart(brokers: Brokers, bus: covey.Connection) -> None:
     async with bus.subscribe("job.*", node="all") as events:
         for number in (1, 2):
@@ -83,6 +84,7 @@ async def test_a_node_named_all_keeps_its_meaning(brokers: Brokers, bus: covey.C
         assert (await anext(events)).body == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("node", "kept", "delivered"), [("n2", 1000, 25), ("all", 5, 15)])
 async def test_events_of_short_lived_clients_during_a_partition_are_delivered_or_counted(
     brokers: Brokers, bus: covey.Connection, monkeypatch: pytest.MonkeyPatch, node: str, kept: int, delivered: int

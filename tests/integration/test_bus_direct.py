@@ -200,6 +200,7 @@ async def test_endpoints_outside_a_nodes_own_addresses_are_ignored() -> None:
         await wait_until(lambda: second.direct.ready(1))
 
 
+@pytest.mark.slow
 async def test_messages_before_a_valid_hello_are_dropped() -> None:
     first, second = pair(True)
     assert first.keys and second.keys

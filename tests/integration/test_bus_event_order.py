@@ -79,6 +79,7 @@ async def test_an_event_published_before_a_reply_arrives_first(local):
             await anext(events)
 
 
+@pytest.mark.slow
 async def test_a_cancelled_receive_loses_nothing(local):
     received, cancelled = [], 0
     async with local.bus.subscribe("app.x") as events:

@@ -33,6 +33,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 async def test_a_stopped_subscriber_learns_what_it_missed_of_a_new_topic(folder: Path) -> None:
     async with run_broker(BrokerSettings(f"{folder}/run")), connect(folder) as bus:
         child = await asyncio.create_subprocess_exec(
@@ -58,6 +59,7 @@ async def test_a_stopped_subscriber_learns_what_it_missed_of_a_new_topic(folder:
                 await child.wait()
 
 
+@pytest.mark.slow
 async def test_unread_events_are_reported_to_the_subscriber_and_counted(folder: Path) -> None:
     async with (
         run_broker(BrokerSettings(f"{folder}/run")),

@@ -115,6 +115,7 @@ async def test_connecting_without_a_daemon_fails_at_once(folder: Path) -> None:
             pass
 
 
+@pytest.mark.slow
 async def test_the_death_of_a_provider_process_fails_its_calls_at_once(folder: Path) -> None:
     code = """
 import asyncio, sys

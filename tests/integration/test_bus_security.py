@@ -428,6 +428,7 @@ async def test_a_join_caller_over_the_rate_limit_is_ignored_and_others_are_not(f
         assert {refusal["reason"] for refusal in first.refused} == {"join_rate"}
 
 
+@pytest.mark.slow
 async def test_a_large_frame_closes_a_join_connection(folder: Path) -> None:
     async with pair(folder) as (first, second, service), node(folder, 3, first.port, Keys.make()) as third:
         with pytest.raises((errors.Unreachable, errors.Timeout)):
@@ -528,6 +529,7 @@ async def test_a_recorded_session_cannot_be_replayed(folder: Path) -> None:
         assert service.words() == ["pay 100", "pay 1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("above", "frames"), [(0, 5000), (1, 250)], ids=["peer-port", "join-port"])
 async def test_an_endless_message_does_not_disturb_established_links(folder: Path, above: int, frames: int) -> None:
     """libzmq sends only finished messages, so a proxy withholds the end of this one."""

@@ -92,6 +92,7 @@ async def test_pub_events_are_numbered_retained_and_validated(local):
     assert (last["topic"], last["body"], last["sequence"]) == ("app.x", {"a": 2}, 2)
 
 
+@pytest.mark.slow
 async def test_short_lived_publishers_lose_nothing_and_leave_nothing(local):
     clients = len(local.broker.router.clients)
     async with local.bus.subscribe("app.x") as events:

@@ -101,6 +101,7 @@ class RandomFaults:
         return accounted == self.published[key]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [1, 2])
 @pytest.mark.parametrize("seed", [111, 120, 155])
 async def test_every_published_event_is_received_or_reported_as_missed(

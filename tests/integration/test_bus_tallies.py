@@ -94,6 +94,7 @@ async def test_events_that_the_subscribers_broker_drops_are_counted(
         assert await read_all(narrow, 1) == [] and events.missed_is_exact
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["partition", "restart", "reconnection"])
 async def test_an_outage_on_the_subscribers_side_is_counted_exactly(
     brokers: Brokers, reader: covey.Connection, fault: str

@@ -33,6 +33,7 @@ async def example_server(state: Path) -> AsyncIterator[asyncio.StreamReader]:
         await process.wait()
 
 
+@pytest.mark.slow
 async def test_the_example_serves_every_form_of_request(folder: Path) -> None:
     async with cluster(folder, 2) as (local, remote), example_server(folder / "1") as output:
         assert await output.readline() == b"serving\n"

@@ -83,6 +83,7 @@ async def test_a_busy_worker_gets_no_requests(folder: Path, operation: str) -> N
         await assert_no_losses(bus)
 
 
+@pytest.mark.slow
 async def test_a_burst_is_spread_over_the_nodes_only_if_the_workers_opt_in(folder: Path) -> None:
     async with cluster(folder) as (first, _, third):
         async with worker(folder / "1", "a", shared="cluster"), worker(folder / "2", "b", shared="cluster"):
@@ -126,6 +127,7 @@ async def test_a_waiting_call_goes_to_the_worker_that_is_free_first(
             await assert_no_losses(bus)
 
 
+@pytest.mark.slow
 async def test_a_node_that_another_caller_keeps_busy_is_passed_over(folder: Path) -> None:
     async with (
         cluster(folder) as (first, second, third),
@@ -143,6 +145,7 @@ async def test_a_node_that_another_caller_keeps_busy_is_passed_over(folder: Path
         await assert_no_losses(first, second, third)
 
 
+@pytest.mark.slow
 async def test_a_rolling_restart_under_load_runs_every_request_once(folder: Path) -> None:
     async with cluster(folder) as buses, AsyncExitStack() as cleanup:
         workers: list[Worker] = []
@@ -201,6 +204,7 @@ async def wait_until_draining(bus: covey.Connection) -> None:
             await bus.call("jobs", "ping")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("concurrency", [8, None])
 async def test_the_last_worker_drains_more_sends_than_it_can_hold(folder: Path, concurrency: int | None) -> None:
     async with cluster(folder, 1) as (bus,), AsyncExitStack() as stack:
@@ -247,6 +251,7 @@ async def wait_until_first_node_knows_of_drain(bus: covey.Connection) -> None:
     await bus.call("bus", "status", node=1)  # This follows the report of the capacities.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", ["2", "23", "12"])
 async def test_the_last_workers_drain_the_requests_that_wait_on_another_node(folder: Path, nodes: str) -> None:
     async with cluster(folder, 3) as buses, AsyncExitStack() as cleanup:
@@ -269,6 +274,7 @@ async def test_the_last_workers_drain_the_requests_that_wait_on_another_node(fol
         assert all(["notes_dropped" not in (await each.call("bus", "status"))["losses"] for each in buses])
 
 
+@pytest.mark.slow
 async def test_a_draining_worker_leaves_waiting_requests_to_a_worker_on_another_node(folder: Path) -> None:
     async with cluster(folder, 3) as buses, AsyncExitStack() as staying, AsyncExitStack() as stack:
         old, other = await start_balanced(stack, folder / "2"), await start_balanced(staying, folder / "3")

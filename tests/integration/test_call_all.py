@@ -14,7 +14,7 @@ from covey.testing import HostedCluster, HostedNode, clock, cluster, node
 
 __all__ = ["clock", "cluster", "node"]  # fixtures
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 
 def test_each_selected_node_has_an_outcome_by_the_deadline(cluster: Callable[..., HostedCluster]) -> None:

@@ -227,6 +227,7 @@ async def test_invalid_models_are_rejected_without_revealing_their_input(bus: Bu
             await bus.publish("login", Login(password=SecretStr("x")))
 
 
+@pytest.mark.slow
 def test_the_client_does_not_import_pydantic() -> None:
     code = "import sys, covey; covey.connect; sys.exit('pydantic' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -19,6 +19,8 @@ from covey.bus.server.broker_service import run_broker
 from numpy.typing import NDArray
 from pydantic import BaseModel
 
+pytestmark = pytest.mark.slow
+
 NOON = datetime(2026, 1, 31, 12, tzinfo=UTC)
 NAIVE_NOON = NOON.replace(tzinfo=None)
 

@@ -24,6 +24,8 @@ from support.nodes.fake_components import put_component
 
 __all__ = ["clock", "cluster"]  # fixtures
 
+pytestmark = pytest.mark.slow
+
 FILE = """\
 covey: 1
 networks:
@@ -283,6 +285,7 @@ def test_an_operator_changes_only_what_the_commands_would_allow(
     assert actions(apply(node, allowed)) == ["update conditions/stuck"]
 
 
+@pytest.mark.smoke
 def test_the_section_of_a_blocked_plugin_is_refused(node: HostedNode) -> None:
     node.call("dcm", "plugin_block", name="greeter", reason="test")
     with pytest.raises((InvalidFile, Refused), match="greetings"):

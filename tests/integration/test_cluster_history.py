@@ -22,6 +22,8 @@ from support.nodes.greeter_plugin import PLUGIN
 
 __all__ = ["clock", "cluster"]  # fixtures
 
+pytestmark = pytest.mark.slow
+
 FILE = """\
 covey: 1
 networks:

@@ -17,7 +17,7 @@ from support.nodes.greeter_plugin import PLUGIN
 
 __all__ = ["clock", "cluster"]  # fixtures
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 
 @pytest.fixture

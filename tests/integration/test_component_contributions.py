@@ -81,6 +81,7 @@ def _greeter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         sys.modules.pop(name, None)
 
 
+@pytest.mark.slow
 def test_a_feature_is_available_only_while_every_node_declares_it(cluster: Start) -> None:
     first, second = cluster(2)
     assert {"greeter.language", "backups", "quota"} <= set(second.call("dcm", "features"))
@@ -98,6 +99,7 @@ def test_a_feature_is_available_only_while_every_node_declares_it(cluster: Start
         first.call("dcm", "cluster_apply", text=FILE)
 
 
+@pytest.mark.slow
 def test_only_the_public_settings_are_shown(cluster: Start) -> None:
     node = cluster()[1]
     node.call("dcm", "cluster_apply", text=FILE)
@@ -106,6 +108,7 @@ def test_only_the_public_settings_are_shown(cluster: Start) -> None:
     assert settings["greetings"] == {"hi": {"text": REDACTED, "language": "en"}}
 
 
+@pytest.mark.slow
 def test_a_finding_is_reported_and_explained_although_another_plugin_is_broken(cluster: Start, tmp_path: Path) -> None:
     assert "doctor.greeter_mute" in [finding["code"] for finding in cluster()[1].call("dcm", "doctor")]
     put_component(tmp_path, "broken", "raise SystemExit(1)")
@@ -140,6 +143,7 @@ def test_each_finding_of_a_shipped_plugin_is_declared() -> None:
             assert set(re.findall(r'"(doctor\.\w+_\w+)"', text)) == component.findings.keys()
 
 
+@pytest.mark.slow
 def test_a_plugin_keeps_its_section_named_fencing_and_failover_runs(cluster: Start, tmp_path: Path) -> None:
     (tmp_path / "covey_greeter" / "__init__.py").write_text(PLUGIN.replace("greetings", "fencing"))
     node = cluster()[1]

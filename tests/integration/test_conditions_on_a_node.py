@@ -13,6 +13,8 @@ from covey.errors import BadExpression
 from support.nodes.fake_packages import put_package
 from support.nodes.with_fake_dcm import free_port
 
+pytestmark = pytest.mark.slow
+
 CODE = """\
 import datetime
 
@@ -84,6 +86,7 @@ def count_selected(node: HostedNode, text: str) -> int:
     return len(node.call("resources", "ls", cls="Permit", select=text)["items"])
 
 
+@pytest.mark.smoke
 def test_an_expiry_fires_when_the_clock_moves(node: HostedNode) -> None:
     soon = 'NotAfter < now() + 14d && Labels.env == "prod" && Issuer.Name like "c%"'
     define(node, soon)

@@ -26,7 +26,7 @@ from support.nodes.fake_packages import put_package
 
 __all__ = ["clock", "cluster"]  # fixtures
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 Start = Callable[..., HostedCluster]
 ENABLED: dict[str, Any] = {"ocf": {}, "exec": {}}
@@ -157,7 +157,6 @@ def test_a_node_that_disables_a_controller_is_reported_only_if_the_cluster_deman
     assert witness.call("dcm", "settings_status")["overrides"] == ["controllers.ocf.enabled"]
 
 
-@pytest.mark.slow
 def test_all_nodes_get_the_settings_including_one_that_was_away_and_one_with_an_override(
     cluster: Start, root: Path
 ) -> None:

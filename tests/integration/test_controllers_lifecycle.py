@@ -23,6 +23,7 @@ def weights(node: HostedNode, **more: Any) -> dict[str, Any]:
     return {name: row["attributes"].get("Weight") for name, row in rows(node, **more).items()}
 
 
+@pytest.mark.slow
 def test_set_up_is_retried_and_reports_arrive_without_a_poll(start: Start, stack: ExitStack) -> None:
     calls: list[Any] = []
 
@@ -60,6 +61,7 @@ def test_set_up_is_retried_and_reports_arrive_without_a_poll(start: Start, stack
     assert calls[2:] == ["released"]
 
 
+@pytest.mark.slow
 def test_actions_see_defaults_and_set_values_after_a_missed_discovery(start: Start) -> None:
     class Flaky(Boxes): ...
 
@@ -75,6 +77,7 @@ def test_actions_see_defaults_and_set_values_after_a_missed_discovery(start: Sta
     assert reported_keep() == rows(node)["a"]["attributes"]["Keep"] == 90
 
 
+@pytest.mark.slow
 def test_hung_reads_are_not_repeated_and_the_controller_keeps_working(start: Start, stack: ExitStack) -> None:
     release, started = threading.Event(), []
 
@@ -102,6 +105,7 @@ def test_hung_reads_are_not_repeated_and_the_controller_keeps_working(start: Sta
     assert node.call("resources", "run", cls="Box", key="a", action="Tell")["result"] == {"Keep": 7}
 
 
+@pytest.mark.slow
 def test_a_fresh_read_that_raises_gone_removes_the_resource(start: Start) -> None:
     class Vanishing(Boxes):
         def read(self, resource: covey.Resource) -> Any:
@@ -115,6 +119,7 @@ def test_a_fresh_read_that_raises_gone_removes_the_resource(start: Start) -> Non
     assert shown["gone"] and shown["warnings"] == [] and rows(node) == {}
 
 
+@pytest.mark.slow
 def test_a_single_threaded_controller_can_keep_a_sqlite_connection(start: Start, stack: ExitStack) -> None:
     closed = []
 
@@ -143,6 +148,7 @@ def test_a_single_threaded_controller_can_keep_a_sqlite_connection(start: Start,
     assert len(closed) == 2
 
 
+@pytest.mark.slow
 def test_deadlines_and_the_clock_reach_the_node(start: Start) -> None:
     class Slow(Boxes):
         @covey.discovery_deadline

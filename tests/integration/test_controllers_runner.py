@@ -95,6 +95,7 @@ def run_with_bus(work: Callable[[Client, Client], Any]) -> Any:
     return run_in_real_time(main())  # A pause of this process does not count towards a timeout.
 
 
+@pytest.mark.slow
 def test_failed_controllers_report_their_reason_and_the_others_work(site: Path) -> None:
     async def work(bus: Client, client: Client) -> None:
         plugins = PluginManager()

@@ -18,6 +18,8 @@ from support.waiting import block_until
 
 __all__ = ["stack", "start"]  # fixtures
 
+pytestmark = pytest.mark.slow
+
 NAME = {"type": "string", "kind": "persistent"}
 
 

@@ -101,6 +101,7 @@ async def test_offline_is_not_overtaken_by_a_move(folder: Path, port: int) -> No
             await until_phase(three, "online")
 
 
+@pytest.mark.slow
 async def test_a_slow_new_node_is_asked_to_prepare_once(
     folder: Path, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,8 @@ from covey.components.dcm.storage.store import Store
 from support.nodes.in_process import audited, define_cluster, retry_until, running, until_phase, until_state
 from support.nodes.with_fake_dcm import free_port
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def port() -> int:
@@ -40,7 +42,6 @@ async def token_states(bus: Client) -> list[str]:
     return [item["state"] for item in (await bus.call("dcm", "node_tokens"))["tokens"]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["curve", "open"])
 async def test_a_node_is_defined_with_its_token_and_only_once(folder: Path, port: int, mode: str) -> None:
     async with running(folder, 1, port, mode=mode) as one, running(folder, 2, port, mode=mode) as two:
@@ -113,7 +114,6 @@ async def test_each_rejected_token_is_audited_and_repeats_are_counted(
         assert await retry_until(rejections, lambda entries: len(entries) == 3) == [("e", 1), ("f", 1), ("f", 1)]
 
 
-@pytest.mark.slow
 async def test_tokens_survive_a_restart_and_can_be_cancelled(folder: Path, port: int) -> None:
     async with running(folder, 2, port, mode=MODE) as two:
         earlier = (await two.call("dcm", "node_prepare"))["token"]
@@ -140,7 +140,6 @@ async def define(member: Client, new: Client, number: int, port: int) -> None:
     await until_state(new, "online")
 
 
-@pytest.mark.slow
 async def test_an_undefined_node_disappears_from_every_nodes_table(folder: Path, port: int) -> None:
     async with (
         running(folder, 1, port, mode=MODE) as one,
@@ -167,7 +166,6 @@ async def test_an_undefined_node_disappears_from_every_nodes_table(folder: Path,
     assert (proof["definition_id"], proof["revision"]) == (definition, tombstone["mod_revision"])
 
 
-@pytest.mark.slow
 async def test_a_node_that_is_missing_without_a_tombstone_erases_nothing(folder: Path, port: int) -> None:
     """This happens after a restore from an older backup. The node waits and reports the reason and the remedy."""
     async with running(folder, 1, port, mode=MODE) as one:
@@ -221,7 +219,6 @@ async def test_only_a_cluster_that_is_gone_can_be_forgotten(folder: Path, port: 
     assert outcomes == ["dcm.node_online", "core.refused", "done", "done"]
 
 
-@pytest.mark.slow
 async def test_an_undefined_node_learns_of_its_tombstone_through_the_join_port(folder: Path, port: int) -> None:
     async with running(folder, 1, port, mode=MODE) as one:
         cluster = await define_cluster(one)

@@ -14,12 +14,15 @@ from support.nodes.boot_order import out_of_order
 from support.nodes.in_process import audited, define_cluster, retry_until, running, until_phase, until_state
 from support.nodes.with_fake_dcm import free_port
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def port() -> int:
     return free_port()
 
 
+@pytest.mark.smoke
 async def test_a_first_node_bootstraps_and_reports_its_cluster(folder: Path, port: int) -> None:
     async with running(folder, 1, port) as bus:
         assert (await bus.call("dcm", "local"))["cluster"] is None
@@ -73,7 +76,6 @@ async def test_a_first_node_bootstraps_and_reports_its_cluster(folder: Path, por
     assert {entry["uid"] for entry in entries if entry["what"] == "cluster_define"} == {os.getuid()}
 
 
-@pytest.mark.slow
 async def test_a_node_rejoins_after_a_restart_unless_an_operator_took_it_offline(folder: Path, port: int) -> None:
     async with running(folder, 1, port) as bus:
         await define_cluster(bus)
@@ -91,7 +93,6 @@ async def test_a_node_rejoins_after_a_restart_unless_an_operator_took_it_offline
         await until_state(bus, "online")
 
 
-@pytest.mark.slow
 async def test_a_second_node_is_defined_goes_offline_and_is_undefined(folder: Path, port: int) -> None:
     async with running(folder, 1, port) as one, running(folder, 2, port) as two:
         cluster = await define_cluster(one)
@@ -147,7 +148,6 @@ async def test_a_node_that_was_undefined_while_down_erases_its_data_at_its_next_
         assert [node["number"] for node in await one.call("dcm", "node_ls")] == [1]
 
 
-@pytest.mark.slow
 async def test_the_only_registry_server_can_replace_its_id(folder: Path, port: int) -> None:
     card = folder / "card"
     card.write_text("card-1\n")

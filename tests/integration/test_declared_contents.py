@@ -24,7 +24,7 @@ from support.nodes.pages_plugin import install_pages
 
 __all__ = ["clock", "cluster"]  # fixtures
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 Start = Callable[..., HostedCluster]
 
@@ -108,7 +108,6 @@ def test_a_content_that_looks_secret_is_warned_about(node: HostedNode) -> None:
     assert "can read" not in warnings(page("a", Mode="0600", Password={"file": "/missing"}))
 
 
-@pytest.mark.slow
 def test_a_full_quota_changes_no_settings(node: HostedNode) -> None:
     node.call("dcm", "registry_quota", quota_bytes=2**20)
     with pytest.raises(QuotaExceeded, match="no room for the new contents"):

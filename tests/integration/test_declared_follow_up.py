@@ -18,7 +18,7 @@ from support.nodes.fake_packages import put_package
 
 __all__ = ["clock", "cluster"]  # fixtures
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 CODE = """\
 from pathlib import Path

@@ -29,7 +29,7 @@ from support.waiting import wait_until
 
 __all__ = ["clock", "cluster"]  # fixtures
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 CODE = """\
 import asyncio
@@ -152,7 +152,6 @@ def restart_resource_manager(node: HostedNode) -> None:
     node.clock.advance("10s")
 
 
-@pytest.mark.slow
 def test_each_node_defines_and_sets_what_concerns_it(world: Any, cluster: Start) -> None:
     nodes = cluster(3, controllers={"accounts": {}}, per_node={3: {"accounts": {"enabled": False}}})
     world.accounts["n2"]["ann"] = {"Home": "/home", "Quota": 5}
@@ -195,7 +194,6 @@ def test_a_validator_that_runs_out_of_time_keeps_its_findings_and_the_plan_names
     assert "has not checked refused: the validators of a file may take" in unchecked
 
 
-@pytest.mark.slow
 def test_a_node_without_the_class_has_another_nodes_validator_check_it(world: Any, cluster: Start) -> None:
     nodes = cluster(2, controllers={"accounts": {}}, per_node={1: {"accounts": {"enabled": False}}})
     assert [message for _, message in refusal(nodes[1], account("refused"))] == ["no such name"]
@@ -257,7 +255,6 @@ def test_a_renamed_node_follows_the_declarations_for_its_new_name(node: HostedNo
     assert (world.calls, states(node)) == (["n1 define ann", "n1 define bob"], {})
 
 
-@pytest.mark.slow
 def test_many_changes_do_not_keep_a_discovery_repeating(node: HostedNode, world: Any) -> None:
     world.faults.add("slow")
     virtual_clock.suspended.clear()  # The test acts while the controller's thread is at work.
@@ -301,7 +298,6 @@ def test_a_failed_change_is_retried_with_back_off_and_reported(node: HostedNode,
     assert "ann" in world.accounts["n1"] and states(node) == {}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["discover", "key"])
 def test_nothing_is_corrected_after_a_failed_or_partial_discovery(node: HostedNode, world: Any, fault: str) -> None:
     world.accounts["n1"]["bob"] = {"Home": "/home", "Quota": 0}
@@ -449,7 +445,6 @@ def test_until_every_node_supports_rollouts_an_apply_warns_and_refuses_their_key
     assert (world.calls, node.call("resources", "rollout_status")["state"]) == (["n1 define ann"], "none")
 
 
-@pytest.mark.slow
 def test_a_failing_first_node_holds_the_others_back_until_a_retry_succeeds(world: Any, cluster: Start) -> None:
     first, second = cluster(2, controllers={"accounts": {}})
 
@@ -486,7 +481,6 @@ def test_a_class_that_the_same_file_introduces_is_tried_on_one_node_first(world:
     assert (first.call("resources", "rollout_status")["state"], world.calls) == ("halted", ["n1 define ann"])
 
 
-@pytest.mark.slow
 def test_a_restart_of_the_resource_managers_does_not_halt_a_rollout(world: Any, cluster: Start) -> None:
     first, _ = cluster(2, controllers={"accounts": {}})
     world.faults.add("slow")
@@ -507,7 +501,6 @@ def test_an_unchanged_apply_retries_a_halted_rollout(node: HostedNode, world: An
     assert (node.call("resources", "rollout_status")["state"], list(world.accounts["n1"])) == ("complete", ["ann"])
 
 
-@pytest.mark.slow
 def test_a_node_that_gives_up_while_catching_up_halts_the_rollout_until_its_turn(world: Any, cluster: Start) -> None:
     first, second, third = cluster(3, controllers={"accounts": {}})
 
@@ -558,7 +551,6 @@ def test_only_a_difference_that_is_meant_to_stay_is_marked(node: HostedNode, wor
     assert {item["name"]: item.get("is_left") for item in items} == {"ann": True, "bob": None}
 
 
-@pytest.mark.slow
 def test_all_declarations_can_be_replaced_in_one_transaction(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     assert 2 * cluster_check.MAX_DECLARATIONS + 4 <= MAX_OPERATIONS
     monkeypatch.setattr(cluster_check, "MAX_DECLARATIONS", 2)
@@ -568,6 +560,7 @@ def test_all_declarations_can_be_replaced_in_one_transaction(node: HostedNode, m
     assert "the limit is 524288" in refusal(node, account("c", Home="x" * 600_000))[0][1]
 
 
+@pytest.mark.smoke
 def test_a_plan_shows_a_long_text_that_differs_on_a_node_as_a_diff(world: Any, cluster: Start) -> None:
     node, home = cluster(controllers={"accounts": {}})[1], "/home" * 20
     world.accounts["n1"]["ann"] = {"Home": f"{home}/old", "Quota": 5}
@@ -578,7 +571,6 @@ def test_a_plan_shows_a_long_text_that_differs_on_a_node_as_a_diff(world: Any, c
     assert row["diffs"] == {"Home": ["@@ -1 +1 @@", f"-{home}/old", f"+{home}/new"]}
 
 
-@pytest.mark.slow
 def test_a_failing_declaration_raises_an_alert_until_it_is_known_to_match(world: Any, node: HostedNode) -> None:
     def is_firing() -> bool:
         return "declaration-failing" in [row["name"] for row in node.call("resources", "condition_ls") if row["fired"]]

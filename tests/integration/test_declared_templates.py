@@ -60,6 +60,7 @@ def test_a_reordering_is_planned_applied_dumped_and_rolled_back(cluster, tmp_pat
     assert (row["nodes"], "diffs" in row) == (["n2"], False)
 
 
+@pytest.mark.slow
 def test_a_plan_warns_of_what_a_host_lacks_and_of_removing_a_running_unit(cluster, tmp_path, monkeypatch):
     unit = tmp_path / "shop.service"
     unit.write_text("[Unit]")

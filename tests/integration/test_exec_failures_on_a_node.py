@@ -13,6 +13,8 @@ from covey.errors import ResourceNotFound
 from covey.testing import Cluster
 from support.nodes.with_fake_dcm import free_port
 
+pytestmark = pytest.mark.slow
+
 FILE = """\
 covey: 1
 controller: exec

@@ -13,6 +13,8 @@ from support.failover.hosted_flags import start_flags
 
 __all__ = ["clock", "cluster", "start_flags"]  # fixtures
 
+pytestmark = pytest.mark.slow
+
 
 def test_bad_definitions_are_refused_with_their_positions(start_flags) -> None:
     flags = start_flags(1)
@@ -40,7 +42,6 @@ def test_bad_definitions_are_refused_with_their_positions(start_flags) -> None:
     assert flags.wait(node, "running", "n1")["lease_s"] == 120
 
 
-@pytest.mark.slow
 def test_a_failing_service_restarts_then_moves_and_a_failed_stop_blocks_it(start_flags) -> None:
     flags = start_flags(2)
     first, _ = flags.cluster
@@ -69,7 +70,6 @@ def test_a_failing_service_restarts_then_moves_and_a_failed_stop_blocks_it(start
     flags.wait(first, "running", "n1")
 
 
-@pytest.mark.slow
 def test_a_failed_stop_is_fenced_but_not_after_a_mere_stop(start_flags) -> None:
     flags = start_flags(2)
     first, second = flags.cluster
@@ -91,7 +91,6 @@ def test_a_failed_stop_is_fenced_but_not_after_a_mere_stop(start_flags) -> None:
     first.wait("the history", lambda _: ("n1", "fenced") in events(flags))
 
 
-@pytest.mark.slow
 def test_stop_start_standby_append_and_history(start_flags) -> None:
     flags = start_flags(2)
     first, second = flags.cluster
@@ -125,7 +124,6 @@ def test_stop_start_standby_append_and_history(start_flags) -> None:
     assert events(flags).count(("n2", "stopped")) == 2
 
 
-@pytest.mark.slow
 def test_requirements_and_checked_resources(start_flags) -> None:
     flags = start_flags(2)
     first, _ = flags.cluster
@@ -154,7 +152,6 @@ def test_requirements_and_checked_resources(start_flags) -> None:
     assert flags.journal() == ["stop n2.a", "start n1.a"]
 
 
-@pytest.mark.slow
 def test_edits_and_a_restart_touch_only_what_they_concern(start_flags) -> None:
     flags = start_flags(2)
     first, _ = flags.cluster
@@ -204,7 +201,6 @@ def reload_class(flags, old: str, new: str) -> None:
         assert node.covey("plugin", "restart", "exec").code == 0
 
 
-@pytest.mark.slow
 def test_misspelt_commands_get_no_node_fenced_and_correcting_them_is_enough(start_flags) -> None:
     flags = start_flags(2)
     first, _ = flags.cluster
@@ -237,7 +233,6 @@ def test_an_undefined_service_whose_stop_is_misspelt_goes_once_that_is_corrected
     assert flags.active == []
 
 
-@pytest.mark.slow
 def test_only_its_own_exec_class_gives_a_service_a_pending_restart(start_flags, clock) -> None:
     flags = start_flags(1)
     (node,) = flags.cluster
@@ -272,7 +267,6 @@ def test_a_corrected_stop_command_is_tried_before_a_kill(start_flags) -> None:
     assert ("n1", "killed") not in events(flags)
 
 
-@pytest.mark.slow
 def test_a_failed_stop_of_a_restart_or_a_removal_blocks_until_it_is_corrected(start_flags) -> None:
     flags = start_flags(2)
     first, _ = flags.cluster
@@ -291,7 +285,6 @@ def test_a_failed_stop_of_a_restart_or_a_removal_blocks_until_it_is_corrected(st
     assert "fence" not in flags.journal() and flags.active in (["n1.a"], ["n2.a"])
 
 
-@pytest.mark.slow
 def test_a_restart_that_ends_on_another_node_says_so(start_flags) -> None:
     flags = start_flags(2)
     first, _ = flags.cluster

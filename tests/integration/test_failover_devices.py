@@ -22,6 +22,8 @@ from support.nodes.hosted_commands import CommandNode, with_commands
 
 __all__ = ["clock", "cluster", "pumps"]  # fixtures
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "correct-horse"
 
 
@@ -165,7 +167,6 @@ def test_an_exec_class_of_a_service_must_stay_readable(cluster, monkeypatch) -> 
         node.call("dcm", "cluster_apply", text=misspelt, timeout=60)
 
 
-@pytest.mark.slow
 def test_a_fencing_by_hand_that_fails_is_in_the_history(pumps, cluster, tmp_path: Path) -> None:
     first, _ = with_commands(cluster(2, controllers={"pumps": {}}))
     apply(first, bmc=Devices(tmp_path).entry("bmc", ["n2"]))

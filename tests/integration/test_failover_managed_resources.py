@@ -121,6 +121,7 @@ UNITS = {
 }
 
 
+@pytest.mark.slow
 def test_a_unit_is_protected_under_its_short_name_its_aliases_and_its_umbrella(
     start_flags: Callable[..., HostedFlags], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,6 +21,7 @@ esac
 """
 
 
+@pytest.mark.slow
 def test_a_new_definition_is_refused_and_a_stored_one_still_loads(cluster, tmp_path, monkeypatch):
     agent = tmp_path / "resource.d/test/Db"
     agent.parent.mkdir(parents=True)

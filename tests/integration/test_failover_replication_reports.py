@@ -97,6 +97,7 @@ def test_why_names_the_awaited_copy_and_the_command_that_gives_it_up(ledger, clu
     assert node.call("failover", "promote", name="db", to="n3", timeout=60)["node"] == "n3"
 
 
+@pytest.mark.slow
 def test_no_loss_is_suggested_between_different_databases_and_undefine_warns(ledger, cluster):
     ledger.create("n1", ["ours"])
     ledger.create("n2", ["theirs"])

@@ -21,6 +21,8 @@ from covey.components.failover.model.worker_messages import Heartbeat, LogLine, 
 from covey.components.interfaces.failover import Definition, ResourceRef
 from support.failover.flags import CLASS, FlagResources
 
+pytestmark = pytest.mark.slow
+
 FLAG = ResourceRef("Flag", "a")
 
 

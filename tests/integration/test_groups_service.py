@@ -69,6 +69,7 @@ async def test_groups_boot_in_order_and_the_registry_has_a_reserved_group(folder
                 await bus.call("groups", "join", group="db", node=1)
 
 
+@pytest.mark.slow
 async def test_members_on_two_nodes_receive_the_same_events(folder: Path) -> None:
     async with pair(folder) as (one, two), client(one) as here, client(two) as there:
         async with Group(here, "db", state={"leader": 1}) as first, Group(there, "db") as second:
@@ -138,6 +139,7 @@ async def test_members_survive_a_restart_of_the_groups_process(folder: Path) -> 
         assert seen[:3] == [("joined", None), ("message", "before"), ("joined", None)] and seen[3:] == kinds
 
 
+@pytest.mark.slow
 async def test_vote_functions_decide_proposals_and_expulsions_that_an_observer_sees(folder: Path) -> None:
     async with (
         pair(folder) as (one, two),

@@ -16,6 +16,8 @@ from support.nodes.fake_packages import put_package
 
 __all__ = ["clock", "cluster"]  # fixtures
 
+pytestmark = pytest.mark.slow
+
 PLUGIN = """\
 import covey
 
@@ -67,7 +69,6 @@ def test_a_watch_leaves_no_poll_behind(cluster: Callable[..., HostedCluster], cl
     assert all(poll.cancelled() for poll in polls)
 
 
-@pytest.mark.slow
 def test_a_planned_departure_is_no_alert_but_a_stopped_daemon_must_return(
     cluster: Callable[..., HostedCluster], clock: Clock
 ) -> None:
@@ -103,7 +104,6 @@ def health(node: HostedNode) -> dict[str, str]:
     return {row["name"]: row["health"] for row in node.call("dcm", "node_ls") if "health" in row}
 
 
-@pytest.mark.slow
 def test_the_status_marks_a_node_as_down_only_while_it_has_no_reason_to_be_missing(
     cluster: Callable[..., HostedCluster], clock: Clock
 ) -> None:

@@ -68,6 +68,7 @@ def test_the_built_in_conditions_test_only_codes_of_the_brief_report() -> None:
     }
 
 
+@pytest.mark.slow
 def test_a_users_condition_gets_every_finding_in_each_period(
     cluster: Start, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -83,6 +84,7 @@ def test_a_users_condition_gets_every_finding_in_each_period(
         assert firing(node) == expected
 
 
+@pytest.mark.slow
 def test_a_listing_and_a_watch_get_every_finding(cluster: Start, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     (node,) = cluster(1)
     monkeypatch.setattr(probes, "open_files_limit", lambda: 10)

@@ -320,6 +320,7 @@ def test_every_request_is_answered_and_unprivileged_ones_change_nothing(
     target.broker.router.check_invariants()
 
 
+@pytest.mark.slow
 def test_every_kind_of_refusal_is_counted(runner: tuple[asyncio.Runner, NodeUnderTest]) -> None:
     loop, target = runner
 
@@ -441,6 +442,7 @@ def test_malformed_bodies_are_counted_apart_from_invalid_arguments(
     loop.run(main())
 
 
+@pytest.mark.slow
 def test_no_request_sets_a_timer_to_nan(
     runner: tuple[asyncio.Runner, NodeUnderTest], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -121,6 +121,7 @@ def names(prefix: str, count: int) -> list[bytes]:
     return [f"{prefix}{number}".encode() for number in range(count)]
 
 
+@pytest.mark.slow
 async def test_repeated_disconnects_lose_and_duplicate_nothing() -> None:
     async with linked_sides() as (first, second, proxy):
         first.send("a0")
@@ -146,6 +147,7 @@ async def test_repeated_disconnects_lose_and_duplicate_nothing() -> None:
         assert 1 <= state.resumed < proxy.connections and state.up
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_short_peer_timeout")
 async def test_a_stalled_slow_link_fails_when_vouching_ends(
     monkeypatch: pytest.MonkeyPatch,
@@ -165,6 +167,7 @@ async def test_a_stalled_slow_link_fails_when_vouching_ends(
         assert "no response" in first.downs[0][1]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_short_peer_timeout")
 @pytest.mark.parametrize("directions", [("up", "down"), ("up",), ("down",)])
 async def test_a_stall_is_reported_on_both_sides_and_traffic_resumes(directions: tuple[str, ...]) -> None:
@@ -249,6 +252,7 @@ async def test_a_graceful_close_is_reported_at_once_on_either_side() -> None:
             second.inbound.send(b"\0" * 8, Kind.REPLY, [b"", b""])
 
 
+@pytest.mark.slow
 async def test_large_bodies_are_sent_again_whole() -> None:
     async with linked_sides() as (first, second, proxy):
         blob = os.urandom(3_000_000)
@@ -307,6 +311,7 @@ async def test_a_changed_or_revoked_key_ends_the_session() -> None:
         assert "no longer accepts this node" in first.downs[1][1]
 
 
+@pytest.mark.slow
 async def test_a_link_that_cannot_queue_the_hello_is_ended() -> None:
     async with linked_sides() as (first, second, proxy):
         first.send("a0")
@@ -404,6 +409,7 @@ async def test_a_peer_without_a_known_key_is_not_connected() -> None:
         assert not second.received
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_short_peer_timeout")
 @pytest.mark.parametrize("dials", [True, False])
 async def test_a_slow_transfer_of_a_large_message_is_not_a_timeout(dials: bool) -> None:
@@ -423,6 +429,7 @@ async def test_a_slow_transfer_of_a_large_message_is_not_a_timeout(dials: bool) 
         assert (first.ups, first.downs, second.inbound_downs) == (1, [], []) and proxy.connections == 1
 
 
+@pytest.mark.slow
 async def test_a_path_is_known_to_work_only_while_the_peers_host_acknowledges() -> None:
     async with linked_sides() as (first, second, proxy):
         first.send("a0")

@@ -75,6 +75,7 @@ async def test_nodes_join_in_boot_step_order_and_go_online_when_configured(folde
         assert sorted(joined) == [1, 2, 3]
 
 
+@pytest.mark.slow
 async def test_a_silent_node_is_removed_and_an_event_reports_it(folder: Path) -> None:
     async with cluster(folder, 3) as nodes:
         await wait_for_view(nodes, [1, 2, 3])
@@ -94,6 +95,7 @@ async def test_a_silent_node_is_removed_and_an_event_reports_it(folder: Path) ->
             assert event.body["boot_id"] == "b3"
 
 
+@pytest.mark.slow
 async def test_a_node_can_leave_after_unknown_messages_and_a_restart_of_the_leaders_process(folder: Path) -> None:
     async with cluster(folder, 2) as nodes:
         first = await wait_for_view(nodes, [1, 2])

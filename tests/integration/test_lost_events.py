@@ -48,6 +48,7 @@ class Shop:
         return text
 
 
+@pytest.mark.slow
 async def test_an_event_says_that_it_reached_nobody_also_in_a_recording(folder: Path) -> None:
     async with run_broker(BrokerSettings(f"{folder}/run", reserved=("dcm",))), covey.connect(folder) as bus:
         async with bus.subscribe("app.heard"):
@@ -78,6 +79,7 @@ async def test_an_error_has_its_reason_and_only_an_admin_sees_the_message(folder
     assert (first["error"], first["body"]) == ({"code": "core.usage", "message": "", "hint": ""}, None)
 
 
+@pytest.mark.slow
 async def test_a_trace_has_the_fate_of_one_way_requests(folder: Path) -> None:
     async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _), covey.connect(folder) as bus:
         async with bus.serve("shop", Shop()):
@@ -90,6 +92,7 @@ async def test_a_trace_has_the_fate_of_one_way_requests(folder: Path) -> None:
     assert [step["topic"] for step in steps if step.get("undelivered", "").startswith("dropped")] == ["nobody.price"]
 
 
+@pytest.mark.slow
 async def test_a_broker_lists_the_scope_and_backlog_of_each_subscription(folder: Path) -> None:
     async with cluster(folder, running=2) as (first, second), second.subscribe("app.*"):
         everywhere = second.subscribe("app.order", node="all")
@@ -171,6 +174,7 @@ class Log:
         return {"lines": [] if after == self.line["message"] else [self.line], "next": self.line["message"]}
 
 
+@pytest.mark.slow
 async def test_a_followed_log_continues_after_a_restart(folder: Path) -> None:
     command = [sys.executable, "-m", "covey.cli", "--state", str(folder), "log", "show", "-f"]
     process, pipe = None, asyncio.subprocess.PIPE

@@ -17,7 +17,7 @@ from covey.testing import HostedCluster, HostedNode, clock, cluster
 
 __all__ = ["clock", "cluster"]  # fixtures
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 Start = Callable[..., HostedCluster]
 WEB = {"role": "web"}

@@ -18,7 +18,7 @@ from support.nodes.fake_components import SERVE, put_component, source, states
 
 __all__ = ["clock", "cluster"]  # fixtures
 
-pytestmark = pytest.mark.usefixtures("instant_threads")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 Put = Callable[..., None]
 Start = Callable[..., HostedNode]
@@ -54,7 +54,6 @@ def seen(node: HostedNode) -> dict[str, str]:
     return states(node.call("dcm", "plugins"))
 
 
-@pytest.mark.slow
 def test_a_bad_value_fails_only_the_component_and_its_dependants(put: Put, start: Start) -> None:
     put("picky", POISONED + SERVE, before="STARTS = []")
     put("child", needs=("picky",))
@@ -143,7 +142,6 @@ def test_ready_is_required_only_if_another_component_needs_it(put: Put, start: S
     assert node.call("alone", "get") == 1, "it was never restarted"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("after", [1, 13, 19])
 def test_a_restarted_component_is_not_taken_for_hung(put: Put, start: Start, after: int) -> None:
     put("fine", "STARTS.append(1)\n" + SERVE.replace("VALUE", "len(STARTS)"), before="STARTS = []")
@@ -246,6 +244,7 @@ def test_a_wrapper_can_change_the_declarations_of_plugins_only(put: Put, start: 
     }
 
 
+@pytest.mark.smoke
 def test_disabled_and_unlisted_opt_in_components_do_not_run(put: Put, start: Start) -> None:
     put("off", before="raise SystemExit('imported')")
     put("spare", declare="opt_in=True")

@@ -19,6 +19,8 @@ from support.nodes.fake_packages import put_package
 
 __all__ = ["clock", "cluster", "pumps"]  # fixtures
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., HostedCluster]
 
 GATES = """\
@@ -92,7 +94,6 @@ def rejoin(node: HostedNode) -> None:
             node.clock.advance(0.05)
 
 
-@pytest.mark.slow
 def test_a_slow_discovery_is_named_and_waited_for(gates: Any, release: str, cluster: Start) -> None:
     first, second = cluster(2)
     gates.closed.add("n2")
@@ -106,7 +107,6 @@ def test_a_slow_discovery_is_named_and_waited_for(gates: Any, release: str, clus
     assert listed_gates(first) == listed_gates(second) == [(1, "first"), (2, "first")]
 
 
-@pytest.mark.slow
 def test_a_failed_controller_is_an_obstacle_until_it_is_blocked(gates: Any, release: str, cluster: Start) -> None:
     gates.broken.add("n2")
     first, second = cluster(2)
@@ -128,7 +128,6 @@ def test_a_discovery_that_hangs_is_reported_as_a_failure(gates: Any, cluster: St
     assert obstacle.reason.startswith("controller gates failed: discover")
 
 
-@pytest.mark.slow
 def test_new_settings_from_the_cluster_file_need_a_new_discovery(gates: Any, cluster: Start) -> None:
     first, second = cluster(2)
     wait(first)
@@ -141,7 +140,6 @@ def test_new_settings_from_the_cluster_file_need_a_new_discovery(gates: Any, clu
     assert listed_gates(second) == [(1, "next"), (2, "next")]
 
 
-@pytest.mark.slow
 def test_a_new_service_can_be_moved_as_soon_as_the_nodes_are_ready(pumps: Any, cluster: Start) -> None:
     node = cluster(2, controllers={"pumps": {}})[1]
     wait(node)
@@ -154,7 +152,6 @@ def test_a_new_service_can_be_moved_as_soon_as_the_nodes_are_ready(pumps: Any, c
     assert pumps.running == {"n2"}
 
 
-@pytest.mark.slow
 def test_a_node_that_blocks_failover_need_not_probe(pumps: Any, cluster: Start) -> None:
     first, second = cluster(2, controllers={"pumps": {}})
     wait(first)
@@ -165,7 +162,6 @@ def test_a_node_that_blocks_failover_need_not_probe(pumps: Any, cluster: Start) 
     assert [member["key"] for member in members] == ["/failover/members/n1"]
 
 
-@pytest.mark.slow
 def test_a_new_registry_server_votes_once_its_node_is_ready(cluster: Start) -> None:
     node = cluster(2)[1]
     node.call("dcm", "registry_define_server", number=2)

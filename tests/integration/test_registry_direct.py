@@ -22,6 +22,8 @@ from support.faults.tcp_proxy import Proxy
 from support.registry.real_nodes import Node, Servers, three_nodes, write_key_file
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 class BrokerCounter:
     """Counts the requests for one method that pass through a node's broker."""
@@ -105,7 +107,6 @@ async def test_replication_bypasses_the_brokers(folder: Path, curve: bool, monke
             assert (after[other]["by_brokers"], after[other]["lost"]) == (before[other]["by_brokers"], 0)
 
 
-@pytest.mark.slow
 async def test_a_failed_direct_link_falls_back_to_the_brokers_and_is_restored(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -127,6 +127,7 @@ async def test_transactions_are_atomic_and_conditional(registry: Registry) -> No
         await registry.put(key="/cluster/servers", value={})
 
 
+@pytest.mark.slow
 @on_both_engines(1)
 async def test_a_large_transaction_of_a_component_is_atomic(registry: Registry) -> None:
     keys = [f"/conditions/{number}" for number in range(4096)]
@@ -188,6 +189,7 @@ async def test_a_revoked_lease_deletes_its_keys_in_one_revision(registry: Regist
     assert await registry.leases() == [], "the lease of a time to live ends with its key"
 
 
+@pytest.mark.slow
 @on_both_engines(1)
 async def test_a_lease_expires_but_never_early(registry: Registry) -> None:
     now = asyncio.get_running_loop().time
@@ -198,6 +200,7 @@ async def test_a_lease_expires_but_never_early(registry: Registry) -> None:
     assert await registry.leases() == []
 
 
+@pytest.mark.slow
 @on_both_engines(3)
 async def test_a_retry_is_applied_once_even_by_another_primary(registry: Registry) -> None:
     async def requests() -> list[Any]:
@@ -219,6 +222,7 @@ async def test_a_retry_is_applied_once_even_by_another_primary(registry: Registr
     assert [item["lease"] for item in await registry.leases()] == [first[0]["lease"]]
 
 
+@pytest.mark.slow
 @on_both_engines(3)
 async def test_system_entries_are_fenced_by_the_epoch(registry: Registry) -> None:
     old = (await registry.wait_for_primary(1))["epoch"]
@@ -249,6 +253,7 @@ async def test_system_entries_are_fenced_by_the_epoch(registry: Registry) -> Non
     ]
 
 
+@pytest.mark.slow
 @on_both_engines(3)
 async def test_data_survives_a_change_of_primary_and_of_membership(registry: Registry) -> None:
     servers = registry.servers
@@ -293,6 +298,7 @@ def three_members(request: pytest.FixtureRequest) -> Iterator[Etcd | None]:
         yield etcd
 
 
+@pytest.mark.slow
 async def test_a_primary_without_a_quorum_serves_no_linearizable_request(
     folder: Path, three_members: Etcd | None
 ) -> None:
@@ -382,6 +388,7 @@ async def test_an_application_has_its_own_request_ids_on_all_nodes(registry: Reg
     assert len(await registry.leases()) == 3
 
 
+@pytest.mark.slow
 @on_both_engines(1)
 async def test_an_application_is_told_that_a_lease_is_not_its_own(registry: Registry) -> None:
     async with application(registry, "mail", UID) as mail:

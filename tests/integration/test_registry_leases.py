@@ -44,6 +44,7 @@ async def queued(bus: covey.Connection, name: str, waiting: int) -> None:
         await next_events(bus, prefix, listed["revision"])
 
 
+@pytest.mark.slow
 async def test_a_key_with_a_ttl_expires_as_an_ordinary_delete(folder: Path) -> None:
     async with two_clients(folder) as (local_client, remote_client):
         started = time.monotonic()
@@ -96,6 +97,7 @@ async def test_leaving_a_lease_deletes_its_keys_in_one_revision(folder: Path) ->
             await remote_client.call("registry", "txn", then=then)
 
 
+@pytest.mark.slow
 async def test_a_lock_is_fair_and_its_token_fences_transactions(folder: Path) -> None:
     async with two_clients(folder) as (local_client, remote_client):
         order: list[tuple[int, int]] = []
@@ -179,6 +181,7 @@ async def test_the_blocking_client_reports_a_loss(folder: Path) -> None:
         await asyncio.to_thread(work)
 
 
+@pytest.mark.slow
 async def test_a_lock_and_its_queue_survive_the_loss_of_the_primary(folder: Path) -> None:
     async with three_nodes(folder) as servers, AsyncExitStack() as stack:
         await servers.start_all()
@@ -206,6 +209,7 @@ def test_bad_arguments_are_refused_before_any_request(arguments: dict[str, Any])
         covey.Connection("inproc://unused").lock(**{"name": "x", **arguments})
 
 
+@pytest.mark.slow
 def test_a_lock_follows_the_virtual_clock_of_hosted_nodes() -> None:
     with closing(Clock()) as clock, hosted_cluster(clock, [["127.1.0.1/16"]], free_port()) as nodes:
 

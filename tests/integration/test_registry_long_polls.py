@@ -19,6 +19,8 @@ from support.registry.etcd import needs_etcd, running_etcd
 from support.registry.real_nodes import Servers, three_nodes
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 Count = Callable[[], int]
 
 

@@ -15,6 +15,7 @@ from covey.testing import clock, cluster
 __all__ = ["clock", "cluster"]  # fixtures
 
 
+@pytest.mark.slow
 def test_a_full_registry_is_reported_and_recovers_when_its_quota_is_raised(
     cluster: Callable[..., HostedCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:

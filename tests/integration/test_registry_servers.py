@@ -14,6 +14,8 @@ from covey.components.registry.storage.layout import registry_directory
 from support.registry.real_nodes import CLUSTER, Servers, three_nodes
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def replica_directory_of(servers: Servers, number: int) -> Path:
     return registry_directory(servers[number].directory / CLUSTER)
@@ -140,6 +142,7 @@ async def test_a_damaged_replica_is_reported_and_rebuilt_while_its_node_serves_r
         )
 
 
+@pytest.mark.smoke
 async def test_without_a_primary_the_status_is_collected_from_every_server(folder: Path) -> None:
     """Only a primary knows the state of all servers."""
     async with three_nodes(folder) as servers:

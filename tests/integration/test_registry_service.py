@@ -168,6 +168,7 @@ async def test_system_entries_can_be_appended_and_listed(folder: Path) -> None:
             await client_node.bus.call("registry", "append_system", epoch=epoch, kind="v", body=b"1")
 
 
+@pytest.mark.slow
 async def test_a_restart_of_the_server_under_load_loses_nothing_acknowledged(folder: Path) -> None:
     async with server_and_client(folder) as (server_node, client_node, _):
         await (await server_node.start()).wait_for("registry.writes")
@@ -217,6 +218,7 @@ async def test_a_refused_request_is_not_retried_just_before_its_deadline(folder:
             await client_node.bus.call("registry", "get", key="/cluster/servers")
 
 
+@pytest.mark.slow
 async def test_without_a_server_the_error_names_the_nodes_that_were_tried(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -302,6 +304,7 @@ async def test_a_write_that_does_not_fit_is_refused_and_harms_nothing(
         assert (await client_node.bus.call("registry", "put", key="/app/large", value="x" * 9000))["succeeded"]
 
 
+@pytest.mark.slow
 async def test_many_writers_share_syncs_and_a_snapshot_is_made(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from covey.components.registry.storage import write_ahead_log
 

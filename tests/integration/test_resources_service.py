@@ -328,6 +328,7 @@ async def test_boot_steps_are_reported_in_order_and_the_function_is_offered(fold
         assert registry.revision == 1, "one transaction"
 
 
+@pytest.mark.slow
 async def test_ls_merges_both_nodes_and_warns_of_an_unreachable_one(folder: Path) -> None:
     async with running_nodes(folder, Disks(), Disks()) as ((first, second), registry):
         listed = await first.bus.call("resources", "ls", cls="Disk", fresh=True)
@@ -359,6 +360,7 @@ async def test_resources_of_a_stopped_controller_are_listed_with_a_warning(folde
         assert "covey plugin ls" in not_found.value.hint
 
 
+@pytest.mark.slow
 async def test_show_and_the_class_queries_handle_different_class_versions(folder: Path) -> None:
     async with running_nodes(folder, Disks(), Disks(version=2)) as ((first, _), _registry):
         result = await first.bus.call("resources", "show", cls="Disk", key="1", of_node=2)
@@ -375,6 +377,7 @@ async def test_show_and_the_class_queries_handle_different_class_versions(folder
         assert (described["version"], described["nodes"]) == (1, [1, 2])
 
 
+@pytest.mark.slow
 async def test_one_resource_of_a_large_class_is_found_without_listing_the_class(folder: Path) -> None:
     async with running_nodes(folder, Disks(), Disks()) as ((first, second), registry):
         second.disks.slots += range(2, 30)
@@ -410,6 +413,7 @@ async def test_watch_reports_changed_and_gone_resources(folder: Path) -> None:
         assert batch["to"] == 2
 
 
+@pytest.mark.slow
 async def test_undefined_node_is_not_listed_and_swept_at_the_next_start(folder: Path) -> None:
     async with running_nodes(folder, Disks(), Disks()) as ((first, _), registry):
         del registry.items["/nodes/2"]
@@ -435,6 +439,7 @@ async def test_a_failed_discovery_is_reported_to_the_dcm_and_the_join(folder: Pa
             await node.bus.call("resources", "discover")
 
 
+@pytest.mark.slow
 async def test_a_change_is_forwarded_to_the_node_of_the_resource_and_audited_there(folder: Path) -> None:
     async with running_nodes(folder, Disks(), Disks()) as ((first, second), registry):
         call = first.bus.call
@@ -471,6 +476,7 @@ async def test_a_change_is_forwarded_to_the_node_of_the_resource_and_audited_the
             await call("resources", "change_local", change={"what": "set", "cls": "Disk"}, who="x@1", uid=0)
 
 
+@pytest.mark.slow
 async def test_each_node_evaluates_a_selection_and_stored_values_replace_an_unreachable_one(folder: Path) -> None:
     async with running_nodes(folder, Disks(), Disks()) as ((first, second), _registry):
         await first.bus.call("resources", "set", cls="Disk", key="1", of_node=2, values={"Model": "B"})
@@ -509,6 +515,7 @@ async def test_a_selection_skips_a_node_whose_class_lacks_the_attribute_but_chan
         assert row["attributes"] == {"Slot": 0, "Model": "B"} and second.disks.models == {0: "B"}
 
 
+@pytest.mark.slow
 async def test_every_broker_knows_each_nodes_variant_of_a_class(folder: Path) -> None:
     """A tap on any node needs them to redact and format values."""
     async with running_nodes(folder, Disks(), Disks(version=2)) as (both, _registry):

@@ -69,6 +69,7 @@ def apply(node: HostedNode, sections: dict[str, Any], **options: Any) -> Any:
     return node.call("dcm", "cluster_apply", text=json.dumps({"covey": 1, **sections}), timeout=60, **options)
 
 
+@pytest.mark.slow
 def test_on_change_runs_text_as_code_only_if_an_admin_has_declared_it(cluster, controllers, tmp_path: Path) -> None:
     def declare(text: str) -> dict[str, Any]:
         say = {"class": "Speaker", "key": "a", "action": "Say", "arguments": {"Text": f"$(echo {text})"}}
@@ -87,6 +88,7 @@ def test_on_change_runs_text_as_code_only_if_an_admin_has_declared_it(cluster, c
     assert (tmp_path / "said").read_text() == "admin\n"
 
 
+@pytest.mark.slow
 def test_an_action_from_a_node_that_sends_no_role_counts_as_an_operators(cluster, controllers, monkeypatch) -> None:
     node = cluster(2, controllers=controllers)[1]
     monkeypatch.setattr(change_router.ChangeRouter, "_forwarding", without_role(change_router.ChangeRouter._forwarding))
@@ -116,6 +118,7 @@ def private_key(body: str) -> str:
     return f"public part\n-----BEGIN EC PRIVATE KEY-----\n{body * 8}\n{body * 8}\n-----END EC PRIVATE KEY-----\n"
 
 
+@pytest.mark.slow
 def test_plans_diffs_and_drift_print_no_private_key(cluster, controllers, tmp_path: Path) -> None:
     def declare(body: str) -> dict[str, Any]:
         file = {"class": "File", "values": {"Path": str(path), "Content": private_key(body)}, "drift": "report"}

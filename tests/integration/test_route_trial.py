@@ -17,8 +17,9 @@ from covey.testing import clock, cluster
 
 __all__ = ["clock", "cluster"]
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_no_command_leaves_the_nodes_with_only_a_failed_network(cluster, clock, monkeypatch) -> None:
     first, second, _ = nodes = cluster(3)
     good, bad = first.call("dcm", "subnet_ls")

@@ -17,6 +17,8 @@ from support.nodes.slow_stop import SlowStop
 
 __all__ = ["clock", "cluster"]  # fixtures
 
+pytestmark = pytest.mark.slow
+
 StartCluster = Callable[..., HostedCluster]
 
 
@@ -33,7 +35,6 @@ def call_dcm(node: HostedNode, method: str, **arguments: Any) -> Any:
     return node.call("dcm", method, timeout=None, **arguments)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("step", [1, 120])
 @pytest.mark.parametrize(
     ("method", "arguments", "state"),

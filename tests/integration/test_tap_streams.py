@@ -36,6 +36,7 @@ async def running(folder: Path, *words: str, stdout: int = PIPE) -> AsyncIterato
             await process.communicate()
 
 
+@pytest.mark.slow
 async def test_a_recording_continues_after_a_broker_restart(folder: Path) -> None:
     file = folder / "a.pcapng"
 
@@ -82,6 +83,7 @@ async def test_a_burst_is_kept_whole(option: str, folder: Path) -> None:
     assert summary["matched"] == summary["shown"] == 40_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [("tap", "--topic", "quiet"), ("subscribe", "quiet")])
 async def test_a_quiet_stream_ends_when_its_pipe_is_closed(words: tuple[str, ...], folder: Path) -> None:
     reading, writing = os.pipe()

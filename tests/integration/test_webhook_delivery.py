@@ -54,6 +54,7 @@ def delivery_findings(node: HostedNode) -> list[str]:
     return [entry["message"] for entry in node.call("resources", "findings") if entry["code"] == "doctor.delivery"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("instant_threads")
 def test_an_alert_reaches_a_receiver_that_was_down_and_the_failure_shows_meanwhile(
     cluster: Start, receiver: Receiver, tmp_path: Path
@@ -97,6 +98,7 @@ def test_an_alert_reaches_a_receiver_that_was_down_and_the_failure_shows_meanwhi
     assert "up fired (reminder 1): Host" in reminder["message"]
 
 
+@pytest.mark.slow
 def test_a_webhook_needs_the_admin_role_on_every_route(cluster: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     node = cluster()[1]
     hook = {"url": "http://127.0.0.1/a", "headers": {"X-Key": {"file": "/none"}}, "body": {"a": ["{key}", None, 1.5]}}
@@ -224,6 +226,7 @@ def test_alertmanager_shows_an_alert_until_it_resolves(alertmanager: str) -> Non
         assert [alert["labels"] for alert in active_alerts(alertmanager) or ()] == expected
 
 
+@pytest.mark.slow
 def test_a_receiver_gets_the_pause_that_it_asks_for(cluster: Start, receiver: Receiver) -> None:
     node = cluster(controllers={"host": {}})[1]
     receiver.respond = lambda handler: handler.wfile.write(b"HTTP/1.1 429\r\nRetry-After: 40\r\n\r\n")

@@ -155,6 +155,7 @@ def test_a_cluster_forms_despite_a_crash_at_any_step() -> None:
         assert len(formed(1, faults={step: "crash"}).clusters) == 1
 
 
+@pytest.mark.slow
 def test_a_wiped_server_is_replaced_despite_a_crash_at_any_step() -> None:
     def replaced(crash_after: int) -> int:
         world = formed()
@@ -170,6 +171,7 @@ def test_a_wiped_server_is_replaced_despite_a_crash_at_any_step() -> None:
         replaced(step)
 
 
+@pytest.mark.slow
 def test_enrolment_converges_despite_lost_messages_and_several_crashes() -> None:
     for seed in range(25):
         crashes = dict.fromkeys(range(seed + 1, 400, 37), "crash")

@@ -348,6 +348,7 @@ def observe(world: World, seconds: float) -> list[str]:
     return world.journal
 
 
+@pytest.mark.slow
 def test_a_crash_restarts_that_resource_and_those_after_it_until_the_service_moves() -> None:
     world = calm(ADDRESS, SERVER, PROXY)
     for _ in range(WEB.restarts):
@@ -373,6 +374,7 @@ def test_the_loss_of_the_lease_during_a_partial_stop_stops_the_rest_in_time() ->
     assert observe(world, 15) == ["stop n2.address", "start n1.address"]
 
 
+@pytest.mark.slow
 def test_an_addition_that_cannot_start_leaves_the_rest_running_on_any_node() -> None:
     world = calm(ADDRESS, SERVER)
     world.edit(ADDRESS, SERVER, BROKEN)
@@ -408,6 +410,7 @@ def test_an_owner_serves_until_its_successor_is_prepared_but_not_for_long(prepar
     assert [node for node in WEB.nodes if situation.order(node, "keep").expected] == ["n1"]
 
 
+@pytest.mark.slow
 def test_a_selector_leaves_a_matching_owner_alone_and_admits_others_once_they_have_caught_up() -> None:
     world = calm(ADDRESS, SERVER)
     world.labels = {"n1": LabelState(), "n2": LabelState(ROLE), "n3": LabelState(ROLE)}
@@ -441,6 +444,7 @@ def test_a_silent_owner_that_no_longer_matches_is_still_fenced() -> None:
     assert world.hosts["n1"].active and not world.hosts["n2"].daemon
 
 
+@pytest.mark.slow
 def test_a_paused_service_leaves_a_node_that_no_longer_matches_when_it_is_resumed() -> None:
     world = calm(ADDRESS, SERVER)
     world.select(ROLE)
@@ -458,6 +462,7 @@ def test_a_restart_stays_on_its_node() -> None:
     assert observe(world, 10) == ["stop n2.server", "stop n2.address", "start n2.address", "start n2.server"]
 
 
+@pytest.mark.slow
 def test_a_planned_stop_that_hangs_counts_as_down() -> None:
     world = calm(ADDRESS, SERVER)
     world.hosts["n2"].stop_fault = "hangs"
@@ -471,6 +476,7 @@ def test_a_planned_stop_that_hangs_counts_as_down() -> None:
     assert [each.severity for each in explain.findings(world.situation(), ()) if "down" in each.code] == ["error"]
 
 
+@pytest.mark.slow
 def test_a_service_that_a_pause_left_on_a_silent_node_is_not_started_elsewhere() -> None:
     world = calm(ADDRESS, SERVER)
     world.definition = replace(world.definition, fence=())
@@ -516,6 +522,7 @@ def test_mutants_are_caught(mutant, monkeypatch: pytest.MonkeyPatch) -> None:
             storm(seed)
 
 
+@pytest.mark.slow
 def test_a_stop_without_effect_is_noticed_only_by_its_verification(monkeypatch: pytest.MonkeyPatch) -> None:
     def move() -> World:
         world = calm(ADDRESS, SERVER, kill=False)
@@ -530,6 +537,7 @@ def test_a_stop_without_effect_is_noticed_only_by_its_verification(monkeypatch: 
         move()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resources", [WEB.resources, (ADDRESS,), (ADDRESS, PROXY, SERVER)])
 def test_a_stop_that_fails_in_a_restart_or_an_edit_blocks_and_gets_no_node_fenced(resources) -> None:
     world = calm(ADDRESS, SERVER)
@@ -540,6 +548,7 @@ def test_a_stop_that_fails_in_a_restart_or_an_edit_blocks_and_gets_no_node_fence
     assert (list(world.state.blocked), world.fenced_after_failed_stop) == (["n2"], 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("resources", "expected"),
     [

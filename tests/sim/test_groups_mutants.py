@@ -615,6 +615,7 @@ CASES: list[tuple[Mutation, Callable[[], None], str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", list(dict.fromkeys(case[1] for case in CASES if case[1] is not storms)))
 def test_a_scenario_passes_without_mutants(scenario: Callable[[], None]) -> None:
     """`test_groups_storm.py` runs the seeds of `storms`."""

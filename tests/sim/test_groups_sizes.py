@@ -22,6 +22,7 @@ class UncheckedMachine(GroupsMachine):
         pass
 
 
+@pytest.mark.slow
 def test_a_group_of_a_thousand_members_works_within_the_entry_size_limit() -> None:
     cluster = Cluster(61, 3, machine_class=UncheckedMachine)
     largest = 0

@@ -20,6 +20,7 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
     storm(seed)
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_trace_under_any_hash_seed() -> None:
     """INV-34."""
     tests = Path(__file__).parent.parent

@@ -213,6 +213,7 @@ CASES: list[tuple[Mutation, Callable[[], None], str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", list(dict.fromkeys(case[1] for case in CASES)))
 def test_a_scenario_passes_without_mutants(scenario: Callable[[], None]) -> None:
     scenario()

@@ -12,12 +12,13 @@ import pytest
 from support.bus.links_scenarios import SCENARIOS
 from support.bus.links_world import run_random_faults
 
+pytestmark = pytest.mark.slow
+
 SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "12"))
 RARE = (12, 17, 24)
 """Seeds that together reach the rare code paths. One test runs them all."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [seed for seed in range(SEEDS) if seed not in RARE])
 def test_random_faults_violate_no_invariant(seed: int) -> None:
     run_random_faults(seed, 15.0)

@@ -7,6 +7,8 @@ from covey.components.liveness.messages import LeaveRequest
 from covey.components.liveness.topology import observers
 from support.liveness.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 LEADER = 1
 
 

@@ -46,6 +46,7 @@ def test_a_cluster_boots_within_three_seconds_in_two_views(n: int, servers: tupl
         assert [len(view.members) for view in cluster.views.values()] == [n, n]
 
 
+@pytest.mark.slow
 @WITH_EACH_LOG
 @pytest.mark.parametrize("n", SIZES)
 def test_an_idle_cluster_keeps_its_view_and_quorum(n: int, servers: tuple[int, ...]) -> None:
@@ -84,6 +85,7 @@ def test_nodes_that_die_together_leave_in_one_view(n: int, dead: int, power: boo
         assert len(cluster.views) == views + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "dead"), [(12, 11), (15, 13), (20, 15), (30, 20), (30, 28)])
 def test_most_of_a_large_cluster_can_die_at_once(n: int, dead: int) -> None:
     """Many of the dead nodes then have no live observer, and their missing votes would block the other removals."""
@@ -111,6 +113,7 @@ def test_a_leader_that_restarts_alone_lists_no_dead_nodes(n: int) -> None:
         assert {tuple(m.number for m in body.members) for body in events} == {(1,)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [3, 12, 30])
 def test_a_leader_that_restarts_with_live_members_does_not_wait_for_the_roll_call(n: int) -> None:
     for seed in SEEDS:
@@ -184,6 +187,7 @@ def test_two_members_that_cannot_reach_each_other_both_stay(n: int, one_way: boo
     assert cluster.departures() == [] and len(cluster.views) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", SIZES)
 def test_a_node_that_receives_nothing_loses_quorum_and_removes_nobody(n: int) -> None:
     cluster = converged_cluster(5, n)
@@ -198,6 +202,7 @@ def test_a_node_that_receives_nothing_loses_quorum_and_removes_nobody(n: int) ->
     assert cluster.departures() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", SIZES)
 def test_twenty_percent_packet_loss_removes_no_healthy_node(n: int) -> None:
     for seed in SEEDS:
@@ -209,6 +214,7 @@ def test_twenty_percent_packet_loss_removes_no_healthy_node(n: int) -> None:
         removal_time(cluster, n, within=9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", SIZES)
 def test_a_pause_of_three_seconds_removes_no_node(n: int) -> None:
     for seed in SEEDS:
@@ -241,6 +247,7 @@ def removal_time_of_others(cluster: Cluster, number: int) -> float:
     return cluster.world.eventually(is_removed, 5, f"node {number} is out of every other node's view")
 
 
+@pytest.mark.slow
 @WITH_EACH_LOG
 @pytest.mark.parametrize("n", SIZES)
 def test_a_minority_commits_nothing_loses_quorum_and_rejoins(n: int, servers: tuple[int, ...]) -> None:
@@ -267,6 +274,7 @@ def test_a_minority_commits_nothing_loses_quorum_and_rejoins(n: int, servers: tu
         cluster.converge(30)
 
 
+@pytest.mark.slow
 def test_an_isolated_leader_is_replaced_and_removed() -> None:
     for seed in range(6):
         cluster = converged_cluster(seed, 5, servers=(1, 2, 3))
@@ -282,6 +290,7 @@ def test_an_isolated_leader_is_replaced_and_removed() -> None:
         cluster.converge(10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", SIZES)
 @pytest.mark.parametrize("restarts", [1, 3], ids=["one restart", "three restarts"])
 def test_the_cluster_converges_after_a_registry_restore(n: int, restarts: int) -> None:

@@ -55,6 +55,7 @@ def block_all_input_of_the_primary(n):
     return primary, {int(boot_id.partition(".")[0][1:]) for _, boot_id in cluster.departures()}, cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [3, 5, 13])
 def test_a_primary_that_receives_nothing_resigns_and_removes_nobody(n):
     primary, removed, cluster = block_all_input_of_the_primary(n)
@@ -73,6 +74,7 @@ def test_without_probes_over_the_bus_blocked_udp_removes_a_healthy_node(monkeypa
     assert run_with_firewall(3, False, "udp", "out").departures()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_random_udp_faults_remove_nobody(seed):
     cluster = converged_cluster(3 + seed, seed=seed)

@@ -30,6 +30,7 @@ def test_a_thousand_nodes_remove_failed_nodes_within_ten_seconds(name: str) -> N
     assert results.get("after", 0.0) <= 10
 
 
+@pytest.mark.slow
 def test_thirty_nodes_have_bounded_traffic_and_remove_three_crashed_ones() -> None:
     cluster = Cluster(1, 30)
     cluster.world.run(3)

@@ -153,6 +153,7 @@ def write_latencies(cluster: RegistryCluster, number: int) -> dict[int, float | 
     return {server.number: server.write_seconds or None for server in request.result.servers}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sync_seconds", [0.02, 0.16, 1.0])
 @pytest.mark.parametrize(("seed", "servers", "power"), [(0, 3, False), (1, 3, True), (2, 5, False)])
 def test_a_killed_primary_is_replaced_while_all_disks_stay_slow(

@@ -31,6 +31,7 @@ def test_invariants_hold_in_every_state_of_three_terms_without_crashes() -> None
     assert len(explorer.seen) > 5_000
 
 
+@pytest.mark.slow
 def test_invariants_hold_in_a_bounded_search_with_a_crash_and_late_responses() -> None:
     explorer = explore(MAX_STATES or 1200, max_term=4, max_index=4, crashes=1, max_in_flight=5)
     assert explorer.is_complete or explorer.depth > 4

@@ -83,6 +83,7 @@ def test_acknowledged_writes_are_neither_lost_nor_repeated(seed: int) -> None:
     assert len(registry.world.faults) > 5
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_trace_under_any_hash_seed() -> None:
     code = "from test_registry_faults import run_simulation; print(run_simulation(3, seconds=6.0).world.digest())"
     here = Path(__file__).parent

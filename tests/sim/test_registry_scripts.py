@@ -32,6 +32,7 @@ def other_voters(cluster: RegistryCluster, *excluded: int) -> list[int]:
 # --- replication and full disks ---
 
 
+@pytest.mark.slow
 def test_reordering_on_a_slow_link_does_not_multiply_messages() -> None:
     """Repeated rejections of the same append must cause only one probe."""
     cluster = RegistryCluster(1, 3)
@@ -50,6 +51,7 @@ def test_reordering_on_a_slow_link_does_not_multiply_messages() -> None:
     cluster.finish()
 
 
+@pytest.mark.slow
 def test_a_new_leader_sends_a_snapshot_before_its_first_commit() -> None:
     """That commit may need the follower that waits for the snapshot."""
     cluster = RegistryCluster(2, 3)
@@ -105,6 +107,7 @@ def test_a_single_voter_with_a_learner_rolls_nothing_back_on_a_full_disk(seed: i
     cluster.finish()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_a_majority_of_full_disks_disables_writes_but_not_reads(seed: int) -> None:
     """With even seeds, the primary's own disk is among them."""
@@ -188,6 +191,7 @@ def test_an_entry_of_an_old_term_is_not_committed_by_counting_replicas() -> None
     assert cluster.checker.counts["logs truncated"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_a_vote_survives_a_crash_of_the_voter(seed: int) -> None:
     """A server that voted and restarted must not vote for another candidate in that term."""
@@ -272,6 +276,7 @@ def test_an_isolated_primary_steps_down_and_serves_only_stale_reads() -> None:
     assert cluster.model.lookup("/app/a")[0] is None or isolated_write.request.id in cluster.model.outcomes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_two_of_five_damaged_replicas_are_rebuilt_without_loss(seed: int) -> None:
     cluster = RegistryCluster(seed, 5)

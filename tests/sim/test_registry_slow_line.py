@@ -15,6 +15,8 @@ from covey.components.registry.settings import MIB, Settings
 from covey.errors import NotPrimary, Overloaded, Refused
 from support.registry.cluster import SERVICE, RegistryCluster
 
+pytestmark = pytest.mark.slow
+
 FAR = 3
 CLEAN_RATE = 1_250_000
 LOSSY_RATE = 280_000
@@ -95,7 +97,6 @@ def test_entries_cross_the_line_once_and_keep_it_full(rate: int, is_paced: bool)
     assert sites.line.peak_queued_bytes < rate
 
 
-@pytest.mark.slow
 @both_rates
 @both_queues
 def test_a_snapshot_crosses_the_line_once_and_keeps_it_full(rate: int, is_paced: bool) -> None:
@@ -186,7 +187,6 @@ def test_a_deposed_primary_redirects_the_waiting_writes() -> None:
     assert [write.result.details["in_doubt"] for write in writes] == [True, True, False, False]
 
 
-@pytest.mark.slow
 def test_a_follower_that_cannot_keep_up_delays_nobody_and_catches_up_afterwards() -> None:
     sites = Sites(LOSSY_RATE)
     for _ in range(200):

@@ -44,6 +44,7 @@ def test_invariants_and_linearizability_hold_under_random_faults(first: int) -> 
         )
 
 
+@pytest.mark.slow
 def test_a_run_counts_the_events_that_the_report_needs() -> None:
     counts = run_simulation(0, 12.0).checker.counts
     for event_name in ("operations checked", "steps checked", "entries committed", "simulated seconds", "faults"):

@@ -83,6 +83,7 @@ def test_one_node_returns_with_a_new_address() -> None:
         World(seed, new_addresses).run(new_addresses, at_least=100)
 
 
+@pytest.mark.slow
 def test_all_nodes_return_with_new_or_exchanged_addresses() -> None:
     for seed in SEEDS:
         for lasts in ((4, 5, 6), (2, 3, 1), (2, 1, 4), (3, 4, 2)):

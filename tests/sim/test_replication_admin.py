@@ -42,6 +42,7 @@ def instance(world, node):
     return world.registry.contents.replication.instances[node]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("held_replay", [False, True])
 @pytest.mark.parametrize("reverted", ["n1", "n2"])
 def test_a_copy_that_was_reverted_after_a_stop_is_not_promoted_even_alone(reverted, held_replay):
@@ -87,6 +88,7 @@ def revert_primary_after_a_power_loss():
     return world
 
 
+@pytest.mark.slow
 def test_a_former_primary_that_is_behind_its_own_replica_is_not_promoted(monkeypatch):
     assert not lost(revert_primary_after_a_power_loss())
     monkeypatch.setattr(Replication, "required_offset", lambda *_: 0)
@@ -106,6 +108,7 @@ def test_a_replica_that_returns_to_a_reverted_primary_is_kept():
     assert world.hosts["n2"].database.data.has(acknowledged[-1])
 
 
+@pytest.mark.slow
 def test_a_primary_that_is_reverted_under_its_lock_is_not_restarted():
     world = redundant(3)
     world.run(11)
@@ -114,6 +117,7 @@ def test_a_primary_that_is_reverted_under_its_lock_is_not_restarted():
     assert (primary(world), lost(world), world.databases.violations) == ("n2", [], [])
 
 
+@pytest.mark.slow
 def test_replicas_are_kept_if_a_reverted_primary_has_overtaken_them_during_a_pause():
     world = redundant(3)
     world.registry.change_state(paused=True)
@@ -132,6 +136,7 @@ def test_replicas_are_kept_if_a_reverted_primary_has_overtaken_them_during_a_pau
         assert all(map(world.hosts[node].database.data.has, acknowledged))
 
 
+@pytest.mark.slow
 def test_a_copy_that_was_promoted_by_hand_is_kept():
     world = redundant(3)
     second = world.hosts["n2"].database
@@ -144,6 +149,7 @@ def test_a_copy_that_was_promoted_by_hand_is_kept():
     assert own_row in second.data.log and instance(world, "n2").kept
 
 
+@pytest.mark.slow
 def test_unconfirmed_writes_of_a_former_primary_are_still_rewound():
     world = redundant(3)
     world.hosts["n1"].database.cut = True
@@ -166,6 +172,7 @@ def test_a_replica_whose_replay_is_held_up_comes_last_and_shows_its_lag():
     assert primary(world) == "n3"
 
 
+@pytest.mark.slow
 def test_a_slow_promotion_is_given_up_only_while_another_copy_could_serve():
     world = redundant(3, failure_window=600)
     world.hosts["n2"].database.slow = world.hosts["n3"].database.slow = True
@@ -191,6 +198,7 @@ def restart(world):
     wait(world, lambda: not world.registry.contents.state.restart)
 
 
+@pytest.mark.slow
 def test_only_a_clean_restart_starts_the_instance_as_a_primary():
     world = redundant(3)
     first = world.hosts["n1"].database

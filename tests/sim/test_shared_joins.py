@@ -6,11 +6,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import pytest
 from covey.bus.sim.simulation import Disk, Occurrence
 from covey.components.groups.machine import GroupsMachine
 from covey.components.groups.requests import Broadcast, JoinGroup
 from covey.components.liveness.messages import ConfiguredRequest, LeaveRequest
 from support.liveness.cluster import Cluster
+
+pytestmark = pytest.mark.slow
 
 GROUP = "sys.resources"
 PROMPT_SECONDS = 0.25

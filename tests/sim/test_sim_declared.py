@@ -20,6 +20,7 @@ EPISODES = int(os.environ.get("COVEY_EPISODES", "60"))
 BLOCKS = 2 + EPISODES // 500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", range(BLOCKS))
 def test_each_promise_holds(block):
     for seed in range(block, EPISODES, BLOCKS):
@@ -89,6 +90,7 @@ RULES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
 def test_an_episode_breaks_without_each_rule(rule, monkeypatch):
     owner, name, replacement, variant, episode = RULES[rule]

@@ -267,6 +267,7 @@ def run_with_faults(seed: int) -> str:
     return world.digest()
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace_under_any_hash_seed() -> None:
     digests = [run_with_faults(11), run_with_faults(12)]
     assert digests[0] != digests[1]

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
+import pytest
 from covey.bus.messages import NodeInfo, Peer
 from covey.bus.rpc.client import Client, connect, opened
 from covey.bus.server.broker import BrokerSettings
@@ -142,6 +143,7 @@ async def test_a_rejected_reconnection_is_retried_until_it_succeeds(folder: Path
             assert await new.call("store", "get") == "old"
 
 
+@pytest.mark.slow
 async def test_remote_subscriptions_resume_after_a_broker_restart(folder: Path) -> None:
     port = free_port()
     broker_settings = [BrokerSettings(f"{folder}/{number}/run", (f"127.1.0.{number}/16",), port) for number in (1, 2)]

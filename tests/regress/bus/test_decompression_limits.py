@@ -47,6 +47,7 @@ def test_a_tap_does_not_inspect_a_large_body() -> None:
     assert len(Redaction()(item, False)[0]) < 100
 
 
+@pytest.mark.slow
 async def test_the_read_only_role_cannot_send_a_large_request() -> None:
     outcomes: list[Any] = []
 

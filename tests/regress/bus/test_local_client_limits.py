@@ -73,6 +73,7 @@ async def test_the_oldest_unregistered_connections_are_closed_beyond_the_limit(
                     pass
 
 
+@pytest.mark.slow
 async def test_thousands_of_empty_frames_do_not_hold_up_a_call(tmp_path: Path) -> None:
     async with running_broker(tmp_path) as broker, connect(tmp_path) as bus:
         with ExitStack() as stack:
@@ -88,6 +89,7 @@ async def test_thousands_of_empty_frames_do_not_hold_up_a_call(tmp_path: Path) -
             assert 0 < broker.router.counters["malformed"] < frame_count / 2, "all of it was handled first"
 
 
+@pytest.mark.slow
 async def test_a_forked_child_does_not_keep_its_dead_parent_on_the_bus(tmp_path: Path) -> None:
     async with running_broker(tmp_path) as broker, connect(tmp_path) as bus, bus.subscribe("bus.party") as events:
         endpoint = f"ipc://{tmp_path}/run/bus.sock"

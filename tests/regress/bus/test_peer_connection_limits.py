@@ -58,6 +58,7 @@ async def test_silent_authenticated_connections_do_not_lock_out_a_newcomer(monke
         port.close()
 
 
+@pytest.mark.slow
 async def test_output_to_a_peer_that_does_not_read_is_bounded() -> None:
     """Repeated resend requests must not queue the same messages without limit."""
 

@@ -17,6 +17,7 @@ __all__ = ["local"]  # A fixture.
 MB = 1024 * 1024
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "kind"), [("bus", b"DEALER"), ("publish", b"PUB"), ("events", b"SUB"), ("feed", b"SUB")]
 )
@@ -36,6 +37,7 @@ async def test_empty_frames_are_limited_by_the_memory_they_take(local, monkeypat
     assert local.counters["malformed huge"] == 1
 
 
+@pytest.mark.slow
 async def test_a_finished_message_of_too_many_frames_is_discarded(local):
     await local.socket(zmq.DEALER, "bus", reconnect_ivl=-1).send_multipart([b"x"] * 30_000)
     await wait_until(lambda: local.counters["malformed"])
@@ -56,6 +58,7 @@ async def test_unfinished_messages_are_limited_over_all_connections(local, monke
     assert len(local.broker._local._bus._by_fd) == 1
 
 
+@pytest.mark.slow
 async def test_the_largest_messages_pass_back_to_back(local):
     dealer = local.socket(zmq.DEALER, "bus")
     for _ in range(8):

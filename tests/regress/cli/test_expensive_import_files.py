@@ -24,6 +24,7 @@ def test_the_limit_on_aliases_depends_on_the_size_of_the_file(tmp_path: Path) ->
         read_export(str(path))
 
 
+@pytest.mark.slow
 def test_the_search_for_the_end_line_does_not_backtrack(tmp_path: Path) -> None:
     """A search that reads to the end of the file from each of these lines takes hours."""
     path = tmp_path / "export.yaml"

@@ -14,6 +14,7 @@ from covey.components.groups import request_handler
 from covey.errors import Refused, UsageError
 
 
+@pytest.mark.slow
 def test_closed_stdin_is_read_as_empty() -> None:
     covey = [sys.executable, "-m", "covey.cli", "registry", "import", "-"]
     closed = ["sh", "-c", '"$@" <&-', "sh", *covey]

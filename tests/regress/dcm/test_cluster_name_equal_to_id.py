@@ -19,6 +19,7 @@ from support.nodes.with_fake_dcm import free_port
 ID = new_id()
 
 
+@pytest.mark.slow
 async def test_a_cluster_name_must_not_look_like_an_id() -> None:
     with tempfile.TemporaryDirectory(prefix="cv") as name:
         async with running(Path(name), 1, free_port()) as one:
@@ -43,6 +44,7 @@ def test_a_network_or_subnetwork_name_must_not_look_like_an_id(define: Callable[
         define(Networks(NetworkTable(), {}))
 
 
+@pytest.mark.slow
 async def test_an_id_takes_precedence_over_an_existing_cluster_with_that_name() -> None:
     with tempfile.TemporaryDirectory(prefix="cv") as name:
         folder = Path(name)

@@ -13,6 +13,7 @@ from support.nodes.in_process import define_cluster, running
 from support.nodes.with_fake_dcm import free_port
 
 
+@pytest.mark.slow
 async def test_a_define_and_an_undefine_are_visible_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async def never(*_: object) -> None:
         await asyncio.Event().wait()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
 from covey.components.registry.runtime.remote_call import RequestIds
 
 # The test's own process has threads, so it cannot fork safely.
@@ -23,6 +24,7 @@ print(RequestIds().generate())
 """
 
 
+@pytest.mark.slow
 def test_a_forked_process_draws_its_own_prefix() -> None:
     generated = subprocess.check_output([sys.executable, "-c", FORKING_PROGRAM]).split()
     assert len(set(generated)) == 3

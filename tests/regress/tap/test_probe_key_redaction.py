@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
 from covey.bus import codec
 from covey.bus.capture.redaction import REDACTED
 from covey.testing import HostedCluster, clock, cluster
@@ -11,6 +12,7 @@ from covey.testing import HostedCluster, clock, cluster
 __all__ = ["clock", "cluster"]
 
 
+@pytest.mark.slow
 def test_probe_keys_are_redacted_in_a_tap(cluster: Callable[..., HostedCluster]) -> None:
     node = cluster(2)[1]
     options = {"filter": 'topic == "liveness.message.probekey"', "payload": True, "last": 600.0}

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
 from covey.testing import HostedCluster, clock, cluster
 
 __all__ = ["clock", "cluster"]
 
 
+@pytest.mark.slow
 def test_the_broker_knows_the_classes_of_the_controllers(cluster: Callable[..., HostedCluster]) -> None:
     node = cluster(controllers={"host": {}})[1]
     items = node.call("resources", "classes")["items"]

@@ -24,6 +24,7 @@ PLAIN = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(
     st.builds(
         Header,
@@ -40,11 +41,13 @@ def test_a_header_round_trips(header: Header) -> None:
     assert codec.decode_header(codec.encode_header(header)) == header
 
 
+@pytest.mark.slow
 @given(PLAIN)
 def test_a_body_round_trips(value: object) -> None:
     assert codec.decode_body(codec.encode_item(value)) == value
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.lists(PLAIN, min_size=1, max_size=20))
 def test_a_batch_round_trips(values: list[object]) -> None:
@@ -94,6 +97,7 @@ def test_a_decompression_bomb_is_rejected() -> None:
         codec.decode_body(bomb, True)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_random_bytes_are_malformed_or_a_header(frame: bytes) -> None:
     for data in (frame, bytes([PROTOCOL]) + frame):
@@ -103,6 +107,7 @@ def test_random_bytes_are_malformed_or_a_header(frame: bytes) -> None:
             pass
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200), st.booleans())
 def test_random_bodies_are_malformed_or_data(frame: bytes, compressed: bool) -> None:
     for decode in (

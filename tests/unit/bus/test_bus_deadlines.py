@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from covey.bus.rpc.deadlines import GRACE_SECONDS, MAX_TIMEOUT_SECONDS, MIN_SWEEP_SIZE, Deadlines
 
 
@@ -83,6 +84,7 @@ def test_a_completed_call_does_not_expire() -> None:
     assert expired == [(2.0, 2)]
 
 
+@pytest.mark.slow
 def test_a_steady_stream_of_calls_needs_few_timers_and_little_memory() -> None:
     clock, pending, expired, deadlines = make_deadlines()
     for number in range(100_000):

@@ -46,6 +46,7 @@ def test_an_impossible_acknowledgement_changes_nothing(totals: tuple[int, int]) 
     assert (window.messages, window.bytes) == (5, 50)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(ORDER), st.integers(1, 2**21)) | st.none(), max_size=200))
 def test_try_add_agrees_with_has_capacity(steps: list[tuple[Kind, int] | None]) -> None:
     window, sizes, read = Window(), [], 0

@@ -72,6 +72,7 @@ async def test_a_handler_that_raises_a_base_exception_still_gets_a_response(tmp_
         assert [type(exception) for exception in exceptions] == [Exit]
 
 
+@pytest.mark.slow
 async def test_a_client_that_floods_the_queue_gets_overloaded_and_disconnects_cleanly(tmp_path: Path) -> None:
     async with running_broker(tmp_path) as broker:
         async with connect(endpoint=broker.endpoint, name="leaver") as bus:

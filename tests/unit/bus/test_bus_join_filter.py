@@ -179,6 +179,7 @@ headers = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(headers)
 def test_any_header_is_anonymized_or_refused(header: Header) -> None:
     filtered = filter_request(make_filter(), header)

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(1e-6, 5000), min_size=1, max_size=50), st.sampled_from([0.5, 0.9, 0.99, 1.0]))
 def test_a_percentile_is_known_to_three_percent(times: list[float], part: float) -> None:
     histograms = Latencies()

@@ -30,6 +30,7 @@ def test_the_first_blocks_follow_the_format() -> None:
     assert len(HEAD) % 4 == 0
 
 
+@pytest.mark.slow
 @given(st.lists(PACKETS, max_size=5))
 def test_written_packets_are_read_back(packets: list[Packet]) -> None:
     data = HEAD + b"".join(map(pcapng.packet, packets))
@@ -72,6 +73,7 @@ def test_a_foreign_or_corrupt_file_is_refused(data: bytes) -> None:
         list(pcapng.read(io.BytesIO(data)))
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_any_bytes_are_read_or_refused(data: bytes) -> None:
     try:

@@ -64,6 +64,7 @@ def test_events_of_a_disconnected_component_reach_only_earlier_subscribers() -> 
     assert not retained.unsaved
 
 
+@pytest.mark.slow
 def test_short_lived_sources_are_bounded_and_displace_no_other_topic(tmp_path: Path) -> None:
     retained = RetainedEvents()
     publish(retained, "once@1", 1, topic="app.mode")

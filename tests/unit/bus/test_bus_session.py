@@ -130,6 +130,7 @@ def test_an_ack_of_unsent_messages_changes_nothing() -> None:
     assert (session.unacknowledged, session.counters.malformed) == (1, 1)
 
 
+@pytest.mark.slow
 def test_the_window_refuses_events_first_then_requests_then_replies_but_never_errors() -> None:
     session = make_session()
     session.is_paced = False  # Everything is sent at once, so one acknowledgement can cover it.
@@ -290,6 +291,7 @@ def test_the_frame_encoding_is_stable() -> None:
 U64 = st.integers(0, 2**64 - 1)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.integers(DATA, RESEND), st.integers(0, 6) | U64, st.integers(0, 6) | U64, U64), max_size=30)
 )

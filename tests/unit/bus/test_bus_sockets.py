@@ -117,6 +117,7 @@ async def test_a_signal_without_a_message_calls_nothing_and_loses_nothing(pair: 
     assert pair.runs == [[0]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 async def test_no_message_is_left_waiting_after_random_arrivals_and_sends(pair: Pair, seed: int) -> None:
     rng = random.Random(seed)

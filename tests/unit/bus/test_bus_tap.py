@@ -265,6 +265,7 @@ def test_pairs_skip_the_one_way_requests_in_a_batch() -> None:
     assert attached.counters().matched == 1
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.sampled_from(["a.x", "b.x"]), st.lists(st.binary(max_size=30), min_size=1, max_size=5))

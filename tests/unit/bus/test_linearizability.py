@@ -172,6 +172,7 @@ class Store:
                 self.state[key] = (value, self.revision)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_histories_of_a_serial_store_pass(seed: int) -> None:
     check_registers(Store(seed, 3, 6, 0.1).registers(300))

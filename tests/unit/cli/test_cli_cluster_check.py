@@ -106,6 +106,7 @@ def test_the_sources_of_contents_are_read(check: Any, tmp_path: Path, monkeypatc
         sys.modules.pop("pages", None)
 
 
+@pytest.mark.slow
 def test_validators_and_templates_report_at_their_lines(tmp_path: Path) -> None:
     values = [
         "Path: relative",

@@ -85,6 +85,7 @@ def test_os_error_names_the_file_and_omits_errno(covey, bus) -> None:
     assert covey("registry", "status").stderr == "error[core.error]: /nowhere: No such file\n"
 
 
+@pytest.mark.slow
 def test_characters_that_the_terminal_cannot_show_are_escaped() -> None:
     def run(*words: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-P", "-m", "covey.cli", "explain", "gr\u00fcn\u2190", *words]
@@ -139,6 +140,7 @@ def test_interrupts_are_quiet(raised: BaseException, code: int, covey, bus) -> N
     assert (result.exit_code, result.output) == (code, "")
 
 
+@pytest.mark.slow
 def test_closed_pipe_exits_quietly() -> None:
     reading, writing = os.pipe()
     os.close(reading)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.node_log import LogFile
 from covey.components.diagnostics.support.handlers import read_log_lines
@@ -79,6 +80,7 @@ def test_a_node_that_is_given_by_number_is_shown_by_name(bus: Any, covey: Any) -
     assert bus.options[-1]["node"] == 3
 
 
+@pytest.mark.slow
 def test_follow_continues_from_the_cursor_until_an_error(bus: Any, covey: Any) -> None:
     pages = iter(({"lines": [LOG_LINE], "next": "7:1"}, {"lines": [{**LOG_LINE, "message": "more"}], "next": "7:2"}))
 

@@ -162,6 +162,7 @@ def test_the_cluster_is_not_queried_without_quorum_or_on_request(
     assert len(failed_collectors(samples)) == failed and samples["covey_resource_disk_up", "a"] == 1
 
 
+@pytest.mark.slow
 def test_a_hung_component_fails_only_its_collectors(node: Any, covey: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     respond = node.call
 
@@ -197,6 +198,7 @@ def test_bad_listen_address_is_rejected_and_missing_daemon_is_down(covey: Any, t
     assert parse_samples(covey("--state", str(tmp_path), "metrics", "--once").stdout) == {("covey_up",): 0}
 
 
+@pytest.mark.slow
 def test_metrics_are_served_until_interrupted(tmp_path: Path) -> None:
     words = [sys.executable, "-P", "-m", "covey.cli", "--state", str(tmp_path), "metrics", "--listen", "127.0.0.1:0"]
     with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as process:

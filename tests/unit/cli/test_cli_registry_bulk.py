@@ -103,6 +103,7 @@ def test_keys_of_any_length_and_alphabet_survive(tmp_path: Path) -> None:
     assert round_trip(tmp_path, keys) == keys
 
 
+@pytest.mark.slow
 def test_a_deep_value_and_many_keys_survive(tmp_path: Path) -> None:
     deep: Any = 1
     for level in range(60):

@@ -201,6 +201,7 @@ def restored(covey, backup_file, node_file, tmp_path) -> Path:
     return tmp_path / "n"
 
 
+@pytest.mark.slow
 def test_force_check_inspects_the_state_directory(covey, restored) -> None:
     data = json.loads(covey("--state", str(restored), "registry", "force", "--check", "-o", "json").stdout)["data"]
     assert (data["best"], data["servers"], data["missing"], data["doubtful"]) == (1, [1], [], None)

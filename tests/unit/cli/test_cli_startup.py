@@ -94,6 +94,7 @@ print(gc.isenabled(), gc.get_freeze_count() > initial)
     assert subprocess.check_output([sys.executable, "-P", "-c", program], text=True) == f"True {frozen}\n"
 
 
+@pytest.mark.slow
 def test_reading_the_sources_of_a_cluster_file_needs_no_models() -> None:
     program = "import sys; from covey.cli.cluster.sources import Sources; Sources(*sys.argv[1:]); print(*sys.modules)"
     text = "resources: {motd: {class: File, values: {Content: {source: motd}}}}"

@@ -61,6 +61,7 @@ def collect(directory: Path, *options: str) -> OpenedBundle:
     return OpenedBundle(directory / "out.tar.gz")
 
 
+@pytest.mark.slow
 def test_the_search_finds_each_form_of_a_value(directory: Path) -> None:
     bundle = collect(directory)
     for form in (b"x" + OPTION.encode(), base64.b64encode(b"x" + OPTION.encode()), OPTION.encode().hex().encode()):
@@ -68,6 +69,7 @@ def test_the_search_finds_each_form_of_a_value(directory: Path) -> None:
         assert bundle.find([OPTION]) == [(OPTION, "planted")]
 
 
+@pytest.mark.slow
 def test_a_stopped_node_gives_its_settings_and_log_without_secrets(directory: Path) -> None:
     bundle = collect(directory, "--include-output")
     assert bundle.find(PLANTED) == []
@@ -78,6 +80,7 @@ def test_a_stopped_node_gives_its_settings_and_log_without_secrets(directory: Pa
     assert bundle.manifest["not_searched_for"] == ["values in the cluster file", "values under /app/"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line", ["pasword: Zq7on-a-bad-line", "Zq7on-a-bad-line: 1", "liveness: {interval: Zq7on-a-bad-line}"]
 )
@@ -89,6 +92,7 @@ def test_an_invalid_node_file_gives_only_positions_and_codes(directory: Path, li
     assert "invalid" in bundle.missing["nodes/local/config.json"]
 
 
+@pytest.mark.slow
 def test_a_damaged_state_directory_gives_what_is_left(directory: Path) -> None:
     state = directory / "n1"
     os.mkfifo(state / "dcm/logs/audit.log")
@@ -104,12 +108,14 @@ def test_a_damaged_state_directory_gives_what_is_left(directory: Path) -> None:
     assert bundle["nodes/local/node-log.json"]
 
 
+@pytest.mark.slow
 def test_without_any_files_the_bundle_says_what_is_missing(tmp_path: Path) -> None:
     bundle = collect(tmp_path)
     assert "--node-file" in bundle.missing["nodes/local/config.json"]
     assert "No such file" in bundle.missing["nodes/local/node-log.json"]
 
 
+@pytest.mark.slow
 def test_the_file_is_private_and_never_overwritten(directory: Path) -> None:
     before = set(directory.iterdir())
     collect(directory)

@@ -187,6 +187,7 @@ async def test_screen_highlights_changes_filters_and_pauses() -> None:
         await pilot.press("q")
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_the_wait_for_a_recording(tmp_path: Path) -> None:
     os.mkfifo(pipe := tmp_path / "pipe")
     with subprocess.Popen([sys.executable, "-m", "covey.cli", "top", "--recording", pipe]) as top, pipe.open("wb"):

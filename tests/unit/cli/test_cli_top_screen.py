@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 SERVICE = {"rate": 12345.6, "p50_ms": 0.125, "p99_ms": 1987.65, "errors": 4321, "unanswered": 77}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [(80, 24), (120, 40)])
 async def test_all_figures_are_on_the_screen(size: tuple[int, int]) -> None:
     from covey.cli.top.screen import Top  # Imported late, since every test worker would otherwise load textual.

@@ -273,6 +273,7 @@ def test_column_priority_alternates_persistent_and_dynamic_attributes(covey, clu
     assert [tables[0].columns[index] for index in tables[0].fit] == ["Model", "Load", "Maker", "Heat", "age"]
 
 
+@pytest.mark.slow
 def test_resource_watch_retries_and_reports_missed_changes(covey, cluster) -> None:
     event = {
         "type": "changed",

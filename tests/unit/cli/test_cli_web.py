@@ -32,6 +32,8 @@ from support.bus.samples import tap_state
 from support.nodes.output_schema import validator
 from support.web import running_console
 
+pytestmark = pytest.mark.slow
+
 TOKEN = "a-token-for-the-tests"
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
 
@@ -137,7 +139,6 @@ def used_address() -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
-@pytest.mark.slow
 def test_startup_errors_are_explained(recording: Path, tmp_path: Path, used_address: str) -> None:
     text = tmp_path / "text"
     text.write_text("too short")

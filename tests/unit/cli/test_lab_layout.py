@@ -180,6 +180,7 @@ def test_server_count_can_grow_but_not_shrink(tmp_path: Path) -> None:
         layout.grow(layout.load(tmp_path), 3, "inline", 1)
 
 
+@pytest.mark.slow
 def test_a_large_lab_has_a_longer_liveness_interval_that_stays_when_it_grows(tmp_path: Path) -> None:
     def intervals(lab: layout.Lab) -> set[str]:
         return {yaml.safe_load(node.file.read_text()).get("liveness", {}).get("interval", "1s") for node in lab}

@@ -16,6 +16,8 @@ from covey.config.node import NodeConfig, cross_field_problems
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+pytestmark = pytest.mark.slow
+
 SAMPLE = (Path(__file__).parent / "bad" / "everything_at_once.yaml").read_bytes()
 YAML = st.text(alphabet="ab01 \n\t:-?[]{},'\"|>&*!%#@`~<=.$\\/${env:A}é節\x85\u2028\ufeff\r", max_size=120)
 TOKENS = st.lists(
@@ -100,21 +102,18 @@ def test_yaml_like_text_does_not_raise(text: str) -> None:
     check_input(text.encode())
 
 
-@pytest.mark.slow
 @THOROUGH
 @given(TOKENS)
 def test_node_like_text_does_not_raise(text: str) -> None:
     check_input(text.encode())
 
 
-@pytest.mark.slow
 @THOROUGH
 @given(st.integers(0, len(SAMPLE) - 1), st.integers(0, 30), st.binary(max_size=4))
 def test_mutated_file_does_not_raise(start: int, length: int, patch: bytes) -> None:
     check_input(SAMPLE[:start] + patch + SAMPLE[start + length :])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, 100, 5000])
 def test_long_repetitions_do_not_raise(size: int) -> None:
     for piece in ("a", "[", "{", "- ", "a: ", "'", "\n", "&a ", "*a ", "!", "? ", "9", "0x", "${env:", "\U0001f600"):

@@ -263,6 +263,7 @@ TOKENS = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @given(st.text(max_size=40) | st.lists(TOKENS, max_size=12).map(" ".join))
 def test_any_text_compiles_or_raises_bad_expression(text: str) -> None:
     try:
@@ -295,6 +296,7 @@ def _compound_nodes(nodes: st.SearchStrategy[Node]) -> st.SearchStrategy[Node]:
     )
 
 
+@pytest.mark.slow
 @given(
     st.recursive(
         LITERALS | NAMES.filter(lambda name: name.name not in ("true", "false")), _compound_nodes, max_leaves=12
@@ -304,6 +306,7 @@ def test_formatted_expression_parses_to_the_same_tree(node: Node) -> None:
     assert parse(format_expression(node)) == node
 
 
+@pytest.mark.slow
 @given(st.text(max_size=20))
 def test_any_text_can_be_quoted(text: str) -> None:
     assert parse(quote(text)) == Literal(text)

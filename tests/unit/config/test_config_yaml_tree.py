@@ -81,6 +81,7 @@ def test_empty_files_are_reported(data: str) -> None:
     assert finding_positions(data) == [("config.empty", 1, 1)]
 
 
+@pytest.mark.slow
 def test_size_and_depth_are_limited() -> None:
     assert finding_positions(b"a" * (MAX_BYTES + 1)) == [("config.too_large", 1, 1)]
     assert finding_positions("[" * 40 + "]" * 40) == [("config.too_large", 1, 33)]
@@ -88,6 +89,7 @@ def test_size_and_depth_are_limited() -> None:
     assert finding_positions("a: " + "{a: " * 40 + "1" + "}" * 40)[0][0] == "config.too_large"
 
 
+@pytest.mark.slow
 def test_aliases_work_and_cannot_grow_without_bound() -> None:
     assert values("a: &x [1, 2]\nb: *x\n") == {"a": [1, 2], "b": [1, 2]}
     laughs = "a0: &a0 [1, 1, 1, 1, 1, 1, 1, 1, 1, 1]\n"

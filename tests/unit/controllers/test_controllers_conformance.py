@@ -137,6 +137,7 @@ def test_list_items_are_validated() -> None:
             normalize(value, field)
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(TYPES),
     st.booleans(),
@@ -278,6 +279,7 @@ def test_invalid_command_line_text_is_reported(field: Field, text: str, message:
         normalize(from_text(text, field), field)
 
 
+@pytest.mark.slow
 @given(st.sampled_from(TYPES), st.booleans(), st.text(max_size=20))
 def test_arbitrary_text_is_parsed_or_rejected(type_name: Any, many: bool, text: str) -> None:
     field = Field(name="x", type=type_name, many=many)

@@ -1,5 +1,6 @@
 """Names that are not UTF-8 are shown as text and can be recovered from it."""
 
+import pytest
 from covey.controllers.builtin.escaping import escaped, unescaped
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,6 +13,7 @@ def test_only_invalid_bytes_and_their_lookalikes_change() -> None:
         assert escaped(text.encode()) == text
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from([b"\\", b"x5c", b"xff", b"\xff", b"\xc3", b"\xa9", b"a"])).map(b"".join))
 def test_unescaping_restores_any_name(raw: bytes) -> None:
     assert unescaped(escaped(raw)) == raw

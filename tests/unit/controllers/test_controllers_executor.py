@@ -317,6 +317,7 @@ async def test_busy_loop_is_distinguished_from_a_blocked_call(
     broken.cancel()
 
 
+@pytest.mark.slow
 async def test_a_blocked_event_loop_needs_a_restart_only_after_the_deadline_of_its_call(
     release: threading.Event, monkeypatch: pytest.MonkeyPatch, executor: Executor
 ) -> None:

@@ -355,6 +355,7 @@ def test_a_changed_unit_is_reloaded_until_that_succeeds(
     assert (tmp_path / "calls").read_text() == "daemon-reload\n" * 2
 
 
+@pytest.mark.slow
 def test_a_template_follows_the_members_after_a_quiet_period(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def set_online(online: bool) -> None:
         host.node.member_list[:] = [
@@ -379,6 +380,7 @@ def test_a_template_follows_the_members_after_a_quiet_period(host: Host, monkeyp
     assert host.sweep(53)[0]["Template"].startswith("found:outdated:")
 
 
+@pytest.mark.slow
 def test_labels_are_found_by_name_and_are_no_part_of_a_whole_node(host: Host) -> None:
     host.node.member_list[:] = [covey.Member("n1", "a", True, 1, {"role": "web"}), covey.Member("n2", "b", True, 2)]
     expected = {
@@ -408,6 +410,7 @@ def test_inputs_that_keep_changing_are_used_after_a_bound() -> None:
     assert settled.index(True) == templates.MAX_DELAY_SECONDS
 
 
+@pytest.mark.slow
 def test_a_bad_template_fails_alone(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(templates, "MAX_CPU_SECONDS", 0.3)
     errors = {
@@ -430,6 +433,7 @@ def test_a_bad_template_fails_alone(host: Host, monkeypatch: pytest.MonkeyPatch)
             host.apply(f"{host.path}{number}", Template=template)
 
 
+@pytest.mark.slow
 def test_a_secret_is_private_and_appears_in_no_diff(host: Host) -> None:
     host.path.write_text("public")
     template = "user app\npassword {{ password | upper }}\n"
@@ -444,6 +448,7 @@ def test_a_secret_is_private_and_appears_in_no_diff(host: Host) -> None:
     assert host.controller.diff(host.resource)["Diff"].endswith(" user app\n-<redacted>\n")
 
 
+@pytest.mark.slow
 def test_an_exposed_secret_is_protected_without_a_new_rendering(host: Host) -> None:
     host.apply(Template="{{ password }}", Variables={"password": host.secret("first-secret")})
     host.secret("second-secret")
@@ -455,6 +460,7 @@ def test_an_exposed_secret_is_protected_without_a_new_rendering(host: Host) -> N
     assert (host.path.read_text(), mode_of(host.path)) == ("first-secret", 0o600)
 
 
+@pytest.mark.slow
 def test_an_undo_gives_a_public_rendering_its_mode_back(host: Host) -> None:
     host.apply(Template="public")
     found = host.apply(Template="{{ password }}", Variables={"password": host.secret("first-secret")})
@@ -462,6 +468,7 @@ def test_an_undo_gives_a_public_rendering_its_mode_back(host: Host) -> None:
     assert (host.path.read_text(), mode_of(host.path)) == ("public", 0o644)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "values",
     [
@@ -496,6 +503,7 @@ def test_only_an_admin_can_see_a_diff() -> None:
     assert description.actions[0].result[0].sensitive, "so that taps and the action history omit it"
 
 
+@pytest.mark.slow
 def test_the_validator_finds_what_would_fail_on_any_host(host: Host) -> None:
     for number, values in enumerate([{"Template": "{{ node.name }}"}, {"Template": "{{"}, {"Mode": "9"}]):
         host.declare(f"{host.path}{number}", **values)
@@ -510,6 +518,7 @@ def test_the_validator_renders_a_template_that_is_the_same_on_all_nodes(host: Ho
     assert undefined == "Template: line 2: 'prot' is undefined" and "a mapping" in mapping and accepted == ""
 
 
+@pytest.mark.slow
 def test_a_secret_that_all_users_can_read_is_made_private_again(host: Host) -> None:
     values = {"Template": "{{ password }}", "Variables": {"password": host.secret("secret")}}
     host.apply(**values)
@@ -600,6 +609,7 @@ def test_what_is_written_between_two_declarations_is_the_original(host: Host, fi
     assert host.path.read_text() == "two"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("template", "variables", "message"),
     [
@@ -626,6 +636,7 @@ def test_a_check_names_what_the_author_did_not_mean(host: Host, template: str, v
     assert re.match(message, host.controller.check_declarations(host.node.declared("File"))[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("template", "value", "warns"),
     [
@@ -667,6 +678,7 @@ def test_a_command_that_fails_already_does_not_block_other_files(host: Host) -> 
     host.apply(host.path.with_name("motd"), Content="hello")
 
 
+@pytest.mark.slow
 def test_one_file_with_a_key_and_its_certificate_changes_only_when_both_fit(host: Host) -> None:
     secrets = {name: host.path.parent.parent / name for name in ("key", "certificate")}
     values = {
@@ -691,6 +703,7 @@ def test_one_file_with_a_key_and_its_certificate_changes_only_when_both_fit(host
     assert host.path.read_text() == "2\n2\n"
 
 
+@pytest.mark.slow
 def test_a_set_difference_is_sorted_and_a_target_may_look_like_a_token(host: Host) -> None:
     names = dict.fromkeys("hgfedcba")
     host.apply(
@@ -701,6 +714,7 @@ def test_a_set_difference_is_sorted_and_a_target_may_look_like_a_token(host: Hos
     assert host.path.with_name("link").readlink() == Path("found:abc")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "line"), [(0o640, "-<redacted>"), (0o644, "-password=abc")])
 def test_a_plan_hides_the_lines_of_somebody_elses_private_file(host: Host, mode: int, line: str) -> None:
     covey.write_atomic(host.path, b"password=abc\n", mode=mode)

@@ -131,6 +131,7 @@ def test_format_1_refuses_each_new_feature(tmp_path: Path) -> None:
     assert [finding.line for finding in findings] == [9, 10, 11, 12, 13, 15, 16, 18, 27, 28]
 
 
+@pytest.mark.slow
 def test_json_schema_covers_format_2() -> None:
     jsonschema.validate(yaml.safe_load(JOB), json_schema())
     with pytest.raises(jsonschema.ValidationError):

@@ -31,6 +31,7 @@ def test_a_decimal_that_does_not_fit_is_refused(text: str, type_name: str) -> No
         normalized(Decimal(text), type_name)
 
 
+@pytest.mark.slow
 def test_numpy_scalars_are_converted_within_their_kind() -> None:
     numpy = pytest.importorskip("numpy")
     assert normalized(numpy.int64(3), "uint32") == (int, 3)

@@ -340,6 +340,7 @@ controllers:
 """
 
 
+@pytest.mark.slow
 def test_config_check_deep_finds_wrong_parameters(options: Options, tmp_path: Path) -> None:
     file = tmp_path / "n1.yaml"
     node = "node: {name: n1, state_dir: /tmp, adapters: [127.1.0.1/16]}\nsecurity: {mode: open}"

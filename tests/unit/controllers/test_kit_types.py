@@ -86,6 +86,7 @@ def finding_codes(package: Path) -> list[str]:
     return [finding.code for finding in check_package(package)]
 
 
+@pytest.mark.slow
 def test_the_check_notices_missing_and_stale_types(package: Path) -> None:
     source = package / "src/covey_gpu"
     assert finding_codes(package) == ["plugin.stale_types"]

@@ -162,6 +162,7 @@ def test_a_hung_response_delays_only_itself(new_rig: Any) -> None:
     assert (started.count("hung"), started.count("quick")) == (MAX_CONCURRENT_ATTEMPTS, 20)
 
 
+@pytest.mark.slow
 def test_the_rate_of_retries_is_limited_when_many_alerts_fail(new_rig: Any) -> None:
     node = Node(new_rig, hook=HOOK)
     node.set_disks(*["bad"] * 100)

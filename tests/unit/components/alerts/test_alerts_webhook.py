@@ -161,6 +161,7 @@ def test_an_endless_body_is_not_read(receiver: Receiver) -> None:
     assert post(Webhook(receiver.url), b"{}", 600) == "HTTP 202 Accepted"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("address", "days", "trusts_ca", "expected"),
     [
@@ -228,6 +229,7 @@ def relay(handler: BaseHTTPRequestHandler, port: int) -> None:
             peers[source].sendall(data)
 
 
+@pytest.mark.slow
 def test_https_is_tunnelled_through_the_proxy_and_verified(proxy: Receiver, tmp_path: Path) -> None:
     write_certificate(tmp_path, "ca")
     write_certificate(tmp_path, "server", address="192.0.2.1")
@@ -250,6 +252,7 @@ def test_https_is_tunnelled_through_the_proxy_and_verified(proxy: Receiver, tmp_
     assert failure(webhook).startswith("through the proxy: it refused the tunnel")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("proxy")
 def test_plain_http_loopback_and_excluded_hosts_use_no_proxy() -> None:
     for url in ("http://chat.invalid", "https://localhost", "https://[::1]:1", "https://chat.internal.invalid:8443"):

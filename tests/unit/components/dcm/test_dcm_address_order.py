@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import pairwise
 
+import pytest
 from covey.components.dcm.network.address_order import Candidate, order_candidates
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -48,6 +49,7 @@ def test_thirty_nodes_spread_over_three_servers() -> None:
     assert set(Counter(address_order(servers, node)[0] for node in range(101, 131)).values()) == {10}
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(CANDIDATES, st.integers(1, 20_000))
 def test_each_enabled_address_appears_once_by_priority_then_distance(candidates: list[Candidate], node: int) -> None:
@@ -63,6 +65,7 @@ def test_each_enabled_address_appears_once_by_priority_then_distance(candidates:
             assert earlier.local or later.local or earlier.hops <= later.hops, "the nearest first"
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(CANDIDATES.filter(bool), st.integers(1, 20_000))
 def test_consecutive_nodes_spread_their_first_choice_evenly(candidates: list[Candidate], node: int) -> None:

@@ -441,6 +441,7 @@ def test_two_crashes_leave_all_or_none(crash_points: tuple[int, int]) -> None:
         check(world, token)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(200))
 def test_message_faults_and_crashes_leave_all_or_none(seed: int) -> None:
     world = World(seed, loss=0.25, double=0.3, late=3.0)
@@ -503,6 +504,7 @@ MESSAGES = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(st.lists(st.tuples(MESSAGES, st.sampled_from([UNKNOWN_KEY, MEMBER_KEY, NODE_KEY, ""])), max_size=8))
 def test_arbitrary_messages_without_the_secret_change_nothing(messages: list[tuple[Any, str]]) -> None:
@@ -524,6 +526,7 @@ def test_arbitrary_messages_without_the_secret_change_nothing(messages: list[tup
         world.check()
 
 
+@pytest.mark.slow
 @settings(max_examples=500)
 @given(st.binary(max_size=200))
 def test_decoding_arbitrary_bytes_raises_only_bad_arguments(body: bytes) -> None:

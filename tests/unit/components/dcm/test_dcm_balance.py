@@ -55,6 +55,7 @@ def count_online(nodes: dict[int, NodePlacement]) -> Counter[str | None]:
     return Counter(node.cluster for node in nodes.values() if node.state == "online" and not node.problem)
 
 
+@pytest.mark.slow
 @given(situations())
 def test_a_plan_meets_the_attainable_minimums_with_the_fewest_moves(
     situation: tuple[Pool, dict[int, NodePlacement], int],

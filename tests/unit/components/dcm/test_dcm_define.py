@@ -349,6 +349,7 @@ def test_the_crash_points_cover_both_outcomes() -> None:
     assert outcomes == {True, False}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(300))
 def test_message_faults_and_crashes_leave_all_or_none(seed: int) -> None:
     world = World(seed, loss=0.25, double=0.3, late=3.0)

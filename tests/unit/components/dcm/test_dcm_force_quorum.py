@@ -210,6 +210,7 @@ def test_a_replica_that_does_not_list_its_own_node_is_refused(tmp_path: Path) ->
         pass
 
 
+@pytest.mark.slow
 def test_a_crash_at_any_step_leaves_the_old_replica_or_the_new(tmp_path: Path) -> None:
     template, first = make_server(tmp_path / "made"), tmp_path / "n1"
     append_entries(template, [(2, {"/app/a": 1})])

@@ -29,6 +29,7 @@ TOKEN = Token("0123456789abcdef", bytes(range(16)), KEY, 1_800_000_000)
 TRANSCRIPT = Transcript("t", "c" * 32, TOKEN.id, "a" * 64, KEY, b"m" * 16)
 
 
+@pytest.mark.slow
 @given(
     st.binary(min_size=8, max_size=8),
     st.binary(min_size=16, max_size=16),

@@ -596,6 +596,7 @@ def test_an_impossible_transition_names_the_state_and_the_input() -> None:
         node.machine.step(0.0, lifecycle_events.Started(True, True, False, "x"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(200))
 def test_random_inputs_keep_the_invariants_and_the_node_can_still_join(seed: int) -> None:
     rng = random.Random(seed)

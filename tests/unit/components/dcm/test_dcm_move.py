@@ -78,6 +78,7 @@ def test_a_partition_fails_the_move_only_if_it_outlasts_the_timeout(step: str, c
     assert isinstance(world.moved[0], MoveFailed) == times_out
 
 
+@pytest.mark.slow
 def test_combined_faults_leave_the_node_in_one_cluster() -> None:
     outcomes = {None: 0, "A": 0, "B": 0}
     for seed in range(150):

@@ -99,6 +99,7 @@ handler.close()
 """
 
 
+@pytest.mark.slow
 def test_concurrent_writers_lose_nothing_during_rotation(path: Path) -> None:
     with ExitStack() as stack:
         commands = [[sys.executable, "-c", WRITER, path, str(process)] for process in range(4)]

@@ -60,6 +60,7 @@ class Actor:
         return results.pop()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_names_ids_and_addresses_stay_unique_despite_stale_requests(seed: int) -> None:
     rng, registry = random.Random(seed), Registry()

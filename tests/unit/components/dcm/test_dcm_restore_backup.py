@@ -180,6 +180,7 @@ with lock_stopped_node(pathlib.Path(sys.argv[1])):
 """
 
 
+@pytest.mark.slow
 def test_a_running_daemon_is_named_in_the_refusal(
     saved_backup: backup.Backup, state_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -146,5 +146,6 @@ def accepts_random_change(seed: int) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_no_accepted_change_cuts_a_connection_and_no_working_one_is_refused() -> None:
     assert 10 < sum(map(accepts_random_change, range(60))) < 50

@@ -61,6 +61,7 @@ _PLAIN = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(_PLAIN)
 def test_the_encoding_of_a_document_is_canonical_json(content: object) -> None:
     """Files from other versions of covey or its libraries are compared with it byte by byte."""
@@ -76,6 +77,7 @@ def test_a_missing_file_reads_as_none(tmp_path: Path) -> None:
 DATA = encode_document("node definition", msgspec.to_builtins(NODE))
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.integers(0, len(DATA) - 1), st.integers(1, 255))
 def test_any_flipped_byte_is_detected(tmp_path_factory: pytest.TempPathFactory, position: int, bits: int) -> None:
@@ -88,6 +90,7 @@ def test_any_flipped_byte_is_detected(tmp_path_factory: pytest.TempPathFactory, 
     assert path.read_bytes() == flipped
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(st.integers(0, len(DATA) - 1))
 def test_any_truncation_is_detected(tmp_path_factory: pytest.TempPathFactory, length: int) -> None:
@@ -97,6 +100,7 @@ def test_any_truncation_is_detected(tmp_path_factory: pytest.TempPathFactory, le
         read_document(path, "node definition", NodeDefinition)
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(st.binary(max_size=300))
 def test_any_other_content_is_refused(tmp_path_factory: pytest.TempPathFactory, data: bytes) -> None:

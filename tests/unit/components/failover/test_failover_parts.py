@@ -27,6 +27,7 @@ LABEL_MODULES = ("config.labels", "config.fields.label_types")
 """They define the form of a selector, which must be the same in all sections."""
 
 
+@pytest.mark.slow
 def test_only_public_names_of_covey_are_used() -> None:
     """The interfaces only give types to RPC methods that any plugin may call."""
     public = set(covey.__all__)

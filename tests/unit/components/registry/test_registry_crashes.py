@@ -53,6 +53,7 @@ def restart_and_retry(driver: Any, acknowledged: dict[str, Any]) -> None:
         assert id.removeprefix("s").encode() in retained
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("survivors", [0, 1, 2, 9], ids=lambda n: f"{n}-unsynced-survive")
 def test_acknowledged_writes_survive_a_crash_at_every_sync(survivors: int, make_driver: MakeDriver) -> None:
     total = 2 + len(make_requests())

@@ -233,6 +233,7 @@ def test_a_crash_at_any_system_call_leaves_the_old_or_the_new_log(
         assert len(list(directory.glob("log-*"))) == 1
 
 
+@pytest.mark.slow
 def test_a_crash_during_a_snapshot_trim_or_open_changes_nothing(tmp_path: Path) -> None:
     generator = BatchGenerator(Random(7))
     log = grow_replica(tmp_path / "state", generator, 12)
@@ -315,6 +316,7 @@ def test_a_crash_during_a_rebuild_leaves_the_old_or_a_complete_new_replica(tmp_p
     assert not (directory.with_name("registry.damaged") / "older").exists()
 
 
+@pytest.mark.slow
 def test_a_crash_during_the_bootstrap_leaves_nothing_or_a_complete_replica(tmp_path: Path) -> None:
     state = tmp_path / "state"
     (state / "configuration").mkdir(parents=True)

@@ -127,6 +127,7 @@ def test_the_header_of_a_long_list_is_that_of_msgspec(count: int) -> None:
     assert snapshot_codec._read_array_header(memoryview(header), 0) == (count, len(header))
 
 
+@pytest.mark.slow
 @given(st.integers(0, 150), st.integers(0, 3), st.binary(max_size=3))
 def test_a_malformed_payload_raises_only_the_documented_errors(position: int, removed: int, inserted: bytes) -> None:
     store = Store()
@@ -184,6 +185,7 @@ def test_a_snapshot_is_taken_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     counter.check(min_total=5 * KEYS)
 
 
+@pytest.mark.slow
 def test_a_snapshot_keeps_up_with_writes_that_are_larger_than_a_slice() -> None:
     """The log stays in memory until a snapshot is written, so it must not grow to a multiple of the data meanwhile."""
     sim = Stepper(1, settings=replace(SETTINGS, slice_bytes=32_000, snapshot_interval_bytes=100_000))

@@ -174,7 +174,7 @@ class StoreModel(RuleBasedStateMachine):
         assert all(newest - self.times[revision] <= SMALL_LIMITS.history_seconds * 1000 for revision in retained[:-1])
 
 
-TestModel = StoreModel.TestCase
+TestModel = pytest.mark.slow(StoreModel.TestCase)
 TestModel.settings = settings(
     max_examples=60,
     stateful_step_count=30,

@@ -106,6 +106,7 @@ def test_trimming_keeps_two_snapshots_and_the_log_after_the_older(
     assert loaded.commit_index >= older
 
 
+@pytest.mark.slow
 def test_disk_use_stays_within_three_times_the_data(tmp_path: Path, builders: Any, replay: Replay) -> None:
     """All sizes are a thousandth of the real ones: 100 keys of 256 bytes, 8 KiB segments, a snapshot each 16 KiB."""
     directory, small_sizes = (
@@ -291,6 +292,7 @@ def _replica_with_pending_batch(tmp_path: Path, builders: Any, writer: Any) -> t
     return directory, replica, wal_segments.segment_path(tmp_path / "ahead", 1).read_bytes()[synced:]
 
 
+@pytest.mark.slow
 def test_a_torn_last_batch_is_dropped_and_reported_at_any_offset(
     tmp_path: Path, builders: Any, writer: Any, replay: Replay
 ) -> None:
@@ -545,6 +547,7 @@ def test_the_hard_state_is_durable_independently_of_the_log(tmp_path: Path, buil
 # --- the record format ---
 
 
+@pytest.mark.slow
 @registry
 @given(st.binary(max_size=200), st.binary(min_size=1, max_size=16), st.data())
 def test_a_record_decodes_only_if_it_is_intact(payload: bytes, previous: bytes, data: st.DataObject) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from covey.components.resources.rpc.key_lookup import possible_keys
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
 from covey.controllers.schema.key_notation import key_text, value_text
@@ -24,6 +25,7 @@ def class_with_key(*types: Any) -> ClassDescription:
     return ClassDescription(name="Thing", version=1, controller="things", key=key, attributes=attributes)
 
 
+@pytest.mark.slow
 @given(st.lists(PARTS, min_size=1, max_size=3))
 def test_both_key_notations_resolve_to_the_resource_id(parts: list[tuple[str, Any]]) -> None:
     description = class_with_key(*(kind for kind, _ in parts))
