@@ -9,6 +9,7 @@ BIN := $(VENV)/bin
 # Tests start hundreds of interpreters, which should share cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 INSTALLED := $(VENV)/.installed
+TEST_INSTALLED := $(VENV)/.test-installed
 DEMO_INSTALLED := $(VENV)/.demo-installed
 DOCS_TOOLS := $(VENV)/.docs-tools
 SITE := $(VENV)/site
@@ -39,7 +40,7 @@ help:
 	@echo "  clean               remove $(VENV) and all build output"
 	@echo
 	@echo "While you edit:"
-	@echo "  test-quick          run the unit tests, except property tests and slow ones (under a minute)"
+	@echo "  test-quick          run the unit tests, except slow ones (under a minute)"
 	@echo "  reference           renew the references of commands and file formats in docs/"
 	@echo "  screenshots         renew the console's picture in the manual (needs Chromium)"
 	@echo
@@ -47,9 +48,9 @@ help:
 	@echo "  check               run the linter, the type checker and the layering rules, and collect the long tests"
 	@echo "  docs                build the manual in $(SITE)/html; warnings are errors"
 	@echo "  newest-python-test  run the tests of plugins and handlers on Python $(lastword $(PYTHONS))"
-	@echo "  test                run the unit, regression, simulation and integration tests, except slow ones, and a few with real daemons"
+	@echo "  test                run the quick tests of every package, and a few on real clusters"
 	@echo "  nodejs-packages     install the npm packages with which test-system runs examples/nodejs (needs npm)"
-	@echo "  test-system         run CI's other tests: real daemons, the manual, the web console, network namespaces and slow tests"
+	@echo "  test-system         run CI's other tests: real daemons, the manual, the web console, network namespaces, long scenarios and random inputs"
 	@echo
 	@echo "After changing a protocol:"
 	@echo "  sim                 simulate random registry faults, one minute per seed (SEEDS=, FIRST=)"
@@ -78,7 +79,7 @@ help:
 	@echo
 	@echo "Before a release:"
 	@echo "  release-check       run this group and short forms of ha-test and explore, on the last commit (root, an idle host; PARTS=; hours, resumes)"
-	@echo "  pythons-test        run the demo and the tests in a fresh clone, as an ordinary user, on Python $(PYTHONS) (PYTHONS=; resumes)"
+	@echo "  pythons-test        run demo, test and the slow tests in a fresh clone, as an ordinary user, on Python $(PYTHONS) (PYTHONS=; resumes)"
 	@echo "  upgrade-test        upgrade clusters under load from the releases $(RELEASES), and run their manuals (needs the git history; WORKERS=)"
 	@echo "  network-test        flood a cluster that has a server behind a slow line (root; DURATION=, CASES=, WORKERS=, RELEASE=; 45 minutes)"
 	@echo "  deb-test            install, upgrade and remove the package on three Debian containers (root, debootstrap, systemd-container; minutes)"
@@ -87,7 +88,12 @@ help:
 	@echo "  minimum-test        run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
 	@echo "  fuzz                fuzz the parsers with atheris, one minute per target (DURATION= in seconds, TARGETS=)"
 
+# Most installed modules are never imported, so pip compiles none. Unlike the option, the variable also reaches the build tools.
+PIP_INSTALL := PIP_COMPILE=0 $(BIN)/pip install --quiet --disable-pip-version-check
+
 # An environment keeps a suitable interpreter. With an unsuitable one it is cleared, because `venv` would mix the two.
+# pip spends most of its time on the index's lists of files, which recent versions read almost three times as fast.
+# The upper bound avoids versions that print the build's notices despite --quiet. If the upgrade fails, the old pip is used.
 define create_environment
 	@test "$$(uname -s)" = Linux || { echo "covey runs only on Linux: use a Linux virtual machine or container." >&2; exit 1; }
 	@if test -x $(BIN)/pip && $(BIN)/python $(IS_SUITABLE); then exit; fi; \
@@ -96,50 +102,67 @@ define create_environment
 		echo "Install one (RHEL 9: dnf install python3.12; Debian, Ubuntu: apt install python3-venv), or name it with PYTHON=." >&2; \
 		exit 1; \
 	fi; \
-	$(PYTHON) -m venv $$(test -L $(BIN)/python && ! $(BIN)/python $(IS_SUITABLE) && echo --clear) $(VENV)
+	$(PYTHON) -m venv $$(test -L $(BIN)/python && ! $(BIN)/python $(IS_SUITABLE) && echo --clear) $(VENV) || exit; \
+	$(PIP_INSTALL) 'pip>=25.1,<26.2' 2>/dev/null || true
 endef
 
-# $(call install,REQUIREMENTS) installs them in $(VENV).
-# Most installed modules are never imported, so pip compiles none. Unlike the option, the variable also reaches the build tools.
+# $(call install,REQUIREMENTS) installs them in $(VENV). pip uses one core, so another compiles covey meanwhile.
 # Type checkers cannot follow this editable install, so plugin authors get the sources as a stub package (PEP 561).
 define install
-	PIP_COMPILE=0 $(BIN)/pip install --quiet --disable-pip-version-check $(1)
+	@trap wait EXIT; \
+	$(BIN)/python -m compileall -qq *.py $(dir $(wildcard */__init__.py)) tests/support & \
+	$(PIP_INSTALL) $(1)
 	@stubs="$$($(BIN)/python -I -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/covey-stubs" && mkdir -p "$$stubs" && \
 		for part in $(dir $(wildcard */__init__.py)) errors.py testing.py; do ln -sf "$(CURDIR)/$${part%/}" "$$stubs"; done && \
 		ln -sf "$(CURDIR)/__init__.py" "$$stubs/__init__.pyi"
 endef
 
+# $(call compile_tests,OPTIONS) imports the test files once, so that the parallel workers need not each compile them.
+# No function matches the pattern, which saves collecting the tests. The workers report any errors.
+define compile_tests
+	@for part in tests/unit --ignore=tests/unit; do \
+		$(BIN)/pytest --collect-only -o python_functions=none $(1) $$part >/dev/null 2>&1 & \
+	done; wait
+endef
+
+# Each of these three installations includes the ones below it.
 $(INSTALLED): pyproject.toml
 	$(create_environment)
 	@echo "Installing covey and its development tools in $(VENV); this takes about a minute."
 	$(call install,--editable '.[dev]')
+	@touch $@ $(TEST_INSTALLED) $(DEMO_INSTALLED)
+
+$(TEST_INSTALLED): pyproject.toml
+	$(create_environment)
+	@echo "Installing covey and its test tools in $(VENV)."
+	$(call install,--editable '.[test]')
+	$(call compile_tests,--suite=fast)
 	@touch $@ $(DEMO_INSTALLED)
 
-# The walkthroughs continue in this environment, and `covey plugin test` needs pytest.
+# The demo builds a plugin with setuptools. The walkthroughs continue in this environment, and `covey plugin test` needs pytest.
 $(DEMO_INSTALLED): pyproject.toml
 	$(create_environment)
 	@echo "Installing covey in $(VENV)."
-	$(call install,--editable . pytest)
+	$(call install,--editable . pytest 'setuptools>=77.0.1')
 	@touch $@
 
 demo: $(DEMO_INSTALLED)
 	PATH="$(CURDIR)/$(BIN):$$PATH" bash examples/demo.sh
 
-# Compile once, before the parallel workers start. They report any errors.
 COMPILED := $(VENV)/.compiled
 
 $(COMPILED): | $(INSTALLED)
-	@$(BIN)/python -m compileall -q -j 2 *.py bus cli components config controllers plugins tests/support
-	@for part in tests/unit --ignore=tests/unit; do $(BIN)/pytest -qq --collect-only $$part >/dev/null 2>&1 & done; wait
+	$(call compile_tests)
 	@touch $@
 
 # Work stealing keeps a module's tests together. Scheduling by group takes quadratic time in the number of tests.
 # `make check` runs the structural tests.
-test: $(INSTALLED) | $(COMPILED)
+test: $(TEST_INSTALLED)
 	$(BIN)/pytest -n auto --dist=worksteal --suite=fast $(STRUCTURAL_TESTS:%=--ignore=%)
 
+# OPTIONS are passed to pytest.
 test-system: $(INSTALLED) | $(COMPILED)
-	$(BIN)/pytest -n auto --suite=system
+	$(BIN)/pytest -n auto --suite=system $(OPTIONS)
 
 # The tests of examples/nodejs are skipped without these. zeromq ships its binaries, so no script needs to run.
 nodejs-packages: $(VENV)/nodejs/.installed
@@ -169,9 +192,8 @@ explore-known: $(INSTALLED)
 	$(BIN)/pytest -n auto tests/explore/test_known_faults.py
 
 # The report names any test that should be marked as slow.
-test-quick: $(INSTALLED)
-	$(BIN)/pytest -q -n auto --dist=worksteal --suite=fast -m 'not hypothesis' \
-		--durations=5 --durations-min=2 tests/unit
+test-quick: $(TEST_INSTALLED)
+	$(BIN)/pytest -q -n auto --dist=worksteal --suite=fast --durations=5 --durations-min=1 tests/unit
 
 # For a release without one of the extras, pip only warns.
 $(VENV)/release-%/.installed: | $(INSTALLED)
@@ -245,7 +267,7 @@ $(NEWEST)/.installed: pyproject.toml | $(INSTALLED)
 
 # These tests cover the code that inspects an author's functions, or depends on the interpreter's limits.
 newest-python-test: $(NEWEST)/.installed
-	$(NEWEST)/bin/pytest -q --suite=fast -m 'not hypothesis' tests/unit/plugins \
+	$(NEWEST)/bin/pytest -q --suite=fast tests/unit/plugins \
 		$(patsubst %,tests/unit/bus/test_bus_%.py,annotations codec interface nesting pending_calls request_dispatch) \
 		$(patsubst %,tests/unit/controllers/test_controllers_%.py,binding options rpc)
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Usage: fresh_clone.sh VERSION COMMIT
-# Run the README's two commands in a fresh clone, with that version of Python. Root runs them as the user nobody.
+# Run the README's two commands and the slow tests in a fresh clone, with that version of Python.
+# Root runs them as the user nobody.
 set -euo pipefail
 version=$1
 commit=$2
@@ -23,3 +24,4 @@ fi
 python=$("$(dirname "$0")/provide.sh" "$version" "$scratch/python" "${as_user[@]}")
 "${as_user[@]}" make demo PYTHON="$python"
 "${as_user[@]}" make test PYTHON="$python"
+"${as_user[@]}" make test-system PYTHON="$python" OPTIONS="-m 'slow and not system and not cluster'"

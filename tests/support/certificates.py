@@ -6,13 +6,14 @@ import datetime
 import ipaddress
 from pathlib import Path
 
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-
 
 def write_certificate(directory: Path, name: str, address: str = "127.0.0.1", days: int = 1) -> None:
     """Write NAME.pem and NAME.key, signed by ca.pem unless they are the authority's."""
+    # Imported late, since `make test` imports this module without the library.
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+
     key = ec.generate_private_key(ec.SECP256R1())
     signer = key if name == "ca" else serialization.load_pem_private_key((directory / "ca.key").read_bytes(), None)
     subject, issuer = (x509.Name.from_rfc4514_string(f"CN={element}") for element in (name, "ca"))
