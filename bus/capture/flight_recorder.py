@@ -1,154 +1,175 @@
-"""The flight recorder: an always-on ring buffer of a broker's recent messages, bounded in bytes.
+"""The flight recorder: an always-on memory of a broker's recent messages, bounded in bytes.
 
-Messages are stored without copying or decoding. Older ones are compressed in blocks.
+On a quiet node nearly all traffic is routine, and would soon displace what somebody is going to look for. So there are
+three stores, which a replay merges by time:
+
+- Users' messages, which here means all that is not routine. Only more of them can displace them.
+- Routine traffic, which has a reserve and whatever memory the users' messages leave.
+- The faults of routine traffic. A dead node causes them all the time, so they have a small store of their own.
+
+A response has the topic and the trace id of its request, so both go to the same store. Messages are stored without
+copying, and only the bodies of routine errors are decoded.
 """
 
 from __future__ import annotations
 
-import math
+import heapq
 import time
-from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterator
 from typing import Any
 
-import lz4.block
-import msgspec
-
-from .. import codec
-from .record import CapturedMessage
+from ...config.utilities.routine import is_routine_traffic, routine_causes
+from ..messages import RESPONSE_KINDS, Header
+from .message_ring import BLOCK_BYTES, ENTRY_OVERHEAD_BYTES, Block, Entry, MessageRing
+from .record import CapturedMessage, Record, RecordedPeriods
+from .routine_faults import FAULT_BYTES, Call, RoutineFaults, is_fault
 
 CAPACITY_BYTES = 8 * 1024 * 1024
-"""Capacity before compression, including overhead."""
+"""Capacity of all three stores before compression, including overhead."""
 
-BLOCK_BYTES = 128 * 1024
-"""Bytes compressed at a time. The broker is blocked meanwhile."""
+ROUTINE_RESERVE_BYTES = 1024 * 1024
+"""Routine traffic that users' messages do not displace. It shows what led to a failure of covey itself."""
+
+_FULL_BLOCKS_BYTES = CAPACITY_BYTES - FAULT_BYTES - 2 * BLOCK_BYTES
+"""What the faults and the newest messages of both rings leave of the capacity."""
 
 MAX_STORED_BODY_BYTES = 64 * 1024
 """Largest body that is stored. Of a larger one, only the size is."""
-
-ENTRY_OVERHEAD_BYTES = 250
-"""Memory overhead per message, in bytes."""
 
 TAP_TOPIC_PREFIX = "bus.tap_"
 """Topic prefix of the taps' own traffic, which is never captured."""
 
 
-class Entry(msgspec.Struct, gc=False, array_like=True):
-    """A stored message. `at` is monotonic, `header_frame` is the header frame, and `body` is the body or its size."""
-
-    at: float
-    direction: str
-    header_frame: bytes
-    source: str
-    body: Any
-    undelivered: str = ""
-
-
-class Block(msgspec.Struct, frozen=True, gc=False):
-    """Compressed messages, with their time range, count and uncompressed size."""
-
-    first_at: float
-    last_at: float
-    count: int
-    size: int
-    data: bytes
-
-    def decompress(self) -> list[Entry]:
-        """Return the block's messages."""
-        return msgspec.msgpack.decode(lz4.block.decompress(self.data), type=list[Entry])
-
-
 class Replay:
-    """A snapshot of recorded messages, oldest first, decoded on demand."""
+    """A snapshot of recorded messages, oldest first, decoded on demand.
 
-    def __init__(self, entries: Iterable[Entry | Block], node: int) -> None:
-        self._entries = deque(entries)
-        self._count = sum(entry.count if isinstance(entry, Block) else 1 for entry in self._entries)
+    Until `routine_since`, the only routine traffic in it is that of the `failed` calls.
+    """
+
+    def __init__(self, stores: list[list[Block]], node: int, routine_since: float, failed: set[Call]) -> None:
+        self._entries = heapq.merge(*map(_read_blocks, stores), key=lambda entry: entry.at)
+        self._count = sum(block.count for blocks in stores for block in blocks)
         self._node = node
+        self._routine_since = routine_since
+        self._failed = failed
         self._clock_offset = time.time() - time.monotonic()
 
     def __len__(self) -> int:
         return self._count
 
     def pop(self) -> CapturedMessage:
-        """Remove and return the oldest message."""
-        entry = self._entries.popleft()
-        if isinstance(entry, Block):
-            entry, *others = entry.decompress()
-            self._entries.extendleft(reversed(others))
+        """Remove and return the oldest message; raises IndexError if there is none."""
+        if not self._count:
+            raise IndexError("the replay has ended")
         self._count -= 1
-        body, size = (None, entry.body) if type(entry.body) is int else (entry.body, len(entry.body))
-        header = codec.decode_header(entry.header_frame)
-        return CapturedMessage(
-            self._clock_offset + entry.at,
-            self._node,
-            entry.direction,
-            header,
-            entry.source,
-            body,
-            size,
-            entry.undelivered,
-        )
+        entry = next(self._entries)
+        message = entry.decode(self._node, self._clock_offset)
+        if message.count == 1 or entry.at > self._routine_since:
+            return message
+        # A batch can have routine requests whose replies were evicted. They would look as if they had got none.
+        return message.with_records([record for record in message.records if self._outlasts_routine(record)])
+
+    def _outlasts_routine(self, record: Record) -> bool:
+        if not is_routine_traffic(record.topic, record.cause):
+            return True
+        return is_fault(record) or (record.source, record.id) in self._failed
 
 
 class Recorder:
-    """Keep the newest messages."""
+    """Keep the newest messages of each store."""
 
     def __init__(self) -> None:
-        self._blocks: deque[Block] = deque()  # These are all older than the messages in the ring.
-        self._ring: deque[Entry] = deque()
-        self._bytes = 0  # The size of the blocks and the ring, before compression.
-        self._compressed_bytes = 0  # The part of that which is in blocks.
-        self._has_evicted = False
+        self._users = MessageRing()
+        self._routine = MessageRing()
+        self._faults = RoutineFaults()
+        self._started_at = time.monotonic()
 
     def record(
-        self, at: float, direction: str, header_frame: bytes, source: str, body: Any, undelivered: str = ""
+        self,
+        at: float,
+        direction: str,
+        header: Header,
+        header_frame: bytes,
+        source: str,
+        body: Any,
+        undelivered: str = "",
     ) -> None:
-        """Store a message, evicting the oldest if necessary."""
+        """Store a message, evicting old ones if necessary."""
         size = len(body)
         if size > MAX_STORED_BODY_BYTES:
             body, size = size, 0
-        self._ring.append(Entry(at, direction, header_frame, source, body, undelivered))
-        self._bytes += len(header_frame) + size + ENTRY_OVERHEAD_BYTES
-        while self._bytes > CAPACITY_BYTES:
-            if self._blocks:
-                freed = self._blocks.popleft().size
-                self._compressed_bytes -= freed
-            else:
-                freed = _entry_size(self._ring.popleft())
-            self._bytes -= freed
-            self._has_evicted = True
+        entry = Entry(at, direction, header_frame, source, body, undelivered)
+        # This runs for every message, so the usual cases avoid calling Python functions.
+        causes = header.causes
+        if header.abouts or len(causes) > 1:
+            is_routine = _is_routine_batch(header, source)
+        elif causes:
+            is_routine = causes[0].startswith(routine_causes(header.topic))
+        else:  # The trace id begins with the caller's address.
+            caller = header.destination if header.kind in RESPONSE_KINDS else source
+            is_routine = caller.startswith(routine_causes(header.topic))
+        ring = self._users
+        if is_routine:
+            ring = self._routine
+            if header.ids or header.kind in RESPONSE_KINDS:  # Heartbeats and replication have no response.
+                self._faults.observe(header, entry)
+        ring.newest.append(entry)
+        ring.newest_bytes += len(header_frame) + size + ENTRY_OVERHEAD_BYTES
+        if ring.newest_bytes >= BLOCK_BYTES:
+            ring.close_block()
+            self._evict()
+
+    def _evict(self) -> None:
+        while self._users.block_bytes > _FULL_BLOCKS_BYTES - ROUTINE_RESERVE_BYTES:
+            self._users.evict_block()
+        while self._routine.block_bytes > _FULL_BLOCKS_BYTES - self._users.block_bytes:
+            self._routine.evict_block()
 
     def compress_block(self) -> None:
-        """Compress one block of the oldest uncompressed messages. Call periodically."""
-        if self._bytes - self._compressed_bytes < BLOCK_BYTES:
-            return
-        entries, size = [], 0
-        while size < BLOCK_BYTES:
-            entries.append(self._ring.popleft())
-            size += _entry_size(entries[-1])
-        data = lz4.block.compress(msgspec.msgpack.encode(entries))
-        self._blocks.append(Block(entries[0].at, entries[-1].at, len(entries), size, data))
-        self._compressed_bytes += size
+        """Compress one block of each ring. Call periodically."""
+        self._users.compress_block()
+        self._routine.compress_block()
 
     def reach(self) -> float:
-        """Return the age in seconds of the oldest message, or infinity if none has been evicted."""
-        if not self._has_evicted:
-            return math.inf
-        return time.monotonic() - (self._blocks[0].first_at if self._blocks else self._ring[0].at)
+        """Return for how many seconds back it has every message, or infinity if none has been evicted."""
+        return time.monotonic() - max(self._users.evicted_until, self._routine.evicted_until)
+
+    def periods(self, limit: float) -> RecordedPeriods:
+        """Return for how many seconds back, up to `limit`, it has each kind of message."""
+        now = time.monotonic()
+        limit = min(limit, now - self._started_at)
+        faults_since = min(self._faults.evicted_until, self._routine.evicted_until)
+        return RecordedPeriods(
+            users=min(now - self._users.evicted_until, limit),
+            routine=min(now - self._routine.evicted_until, limit),
+            routine_faults=min(now - faults_since, limit),
+        )
 
     def replay(self, seconds: float, node: int) -> Replay:
         """Return the stored messages of the last `seconds`."""
         since = time.monotonic() - seconds
-        entries: list[Entry | Block] = []
-        for block in self._blocks:
-            if block.first_at >= since:
-                entries.append(block)
-            elif block.last_at >= since:
-                entries += (entry for entry in block.decompress() if entry.at >= since)
-        entries += (entry for entry in self._ring if entry.at >= since)
-        return Replay(entries, node)
+        routine_since = max(since, self._routine.evicted_until)
+        stores = [self._users.blocks_after(since), self._routine.blocks_after(routine_since)]
+        # Later faults are still among the routine traffic.
+        if faults := [entry for entry in self._faults.entries() if since < entry.at <= routine_since]:
+            stores.append([Block.of(faults)])
+        return Replay(stores, node, routine_since, self._faults.calls())
 
 
-def _entry_size(entry: Entry) -> int:
-    return len(entry.header_frame) + (0 if type(entry.body) is int else len(entry.body)) + ENTRY_OVERHEAD_BYTES
+def _is_routine_batch(header: Header, source: str) -> bool:
+    """Whether all items are routine in a batch with several topics or trace ids. Its header may be invalid."""
+    caller = header.destination if header.kind in RESPONSE_KINDS else source
+    causes = header.causes or ("",)
+    for index in range(max(len(causes), len(header.which))):
+        try:
+            topic = header.item_variant(index)[1] if header.abouts else header.topic
+        except IndexError:
+            return False
+        if not is_routine_traffic(topic, causes[index % len(causes)] or caller):
+            return False
+    return True
+
+
+def _read_blocks(blocks: list[Block]) -> Iterator[Entry]:
+    for block in blocks:
+        yield from block.entries()

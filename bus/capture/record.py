@@ -66,6 +66,14 @@ class TapCounters(msgspec.Struct, frozen=True):
     past: int = 0
 
 
+class RecordedPeriods(msgspec.Struct, frozen=True):
+    """For how many seconds back a flight recorder has users' messages, routine traffic and the faults of that."""
+
+    users: float
+    routine: float
+    routine_faults: float
+
+
 class TapState(msgspec.Struct, frozen=True):
     """The context for a recording: the node, its peers' names, the resource classes and the retained events."""
 
@@ -134,7 +142,7 @@ class CapturedMessage:
             request_id = header.ids[index] if index < len(header.ids) else 0
             trace_id = f"{caller}#{request_id}" if request_id else ""
             if header.causes:  # There is one for each item, or one for all.
-                trace_id = header.causes[min(index, len(header.causes) - 1)]
+                trace_id = header.causes[min(index, len(header.causes) - 1)] or trace_id
             size = self.size // self.count if item is None else len(bytes(item) if type(item) is msgspec.Raw else item)
             records.append(
                 Record(

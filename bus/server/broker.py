@@ -481,7 +481,7 @@ class Broker:
         """Pass a message to the flight recorder and the taps, unless it is a tap's own."""
         if header.kind is CONTROL or (header.topic.startswith(TAP_TOPIC_PREFIX) and not header.abouts):
             return
-        self.recorder.record(now, direction, header_frame, source, body, undelivered)
+        self.recorder.record(now, direction, header, header_frame, source, body, undelivered)
         if self.taps:
             node = self.router.node.number
             self.taps.offer(CapturedMessage(time.time(), node, direction, header, source, body, 0, undelivered))

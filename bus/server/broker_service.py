@@ -255,7 +255,8 @@ class BrokerService:
         self._broker.publish(TAPPED_TOPIC, announcement)
         self._broker.announce_taps()
         if replay is not None and (reach := self._broker.recorder.reach()) < last:
-            return TapAttached(tap=tap, node=number, at=time.time(), reach=reach)
+            periods = self._broker.recorder.periods(last)
+            return TapAttached(tap=tap, node=number, at=time.time(), reach=reach, periods=periods)
         return TapAttached(tap=tap, node=number, at=time.time())
 
     @verb()

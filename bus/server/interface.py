@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal, Protocol
 
 from msgspec import UNSET
 
-from ..capture.record import Record, TapCounters, TapState
+from ..capture.record import Record, RecordedPeriods, TapCounters, TapState
 from ..counters import LinkLoad, LinkStatus, SessionStatus, TrafficCounters
 from ..messages import NodeInfo, Peer, Role, SubnetRoute
 from ..rpc.interface import Interface
@@ -134,12 +134,17 @@ class LatencyHistogram(Result, frozen=True):
 
 
 class TapAttached(Result, frozen=True):
-    """A new tap's id, and its node's number and time. `reach` is the seconds replayed, if fewer than `last`."""
+    """A new tap's id, and its node's number and time.
+
+    If messages of the `last` seconds were evicted, `reach` is the seconds that are complete, and `periods` has them for
+    each kind of message. Up to 0.6.0, a broker evicts all kinds alike and sends no `periods`.
+    """
 
     tap: int
     node: int
     at: float
     reach: Maybe[float] = UNSET
+    periods: Maybe[RecordedPeriods] = UNSET
 
 
 class TapBatch(Result, frozen=True):

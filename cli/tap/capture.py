@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from ...bus.capture.record import RecordedPeriods
 from ...bus.server.interface import BrokerMethods, TapAttached, TapBatch
 from ...errors import (
     BadArguments,
@@ -186,8 +187,9 @@ class Capture:
         tap.clock_offset = 0.0 if tap.target is None or abs(offset) <= (after - before) / 2 else offset
         tap.last_response_at = after
         tap.switch_tap(attached.tap)
-        if attached.reach:
-            self.view.report_short_history(self._label(tap), attached.reach)
+        if reach := attached.reach:
+            periods = attached.periods or RecordedPeriods(reach, reach, reach)  # Up to 0.6.0, they are the same.
+            self.view.report_short_history(self._label(tap), periods)
         return attached
 
     async def _call_all(self, method: Callable[[BrokerMethods], Awaitable[T]]) -> dict[int, T]:

@@ -21,8 +21,8 @@ from .options import TapOptions, with_tap_options
 from .routine import is_terminal
 from .view import View
 
-TRACE_HISTORY_SECONDS = 86_400.0
-"""Default look-back for a trace, in seconds; longer than a flight recorder holds."""
+WHOLE_HISTORY_SECONDS = 365 * 86_400.0
+"""A look-back that covers all that a flight recorder holds."""
 
 RECORDING_BUFFER_BYTES = 64 * 1024 * 1024
 """Default for --buffer with --write."""
@@ -202,7 +202,7 @@ def play(file: str, program: tuple[str, ...], select: str, speed: float, node: s
 def snap(file: str | None, last: float, node: str | None) -> int:
     """Save the recent messages in a broker's flight recorder to a file.
 
-    The flight recorder is an always-on 8 MiB memory buffer. It covers minutes on a quiet node and less on a busy one.
+    The flight recorder is an always-on 8 MiB memory buffer. Routine traffic does not displace other messages in it.
     FILE defaults to a timestamped name; view it with `covey tap read`. Requires the admin role.
     """
     if file is None:
@@ -298,7 +298,7 @@ def command(
     """
     arguments = options.arguments
     if options.trace is not None:
-        node, last = node or "all", last or TRACE_HISTORY_SECONDS
+        node, last = node or "all", last or WHOLE_HISTORY_SECONDS
     if last is not None:
         arguments["last"] = last
     elif buffer is not None:

@@ -92,9 +92,12 @@ class Processes:
         return self._services.get(self.process_of(client), set())
 
     def name(self, client: str) -> str:
-        """Name a client's process after its services, such as `shop` or `admin+shop`, or else after the client."""
+        """Name a client's process after its services, such as `shop` or `admin+shop`, or else after the client.
+
+        covey's own processes keep their names: `controllers` provides a service for each built-in controller.
+        """
         own, services = self.process_of(client).partition("@")[0], self.provides(client)
-        if services and own not in services:
+        if services and own not in services and own not in COMPONENTS:
             return "+".join(sorted(services))
         return ANONYMOUS if _ASSIGNED_NAME.fullmatch(own) else own
 

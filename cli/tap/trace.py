@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ...config.utilities.routine import COMPONENTS
+from ...config.utilities.routine import COMPONENTS, is_routine_traffic
 from ...errors import NoService
 from ..core.output import print_note
 from .pairs import PairView
@@ -21,7 +21,7 @@ from .routine import is_expected
 from .view import format_message
 
 if TYPE_CHECKING:
-    from ...bus.capture.record import Record
+    from ...bus.capture.record import Record, RecordedPeriods
 
 LONG_WAIT_SECONDS = 0.5
 
@@ -75,11 +75,11 @@ class TraceView(PairView):
         self.folds = folds
         self._records: list[Record] = []
         self._lanes: dict[str, str] = {}  # By process.
-        self._recorded_since: dict[str, float] = {}  # By node.
+        self._histories: dict[str, tuple[float, RecordedPeriods]] = {}  # By node, with the time at which they end.
 
-    def report_short_history(self, node: str, seconds: float) -> None:
+    def report_short_history(self, node: str, periods: RecordedPeriods) -> None:
         """Wait for the end: a trace asks for more than any recorder holds, so only its own age matters."""
-        self._recorded_since[node] = time.time() - seconds
+        self._histories[node] = (time.time(), periods)
 
     def take(self, record: Record) -> None:
         self.report_missed(record.lost)
@@ -88,7 +88,9 @@ class TraceView(PairView):
     def end(self) -> None:
         if not self._records:
             print_note("no recent messages have this trace id: it is mistyped or no longer in the flight recorder")
-        for node, since in self._recorded_since.items():
+        is_routine = all(is_routine_traffic(record.topic, record.cause) for record in self._records)
+        for node, (until, periods) in self._histories.items():
+            since = until - (periods.routine if is_routine else periods.users)
             if self._records and since > self._records[0].at:
                 self.warn(f"warning: steps may be missing, since the flight recorder of {node} begins after this trace")
         roots = build_trace(self._records, self.processes)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from ...config.utilities.display_units import format_duration
 from ...config.utilities.node_names import NodeFormatter
 from ...config.utilities.timestamps import format_time
 from ...errors import CoveyError, NoVerb
@@ -20,7 +21,7 @@ from .routine import is_expected, is_routine
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from ...bus.capture.record import CapturedMessage, Record, TapCounters
+    from ...bus.capture.record import CapturedMessage, Record, RecordedPeriods, TapCounters
     from ...bus.server.interface import BrokerMethods, BrokerStatus
 
 T = TypeVar("T")
@@ -186,9 +187,13 @@ class View:
         if count:
             self.warn(f"warning: {count} messages did not match because their body was not captured or is malformed")
 
-    def report_short_history(self, node: str, seconds: float) -> None:
+    def report_short_history(self, node: str, periods: RecordedPeriods) -> None:
         """Report that a flight recorder has evicted some of the messages that were asked for."""
-        self.warn(f"warning: the flight recorder of {node} holds only the last {seconds:.0f} s")
+        self.warn(
+            f"the flight recorder of {node} holds the last {format_duration(periods.users)} of users' messages and "
+            f"errors, {format_duration(periods.routine)} of routine traffic "
+            f"and {format_duration(periods.routine_faults)} of its faults"
+        )
 
     def until(self, at: float) -> None:
         """Note that all messages up to `at` have been processed."""

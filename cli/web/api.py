@@ -49,6 +49,7 @@ class LiveApi:
             web.get("/api/", self._index),
             web.get("/api/events", self._events, allow_head=False),
             web.get("/api/tap", self._tap, allow_head=False),
+            web.get("/api/recent", self._recent),
             web.get("/api/trace", self._trace),
             web.get("/api/registry/browse", self._browse),
             web.get("/api/cluster/changes", self._changes),
@@ -103,6 +104,16 @@ class LiveApi:
     async def _trace(self, request: web.Request) -> web.Response:
         cause, trusted = _cause(request), request[TRUSTED]
         return await self._run(request, self._taps, 60.0, lambda session: traffic.live_trace(session, cause, trusted))
+
+    async def _recent(self, request: web.Request) -> web.Response:
+        parameters = _query(request)
+        view = BatchView(_flag(request, "payload"))
+        view.hides_routine = _flag(request, "hide_routine")
+
+        async def work(session: Session) -> dict[str, Any]:
+            return await traffic.recent(session, view, parameters.get("filter", ""), parameters.get("node"))
+
+        return await self._run(request, self._taps, 60.0, work)
 
     async def _run(
         self, request: web.Request, slots: Slots, timeout: float, work: Callable[[Session], Awaitable[Any]]

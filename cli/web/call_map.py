@@ -11,7 +11,7 @@ from ...bus.capture.record import Record
 from ...config.utilities.routine import is_long_poll
 from ..tap.open_requests import OpenRequests, latency_ms
 from ..tap.processes import ANONYMOUS, Processes, service_of
-from ..tap.routine import is_expected
+from ..tap.routine import is_expected, is_routine
 
 MAX_EDGES = 200
 """Pairs of caller and service. Calls between further pairs are counted as `unmapped`."""
@@ -60,25 +60,39 @@ class CallMap:
         self._first = at if self._first is None else min(self._first, at)
         self._now = max(self._now, at)
 
-    def take(self, record: Record) -> float | None:
-        """Count a message. For a response whose request was seen, return the latency in milliseconds."""
+    def take(self, record: Record, hides_routine: bool = False) -> float | None:
+        """Count a message. For a response whose request was seen, return the latency in milliseconds.
+
+        With `hides_routine`, a routine call counts only once it has failed.
+        """
         self.until(record.at)
         self._nodes.add(str(record.node))
-        if request := self._open_requests.take(record):
-            self.processes.add_call(request, record)
-            if self._is_counted(request) and (edge := self._edge(request)):
-                edge.errors += record.kind == "error" and not is_expected(record)
-                if not is_long_poll(request.topic):
-                    edge.latencies.append(latency_ms(request, record))
-            return latency_ms(request, record)
-        if record.kind == "request" and self._is_counted(record):
-            if edge := self._edge(record):
-                edge.calls += 1
-                if self._window:
-                    edge.seconds[int(record.at)] += 1
-            else:
-                self._unmapped += 1
-        return None
+        is_hidden = hides_routine and is_routine(record)
+        request = self._open_requests.take(record)
+        if request is None:
+            if record.kind == "request" and not is_hidden and self._is_counted(record):
+                self._count_request(record)
+            return None
+        self.processes.add_call(request, record)
+        if not is_hidden and self._is_counted(request):
+            if hides_routine and is_routine(request):
+                self._count_request(request)
+            self._count_response(request, record)
+        return latency_ms(request, record)
+
+    def _count_request(self, request: Record) -> None:
+        if edge := self._edge(request):
+            edge.calls += 1
+            if self._window:
+                edge.seconds[int(request.at)] += 1
+        else:
+            self._unmapped += 1
+
+    def _count_response(self, request: Record, response: Record) -> None:
+        if edge := self._edge(request):
+            edge.errors += response.kind == "error" and not is_expected(response)
+            if not is_long_poll(request.topic):
+                edge.latencies.append(latency_ms(request, response))
 
     def _is_counted(self, request: Record) -> bool:
         """Whether this sighting of a request counts. That of the caller's node does, if that node is tapped."""

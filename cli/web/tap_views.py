@@ -70,7 +70,7 @@ class BatchView(View):
         self.report_missed(record.lost)
         if self._hidden and self._hidden(record.cause):
             return
-        latency = self._calls.take(record)
+        latency = self._calls.take(record, self.hides_routine)
         if self.hide(record):
             return
         self._seen += 1

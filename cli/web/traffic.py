@@ -12,7 +12,7 @@ from ...errors import CoveyError, Denied
 from ..core.session import Session
 from ..tap import filters, recordings
 from ..tap.capture import Capture
-from ..tap.commands import TRACE_HISTORY_SECONDS
+from ..tap.commands import WHOLE_HISTORY_SECONDS
 from .tap_views import BatchView, StepsView
 
 FLUSH_SECONDS = 0.5
@@ -22,17 +22,18 @@ Send = Callable[[str, Any], Awaitable[None]]
 
 
 def _tap_arguments(view: BatchView, filter: str) -> dict[str, Any]:
-    """Return the tap arguments for a filter or topic pattern, and pass on the hints about it."""
+    """Return the tap arguments for a filter or topic pattern, and adapt the view to it."""
     for hint in filters.filter_hints(filter):
         view.warn(f"hint: {hint}")
-    return {"filter": filters.to_expression(filter), "payload": view.payloads is not None}
+    expression = filters.to_expression(filter)
+    if view.hides_routine and filters.names_traffic(expression):
+        view.hides_routine = False
+    return {"filter": expression, "payload": view.payloads is not None}
 
 
 async def follow(session: Session, view: BatchView, filter: str, node: str | None, send: Send) -> None:
     """Send batches until the capture fails or the browser leaves. A slow browser gets fewer of them."""
     capture = Capture(session, view, _tap_arguments(view, filter))
-    if filters.names_traffic(capture.arguments["filter"]):
-        view.hides_routine = False
     await capture.attach(node)
     reading = asyncio.create_task(capture.follow(lambda _: None))
     try:
@@ -49,11 +50,24 @@ async def follow(session: Session, view: BatchView, filter: str, node: str | Non
 async def live_trace(session: Session, cause: str, trusted: bool) -> dict[str, Any]:
     """Search the flight recorders of all nodes for a trace."""
     view = StepsView(trusted)
-    capture = Capture(session, view, {"filter": f"cause == {quote(cause)}", "last": TRACE_HISTORY_SECONDS})
-    await capture.attach("all")
+    await _read_recorders(session, view, {"filter": f"cause == {quote(cause)}"}, "all")
+    return view.trace()
+
+
+async def recent(session: Session, view: BatchView, filter: str, node: str | None) -> dict[str, Any]:
+    """Return the newest matching messages in the flight recorders as `data`, and `warnings`."""
+    await _read_recorders(session, view, _tap_arguments(view, filter), node)
+    batch = view.batch()
+    return {"data": batch, "warnings": batch.pop("warnings")}
+
+
+async def _read_recorders(
+    session: Session, view: BatchView | StepsView, arguments: dict[str, Any], node: str | None
+) -> None:
+    capture = Capture(session, view, {**arguments, "last": WHOLE_HISTORY_SECONDS})
+    await capture.attach(node)
     if error := await capture.follow(lambda _: None):
         raise error
-    return view.trace()
 
 
 class Recording:

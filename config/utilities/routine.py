@@ -5,6 +5,8 @@ The flight recorder stores it apart, and `tap`, `top` and the console can hide i
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from ...errors import Cancelled, KeyNotFound, NoService
 
 POLL_PREFIX = "poll:"
@@ -19,7 +21,7 @@ _UPKEEP = {
     "dcm": ("ping",),
     "groups": ("message.beat",),
     "liveness": ("message.probekey",),
-    "registry": ("lease_renew", "message.heartbeat", "message.append", "message.appended"),
+    "registry": ("lease_renew", "lease_renew.user", "message.heartbeat", "message.append", "message.appended"),
 }
 
 # These methods only read. They are routine in a trace that a component has begun.
@@ -60,6 +62,10 @@ _LONG_POLLS = frozenset(
     }
 )
 
+_ANY_CAUSE = ("",)
+_POLL_CAUSES = (POLL_PREFIX,)
+_OWN_CAUSES = (POLL_PREFIX, *(f"{component}@" for component in COMPONENTS))
+
 
 def is_long_poll(topic: str) -> bool:
     """Whether a topic is one of covey's long polls."""
@@ -73,18 +79,25 @@ def is_expected_error(topic: str, code: str | None) -> bool:
     return code == Cancelled.code if is_long_poll(topic) else code == KeyNotFound.code
 
 
-def is_routine_traffic(topic: str, cause: str) -> bool:
-    """Whether a call or an event is routine, whatever its outcome. `cause` is its trace id."""
-    if cause.startswith(POLL_PREFIX):
-        return True
-    return is_routine_topic(topic, by_component=cause.partition("@")[0] in COMPONENTS)
-
-
 def is_routine_topic(topic: str, *, by_component: bool) -> bool:
     """Whether a topic is routine, given whether one of covey's components has begun the trace."""
+    causes = routine_causes(topic)
+    return causes == _ANY_CAUSE or (by_component and causes == _OWN_CAUSES)
+
+
+def is_routine_traffic(topic: str, cause: str) -> bool:
+    """Whether a call or an event with this trace id is routine, whatever its outcome."""
+    return cause.startswith(routine_causes(topic))
+
+
+@lru_cache(maxsize=512)
+def routine_causes(topic: str) -> tuple[str, ...]:
+    """Return the prefixes of the trace ids with which a topic is routine."""
     service, _, method = topic.partition(".")
+    if service not in _CHECKS and service not in _UPKEEP:
+        return _POLL_CAUSES
     if service == "controller":
         method = method.rpartition(".")[2]
     if is_long_poll(topic) or method in _UPKEEP.get(service, ()):
-        return True
-    return by_component and method in _CHECKS.get(service, ())
+        return _ANY_CAUSE
+    return _OWN_CAUSES if method in _CHECKS.get(service, ()) else _POLL_CAUSES

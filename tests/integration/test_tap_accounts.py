@@ -118,11 +118,11 @@ async def test_a_table_warns_if_the_flight_recorder_has_evicted_messages(folder:
         return (await asyncio.to_thread(tap.communicate, timeout=60))[1]
 
     async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _):
-        assert b"holds only" not in await notes()
-        header = codec.encode_header(Header(Kind.EVENT, topic="app.large"))
+        assert b"holds" not in await notes()
+        header = Header(Kind.EVENT, topic="app.large")
         for _ in range(200):
-            broker.recorder.record(time.monotonic(), "in", header, "app@1", bytes(60_000))
-        assert b"the flight recorder of this node holds only the last" in await notes()
+            broker.recorder.record(time.monotonic(), "in", header, codec.encode_header(header), "app@1", bytes(60_000))
+        assert b"the flight recorder of this node holds the last" in await notes()
 
 
 async def test_a_recording_counts_its_losses_and_replays_identically(folder: Path) -> None:

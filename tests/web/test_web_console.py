@@ -388,6 +388,11 @@ def test_nested_calls_are_mapped_traced_and_counted_once(lab: Cluster, page: Pag
     counts = {row["topic"]: (row["count"], row["errors"]) for row in rows}
     assert [counts[f"{service}.get"] for service in ("shop", "stock", "price")] == [(2, 1)] * 3
 
+    panel(page, "Programs").get_by_role("row", name="shop").get_by_role("link", name="1", exact=True).click()
+    expect(messages.locator(".preview")).to_have_text([f"{NotFound.code}: {MARKUP} has no price"])
+    guest = console.get("/api/recent?filter=shop.get")
+    assert guest.json["data"]["messages"] and "script" not in guest.text
+
 
 def test_the_tap_does_not_round_large_integers(lab: Cluster, page: Page, console: Console) -> None:
     messages = open_tap(page, console, "app.large")

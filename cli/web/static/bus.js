@@ -1,4 +1,4 @@
-// Bus traffic, live or from a recording: the messages and the call map.
+// Bus traffic, live, from the flight recorders or from a recording: the messages and the call map.
 
 import { callMap } from "./call_map.js";
 import { follow, withQuery } from "./client.js";
@@ -62,21 +62,23 @@ class LiveTap {
   }
 }
 
-export function bus({ filter, node, payload, routine, view, offset = 0 }) {
+export function bus({ filter, node, payload, routine, period, view, offset = 0 }) {
   const { recording, trusted } = app.about;
   const hint = trusted ? null : "Needs the URL with the token";
   const form = filters([
     searchField("filter", filter, "Filter", 'registry.*   or   kind == "error" && size > 1kB'),
     !recording && choice("node", node, "Node", [["", "This node"], ["all", "All nodes"], ...nodeOptions()]),
+    !recording && choice("period", period, "Period", [["", "Live"], ["recent", "Recent"]]),
     h("label", { title: hint }, h("input", { type: "checkbox", name: "payload", checked: Boolean(payload), disabled: !trusted && !payload }), "Bodies"),
     !recording && h("label", { title: "Heartbeats, long polls and covey's periodic checks" }, h("input", { type: "checkbox", name: "routine", checked: Boolean(routine) }), "Routine traffic"),
     h("button", "Apply"),
   ]);
+  const fromCluster = period ? recent : live;
   return [
     heading("Bus", { below: recording && `Recording ${recording}` }),
     tabs("Views", [["Messages", changed({ view: null }), !view], ["Call map", changed({ view: "map" }), view === "map"]]),
     form,
-    recording ? recorded({ filter, payload, offset }, view) : live({ filter, node, payload, hide_routine: !routine }, view),
+    recording ? recorded({ filter, payload, offset }, view) : fromCluster({ filter, node, payload, hide_routine: !routine }, view),
   ];
 }
 
@@ -92,6 +94,20 @@ function live(parameters, view) {
     h("button", { type: "button", onclick: () => pause(!tap.paused) }, tap.paused ? "Resume" : "Pause"));
   const content = view ? callMap(tap.map) : messageList(tap.messages, routine ? "Only routine traffic so far. Run a covey command to see its messages." : "Waiting for messages…", () => pause(true));
   return panel(view ? "Calls" : "Messages", [h("div", tap.error && failure(tap.error), warnings(tap.warnings)), h("div", { class: tap.error && "outdated" }, content)], controls);
+}
+
+/** The newest matches in the flight recorders. */
+function recent(parameters, view) {
+  const found = query("recent", parameters, 0);
+  const keyed = (message) => ({ ...message, key: `${found.loads}.${message.number}` });
+  const draw = ({ messages, map }) =>
+    view ? callMap(map) : messageList(messages.map(keyed).reverse(), "No message in the flight recorder matches");
+  const { seen, skipped, routine = 0 } = found.data?.counts ?? {};
+  const controls = found.data && h(".controls",
+    h("span.muted", `${count(seen + routine)} matched`, routine > 0 && ` · ${count(routine)} routine hidden`, !view && skipped > 0 && ` · ${count(skipped)} older not listed`),
+    h("button", { type: "button", onclick: () => found.loading || found.load() }, "Reload"));
+  // Each node may report the period that it has recorded, so the warnings follow the messages.
+  return panel(view ? "Calls" : "Messages", [loaded({ ...found, warnings: [] }, draw), h("div", warnings(found.warnings))], controls);
 }
 
 function recorded(parameters, view) {

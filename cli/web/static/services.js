@@ -58,8 +58,10 @@ function providers({ nodes, shared }) {
 /** Draw some `rows` of the query `bus/services`. A service's name leads to its messages, and its errors to those. */
 export function serviceTable(found, rows, nothing) {
   const rates = rateHistory(found);
-  const messages = (row, more = "") => href("bus", { node: "all", filter: `topic =~ "${row.service}.*"${more}` });
-  const errors = (row) => h("a", { href: messages(row, ' && kind == "error"'), class: row.error_rate && "loss" }, count(row.errors));
+  const topics = (row) => `topic =~ "${row.service}.*"`;
+  const messages = (row) => href("bus", { node: "all", filter: topics(row) });
+  const recentErrors = (row) => href("bus", { node: "all", filter: `${topics(row)} && kind == "error"`, period: "recent" });
+  const errors = (row) => h("a", { href: recentErrors(row), class: row.error_rate && "loss" }, count(row.errors));
   return table([
     ["Service", (row) => h("a", { href: messages(row) }, row.service), "strong"],
     ["Providers", providers, "wrap"],

@@ -23,6 +23,7 @@ from .nodes import Nodes
 from .owners import Owners
 from .plans import Plans
 from .procedures import Procedures
+from .recorders import Recorders
 from .replicas import Replicas
 from .rollouts import Rollouts
 from .services import Services
@@ -54,5 +55,6 @@ AREAS = (
     Floods,
     Locks,
     Applications,
+    Recorders,
 )
 """In the order in which they are set up and repaired."""

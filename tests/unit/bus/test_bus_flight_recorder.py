@@ -9,6 +9,7 @@ import pytest
 from covey.bus import codec
 from covey.bus.capture import flight_recorder
 from covey.bus.capture.flight_recorder import Recorder
+from covey.bus.capture.message_ring import ENTRY_OVERHEAD_BYTES
 from covey.bus.capture.record import CapturedMessage
 from covey.bus.messages import Header, Kind
 
@@ -19,8 +20,15 @@ INTERVAL_SECONDS = 1000.0
 def filled_recorder(count: int, pack_every: int) -> Recorder:
     recorder, now = Recorder(), time.monotonic()
     for number in range(count):
-        header_frame = codec.encode_header(Header(Kind.REQUEST, topic="dcm.ping"))
-        recorder.record(now - (count - number) * INTERVAL_SECONDS, "in", header_frame, "liveness@1", b"%100d" % number)
+        header = Header(Kind.REQUEST, topic="dcm.ping")
+        recorder.record(
+            now - (count - number) * INTERVAL_SECONDS,
+            "in",
+            header,
+            codec.encode_header(header),
+            "liveness@1",
+            b"%100d" % number,
+        )
         if number % pack_every == 0:
             recorder.compress_block()
     return recorder
@@ -43,16 +51,12 @@ def test_a_replay_starts_at_the_requested_time_regardless_of_blocks(pack_every: 
 
 
 @pytest.mark.parametrize("pack_every", [1, 700])
-def test_the_oldest_messages_are_evicted_at_most_one_block_early(pack_every: int) -> None:
-    numbers = [int(message.body) for message in last_messages(filled_recorder(30_000, pack_every), 30_000)]
-    uncompressed_count = len(last_messages(filled_recorder(30_000, 30_000), 30_000))
+def test_the_oldest_messages_are_evicted_when_the_capacity_is_nearly_used(pack_every: int) -> None:
+    messages = last_messages(filled_recorder(30_000, pack_every), 30_000)
+    numbers = [int(message.body) for message in messages]
     assert numbers == list(range(numbers[0], 30_000))
-    assert (
-        uncompressed_count - flight_recorder.BLOCK_BYTES / flight_recorder.ENTRY_OVERHEAD_BYTES
-        < len(numbers)
-        <= uncompressed_count
-        < 30_000
-    )
+    size = len(codec.encode_header(messages[0].header)) + len(messages[0].body) + ENTRY_OVERHEAD_BYTES
+    assert 0.85 < len(messages) * size / flight_recorder.CAPACITY_BYTES < 1
 
 
 @pytest.mark.parametrize("pack_every", [1, 30_000])
@@ -63,10 +67,10 @@ def test_the_reach_is_limited_only_after_an_eviction(pack_every: int) -> None:
 
 
 def test_memoryviews_and_sizes_of_large_bodies_can_be_compressed() -> None:
-    recorder, header_frame = Recorder(), codec.encode_header(Header(Kind.REQUEST, topic="app.x"))
+    recorder, header = Recorder(), Header(Kind.REQUEST, topic="app.x")
     whole = bytes(flight_recorder.MAX_STORED_BODY_BYTES)
     for body in (whole + b"!", memoryview(whole), whole):
-        recorder.record(time.monotonic(), "out", memoryview(header_frame), "x@1", body)
+        recorder.record(time.monotonic(), "out", header, memoryview(codec.encode_header(header)), "x@1", body)
     recorder.compress_block()
     assert [message.body for message in last_messages(recorder, 1)] == [None, whole, whole]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from typing import Any
 
@@ -163,3 +164,17 @@ def test_top_hides_its_own_polling_on_a_terminal_only(terminal: None, polled_nod
     assert "routine req/s hidden" in text
     text = covey(*top, "-o", "table", "--routine").stdout
     assert all(topic in text for topic in topics)
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"periods": {"users": 3600, "routine": 360, "routine_faults": 900}}, "1h of users' .* 6m of routine .* 15m"),
+        ({}, "6m of users' .* 6m of routine .* 6m"),
+    ],
+    ids=["current", "0.6.0"],
+)
+def test_last_says_what_period_it_has_of_each_kind(covey: Any, bus: Any, fields: dict[str, Any], text: str) -> None:
+    tap = FakeTap(OTHERS).put_on(bus)
+    bus.responses["bus", "tap_attach"] = tap.attach() | {"reach": 360, **fields}
+    assert re.search(text, covey("tap", "--last", "1h").stderr)

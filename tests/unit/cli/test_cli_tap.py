@@ -184,3 +184,17 @@ def test_node_option_selects_online_brokers(covey, bus) -> None:
     FakeTap().put_on(bus)
     covey("tap", "--node", "n2")
     assert bus.options[-1]["node"] == 3
+
+
+@pytest.mark.parametrize(("error", "code"), [(BrokenPipeError(), 141), (OSError(28, "No space left on device"), 1)])
+def test_a_failed_write_is_no_internal_error(
+    covey: Any, bus: Any, monkeypatch: pytest.MonkeyPatch, error: OSError, code: int
+) -> None:
+    def fail(*arguments: Any) -> None:
+        raise error
+
+    FakeTap([record()]).put_on(bus)
+    monkeypatch.setattr("covey.cli.tap.view.View.print", fail)
+    result = covey("tap")
+    assert result.exit_code == code
+    assert "internal" not in result.output

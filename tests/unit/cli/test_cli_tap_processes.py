@@ -9,7 +9,7 @@ from covey.bus import codec
 from covey.bus.capture.record import Record
 from covey.bus.messages import FIRST_RECEIPT_ID
 from covey.cli.web import call_map
-from covey.cli.web.tap_views import MAX_BODY_BYTES, StepsView
+from covey.cli.web.tap_views import MAX_BODY_BYTES, BatchView, StepsView
 from covey.errors import Denied, NoService, NotFound
 from support.bus.fake_tap import FakeTap, lines, record
 from support.bus.samples import broker_status, node_row, party
@@ -161,3 +161,15 @@ def test_pairs_beyond_the_count_are_unread_and_not_dropped(covey: Any, bus: Any)
     assert covey("tap", "--last", "1m", "--pairs", "--count", "1", "-o", "table").stdout.endswith(
         "2 matched = 2 shown + 0 dropped + 0 undecodable + 0 sampled out; 2 more left unread after --count\n"
     )
+
+
+@pytest.mark.parametrize(("hides_routine", "calls"), [(False, 2), (True, 1)])
+def test_the_map_hides_routine_calls_unless_they_fail(hides_routine: bool, calls: int) -> None:
+    view = BatchView(payload=False)
+    view.hides_routine = hides_routine
+    for service, outcome in (("controller.host", "reply"), ("controller.file", "error")):
+        request = call(1.0, "resources@1", service, cause="resources@1#1") | {"topic": f"{service}.read"}
+        view.take(Record(**request))
+        view.take(Record(**answer(2.0, "controllers@1", request, outcome)))
+    [edge] = view.batch()["map"]["edges"]
+    assert (edge["to"], edge["calls"], edge["errors"]) == ("controllers", calls, 1)
