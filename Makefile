@@ -19,7 +19,7 @@ NEWEST := $(VENV)/newest
 ANSIBLE := $(VENV)/ansible
 STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py
 
-.PHONY: nodejs-packages release-check pythons-test newest-python-test scale-test network-test bench-test etcd-test help demo test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test actor-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: nodejs-packages release-check pythons-test newest-python-test scale-test network-test bench-test etcd-test help demo demo-failover demo-test test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test actor-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -31,11 +31,12 @@ DURATION ?= 60
 TARGETS ?= $(sort $(basename $(notdir $(wildcard tests/fuzz/targets/*.py))))
 REVISION ?= 1
 PYTHONS ?= 3.11 3.12 3.13 3.14
-PARTS ?= minimum-test etcd-test fuzz upgrade-test deb-test ha-test pythons-test scale-test network-test explore
+PARTS ?= demo-test minimum-test etcd-test fuzz upgrade-test deb-test ha-test pythons-test scale-test network-test explore
 
 help:
 	@echo "To try and build covey:"
-	@echo "  demo                run a three-node cluster on this host"
+	@echo "  demo                show nodes from a file, a controller and the tap on this host"
+	@echo "  demo-failover       show a failover and rollouts on this host"
 	@echo "  deb                 build a Debian package in dist/ (REVISION=; needs dpkg-dev)"
 	@echo "  clean               remove $(VENV) and all build output"
 	@echo
@@ -79,6 +80,7 @@ help:
 	@echo
 	@echo "Before a release:"
 	@echo "  release-check       run this group and short forms of ha-test and explore, on the last commit (root, an idle host; PARTS=; hours, resumes)"
+	@echo "  demo-test           run both demos, also interrupted; check their output and that nothing is left (minutes)"
 	@echo "  pythons-test        run demo, test and the slow tests in a fresh clone, as an ordinary user, on Python $(PYTHONS) (PYTHONS=; resumes)"
 	@echo "  upgrade-test        upgrade clusters under load from the releases $(RELEASES), and run their manuals (needs the git history; WORKERS=)"
 	@echo "  network-test        flood a cluster that has a server behind a slow line (root; DURATION=, CASES=, WORKERS=, RELEASE=; 45 minutes)"
@@ -147,7 +149,13 @@ $(DEMO_INSTALLED): pyproject.toml
 	@touch $@
 
 demo: $(DEMO_INSTALLED)
-	PATH="$(CURDIR)/$(BIN):$$PATH" bash examples/demo.sh
+	@PATH="$(CURDIR)/$(BIN):$$PATH" exec bash examples/demo/tour.sh
+
+demo-failover: $(DEMO_INSTALLED)
+	@PATH="$(CURDIR)/$(BIN):$$PATH" exec bash examples/demo/failover.sh
+
+demo-test: $(INSTALLED)
+	$(BIN)/pytest -v --tb=short tests/cluster/test_demos.py
 
 COMPILED := $(VENV)/.compiled
 
