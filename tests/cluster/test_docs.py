@@ -18,7 +18,6 @@ from covey.controllers.runtime.options import known_options
 from covey.controllers.schema.description import read_description
 from covey.plugins.manager import PluginManager
 from support.manual import BLOCK, PAGES, ROOT, build_script, run_page
-from support.nodes.fake_packages import put_package
 
 
 def blocks(page: Path, *languages: str) -> list[tuple[str, str]]:
@@ -136,17 +135,19 @@ def test_the_generated_references_are_current() -> None:
     assert not outdated.strip(), "run `make reference`"
 
 
-@pytest.mark.cluster
-def test_the_controller_in_the_readme_works(directory: Path) -> None:
-    code, description = re.findall(r"^```\w*\n(.*?)^```", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)[
-        :2
-    ]
-    files = {"spool.py": code, "spool.yaml": description}
-    put_package(directory / "site", "spool", files, {"spool": "spool:Spool"})
-    page = """```sh
-covey lab up --nodes 1 --isolation inline --detach
-export COVEY_STATE=$PWD/covey-lab/n1
-covey resource ls Spool --fresh | grep "/var/spool  *$(ls -A /var/spool | wc -l)"
-covey tap --pairs --last 1m -o table | grep 'resources@n1 > controller.spool  controller.spool.read  ok'
-```"""
-    run_page("", page, directory)
+@pytest.mark.parametrize("name", ["pyproject.toml", "covey_spool/__init__.py", "covey_spool/spool.yaml"])
+def test_the_readme_has_the_whole_controller_of_the_demo(name: str) -> None:
+    text = (ROOT / "examples/demo/covey-spool" / name).read_text()
+    assert f"cat > covey-spool/{name} <<'END'\n{text}END\n" in (ROOT / "README.md").read_text()
+
+
+def test_each_mechanism_of_the_origin_has_a_command_a_source_directory_and_a_test() -> None:
+    """`test_pages_name_commands_that_exist` compares the commands with the real ones."""
+    lines = (ROOT / "docs/internals/origin.md").read_text().splitlines()
+    _, *rows = [line for line in lines if line.startswith("| ")]
+    assert rows
+    for row in rows:
+        command, source, test = re.findall(r"\| `([^`]+)`", row)
+        assert command.startswith("covey ")
+        assert (ROOT / source).is_dir()
+        assert "def test_" in (ROOT / test).read_text()
