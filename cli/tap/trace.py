@@ -127,16 +127,17 @@ class TraceView(PairView):
         return [span, *own] if is_own and len(own) == len(list(_walk(span.children))) else own
 
     def _step(self, span: Span) -> tuple[dict[str, Any], str]:
-        """Return a span as data and as text."""
-        first, lanes = span.first, {"from": self._lane(span.first.source), "to": ""}
+        """Return a span as data and as text. The text leaves out the trace id, which is the same in every step."""
+        first = span.first
+        fields = {"from": self._lane(first.source), "cause": ""}
         if first.kind == "request":
-            lanes["to"] = self._lane(span.handler) if span.handler else span.address
-            line, text = self.pair(first, span.response, fields=lanes)
+            fields["to"] = self._lane(span.handler) if span.handler else span.address
+            line, text = self.pair(first, span.response, fields=fields)
         else:
             line, body = self.account_for(first)
-            line |= lanes | {"to": first.destination and self._lane(first.destination)}
+            line |= fields | {"to": first.destination and self._lane(first.destination)}
             text = format_message(line, first.at, self.node_names) + body
-        return line, text
+        return line | {"cause": first.cause}, text
 
     def _lane(self, client: str) -> str:
         """Return the label of a client's process, such as `shop@2`. A second one of that name is `shop/2@2`."""

@@ -164,7 +164,8 @@ def test_control_characters_are_escaped_in_every_field(view: list[str], tmp_path
         [record(1, body=pack({control_characters: [control_characters, control_characters.encode()]}), **fields)],
     )
     head, body, _ = covey("tap", "read", file, "--payload", "-o", "table", *view).stdout.splitlines()
-    assert (head.count("a\\nb\\x9b\\u202e\\x0d"), body.count("a\\nb\\x9b\\u202e\\x0d")) == (4, 3)
+    fields_shown = 3 if "--trace" in view else 4  # A trace does not repeat its id.
+    assert (head.count("a\\nb\\x9b\\u202e\\x0d"), body.count("a\\nb\\x9b\\u202e\\x0d")) == (fields_shown, 3)
 
 
 def test_an_older_broker_keeps_its_buffer(covey: Any, bus: Any) -> None:

@@ -94,7 +94,10 @@ def test_a_trace_shows_errors_without_being_asked_for_payloads(covey: Any, bus: 
     assert tap.attached[0]["payload"] and "answer_body" not in shown[1]
     assert shown[1]["error"] == {"code": NotFound.code, "message": "no such\nitem", "hint": "check the list"}
     FakeTap(NESTED).put_on(bus)
-    assert f"{NotFound.code}: no such\\nitem" in covey("tap", "--trace", "abc", "-o", "table").stdout
+    table = covey("tap", "--trace", "abc", "-o", "table").stdout
+    assert f"{NotFound.code}: no such\\nitem" in table
+    assert "cause abc" not in table
+    assert {line["cause"] for line in shown} == {"abc"}
 
 
 def test_a_trace_needs_no_admin_role_unless_payloads_are_asked_for(covey: Any, bus: Any) -> None:
