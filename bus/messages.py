@@ -119,6 +119,11 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     earlier: int = 0
     at: int = 0
 
+    @property
+    def is_one_way(self) -> bool:
+        """Whether no caller waits for these requests. This does not apply to a mixed batch."""
+        return not self.ids or self.ids[0] >= FIRST_RECEIPT_ID
+
     def cause(self, index: int = 0) -> str:
         """Return the trace id of an item. It defaults to the caller and the id of the request."""
         if self.causes and (explicit := self.causes[index if len(self.causes) > 1 else 0]):

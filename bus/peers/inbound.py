@@ -134,6 +134,11 @@ class InboundLinks:
         """Send a header and a body in a session. Raises Overloaded, or Unreachable if the session has ended."""
         self._perform(self._acceptor.send(self._loop.time(), key, kind, frames, service))
 
+    def has_capacity(self, key: bytes, kind: Kind, size: int) -> bool:
+        """Whether a session's window has room for a message."""
+        inbound = self._acceptor.sessions.get(int.from_bytes(key, "big"))
+        return inbound is not None and inbound.session.has_capacity(kind, size)
+
     def end(self, key: bytes, reason: str) -> None:
         """End a session now, and call `on_down` if it existed."""
         self._perform(self._acceptor.end(self._loop.time(), key, reason))

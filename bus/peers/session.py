@@ -324,6 +324,10 @@ class Session:
         self.backlog.add(message)
         return self._send_backlog(now)
 
+    def has_capacity(self, kind: Kind, size: int) -> bool:
+        """Whether the window has room for a message."""
+        return self._window.has_capacity(kind, size)
+
     def attach(self, now: float, ack: int) -> bool:
         """Use a new connection whose peer has received up to `ack`. Return False if that is impossible."""
         if not self._acked <= ack <= self._sent:

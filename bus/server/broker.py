@@ -57,6 +57,7 @@ from ..peers.inbound import InboundLinks
 from ..peers.join_port import JoinPort
 from ..peers.link_meter import Connected, LinkMeter
 from ..peers.outbound import Links, endpoint, parse_endpoint
+from ..rpc.lost_sends import LostSends
 from ..timers import call_aligned
 from ..transport.inproc import listeners
 from ..transport.keys import Keys, is_key
@@ -119,6 +120,8 @@ class Broker:
         self.router.grants.by_uid = settings.grants
         self.router.exchange.clock = time.monotonic
         self.router.exchange.on_error = self._capture_error
+        self._lost_sends = LostSends()
+        self.router.exchange.on_lost_sends = self._lost_sends.add
         self.router.on_own_event = partial(self.show_to_taps, "out")
         self.taps = Taps(Redaction(settings.secret, settings.hidden))
         self.recorder = Recorder()
@@ -197,6 +200,7 @@ class Broker:
             self._sweeper.cancel()
             self._retained_files.close()
         self.links.close()
+        self._lost_sends.close()
         if self.join_port:
             self.join_port.close()
         self.inbound.close()
@@ -496,6 +500,9 @@ class Broker:
         if self._outputs:
             outputs, self._outputs = self._outputs, []
             self._send(outputs)
+        held_responses = self.router.exchange.held_responses
+        if held_responses.queues:  # This wake-up may have brought an acknowledgement.
+            self._send(held_responses.release(time.monotonic(), self.inbound.has_capacity))
         if self.router.fanout.tallies_due:  # Only now is it known which of the events could not be sent.
             self._send(self.router.fanout.report_tallies())
 

@@ -38,6 +38,7 @@ from ..messages import (
     MAX_NAME_LENGTH,
     MAX_TIMEOUT_SECONDS,
     ROLE_SHARES,
+    ErrorBody,
     Header,
     Hello,
     ItemVariant,
@@ -66,6 +67,7 @@ from ..transport.priorities import SMALL_BYTES, mixed_topic
 from ..transport.traffic import BULK, service_of
 from .client_queues import admit_request, admit_response
 from .grants import Grants
+from .held_responses import HeldResponses
 from .jobs import Job, JobKey, clamp_timeout, expiry_of, split_into_jobs, with_remaining_timeout
 from .latencies import Latencies
 from .locator import Locator, Unrouted
@@ -126,6 +128,9 @@ class Exchange:
         self.latencies = Latencies()
         self.on_error: Callable[[Header, bytes], None] = lambda header, body: None
         """Called with each error response that the broker generates."""
+        self.on_lost_sends: Callable[[int, str, str], None] = lambda count, topic, reason: None
+        """Called when one-way requests of users are dropped."""
+        self.held_responses = HeldResponses(self.replace_dropped_reply)
         self._local_sources: dict[str, LocalClient] = {}
         self._routes: dict[str, Endpoint] = {}
         self._lanes: dict[tuple[int, str], Lane] = {}
@@ -208,7 +213,8 @@ class Exchange:
         endpoint.is_closed = True
         if isinstance(endpoint, LocalClient):
             if unfinished := self.pools.remove_client(endpoint):
-                self.counters["notes_dropped"] += unfinished
+                services = ", ".join(endpoint.shared) or endpoint.name
+                self.record_lost_sends(unfinished, endpoint.role, services, "the worker disconnected")
             for source in endpoint.sources:
                 if self._local_sources.get(source) is endpoint:
                     del self._local_sources[source]
@@ -537,7 +543,7 @@ class Exchange:
                 # Only the service decodes a request, so this is how the broker learns that one was malformed.
                 if code == Malformed.code:
                     count_malformed(self.counters, "deep" if error.details.get("kind") == "deep" else "body")
-                if code in UNFINISHED_CODES and item_header.ids and item_header.ids[0] >= FIRST_RECEIPT_ID:
+                if code in UNFINISHED_CODES and _was_lost_send(item_header, error):
                     self.counters["notes_dropped"] += 1
                 if code not in self._error_codes:
                     code = "other" if len(self._error_codes) >= MAX_ERROR_CODES else code[:MAX_ERROR_CODE_LENGTH]
@@ -628,7 +634,7 @@ class Exchange:
         except TooLarge as error:
             return self.make_error(origin, header.ids, pending.source, topic, (), error)
         if window is not None and not admit_response(window, origin, topic, len(frame) + len(body)):
-            return self.replace_dropped_reply(origin, response)
+            return self.held_responses.hold(origin, response, bytes(body), self.clock())
         return [Output(origin.connection, kind, frame, body, topic)]
 
     def _describe_mixed_batch(
@@ -646,7 +652,7 @@ class Exchange:
         return tuple(variants), variant_indexes
 
     def replace_dropped_reply(self, origin: Endpoint, response: Header) -> list[Output]:
-        """Return the error that replaces a response when the caller's window is full."""
+        """Return the error that replaces a response which can be neither sent nor held."""
         self.counters["replies_refused"] += response.count
         hint = "the request may have taken effect; request less data at once"
         error = Overloaded("response dropped: this client's receive queue is full", hint)
@@ -698,11 +704,18 @@ class Exchange:
             if len(causes) > 1:
                 causes = tuple(cause for cause, number in zip(causes, ids, strict=True) if number)
             ids = tuple(filter(None, ids))
-        self.counters["notes_dropped"] += header.count - len(ids)
+        role = origin.role if isinstance(origin, LocalClient) else header.role
+        self.record_lost_sends(header.count - len(ids), role, header.topic, error.message)
         if not ids:
             return []
         self.counters["requests_overloaded" if isinstance(error, Overloaded) else "no_target"] += len(ids)
         return self.make_error(origin, ids, source, header.topic[:MAX_NAME_LENGTH], causes, not_run(error))
+
+    def record_lost_sends(self, count: int, role: int, topic: str, reason: str) -> None:
+        """Count dropped one-way requests, and report those of users. The components' protocols expect losses."""
+        self.counters["notes_dropped"] += count
+        if count and role != COMPONENT:
+            self.on_lost_sends(count, topic, reason)
 
     def _find_target(self, origin: Endpoint, header: Header) -> Endpoint:
         """Return the local client or the link that a request goes to, and cache the route where that is safe.
@@ -800,6 +813,11 @@ def _split_destination(header: Header) -> tuple[str, str]:
         raise UsageError(f"service and method names are limited to {MAX_NAME_LENGTH} characters")
     service, _, node = header.destination.partition("@")
     return service, node
+
+
+def _was_lost_send(response: Header, error: ErrorBody) -> bool:
+    """Whether an error is a worker's receipt, or another service's refusal of a one-way request."""
+    return response.is_one_way if response.ids else error.may_have_run is False
 
 
 def _have_same_endpoints(entries: Iterable[Pending | None], first: Pending) -> bool:

@@ -423,7 +423,7 @@ class Router:
         return []
 
     def handle_undeliverable(self, output: Output, error: CoveyError) -> list[Output]:
-        """Handle a failed send: fail a request, record an event as missed, or count the loss."""
+        """Handle a failed send: fail a request, hold a reply, record an event as missed, or count the loss."""
         header = codec.decode_header(output.frame)
         if output.kind is Kind.REQUEST:
             pools = self.exchange.pools
@@ -434,8 +434,8 @@ class Router:
                 for call_id in header.ids
                 if call_id in table and table[call_id].target == output.connection
             ]
-            if not header.ids:
-                self.counters["notes_dropped"] += header.count
+            one_way_count = header.ids.count(0) if header.ids else header.count
+            self.exchange.record_lost_sends(one_way_count, header.role, header.topic, error.message)
             return self.exchange.fail(requests, lambda _: not_run(error)) + pools.dispatch_all(self.exchange.clock())
         endpoints: dict[str, Any] = {"local": self.clients, "peer": self.inbound_peers, "join": self.join_peers}
         endpoint: Endpoint | None = endpoints.get(output.connection.port, {}).get(output.connection.key)
@@ -445,6 +445,8 @@ class Router:
         elif output.kind is CONTROL and header.topic == TALLY and endpoint:
             endpoint.unreported |= endpoint.subscriptions  # The next sweep tries again.
         elif output.kind is Kind.REPLY and endpoint:
+            if output.connection.port == "peer":
+                return self.exchange.held_responses.hold(endpoint, header, bytes(output.body), self.exchange.clock())
             return self.exchange.replace_dropped_reply(endpoint, header)
         else:
             self.counters["undeliverable"] += header.count

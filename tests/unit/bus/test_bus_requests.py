@@ -141,15 +141,6 @@ def test_a_service_that_does_not_read_causes_backpressure(router: Router) -> Non
     assert router.clients["a"].in_flight == 0
 
 
-def test_a_reply_to_a_full_window_becomes_an_error(router: Router) -> None:
-    router.from_client("a", request("store", 1, 2), b"", 0.0)
-    fill(router, "a", 1.0)
-    (output,) = router.from_client("s", reply("client-1@1", 1, 2), b"\x92\1\1", 0.0)
-    assert (output.connection.key, header_of(output).ids) == ("a", (1, 2))
-    assert [type(error) for error in errors_in(output)] == [errors.Overloaded] * 2
-    assert (router.counters["replies_refused"], router.clients["a"].in_flight) == (2, 0)
-
-
 def test_an_acknowledgement_frees_the_window(router: Router) -> None:
     fill(router, "s", 0.75)
     window = router.clients["s"].window

@@ -173,15 +173,6 @@ def test_an_undeliverable_request_fails_at_the_caller(router: Router) -> None:
     router.check_invariants()
 
 
-def test_an_undeliverable_reply_is_replaced_by_an_error(router: Router) -> None:
-    router.add_inbound_peer("p", NodeInfo(2))
-    router.from_inbound_peer("p", msgspec.structs.replace(request(), source="x@2"), b"", 0.0)
-    (response,) = router.from_client("s", reply("x@2", 7), b"", 0.0)
-    (rejection,) = router.handle_undeliverable(response, errors.Overloaded("full"))
-    assert (rejection.connection.key, header_of(rejection).ids) == ("p", (7,))
-    assert router.counters["replies_refused"] == 1
-
-
 def test_an_undeliverable_one_way_request_is_counted(router: Router) -> None:
     one_way = msgspec.structs.replace(request("nobody"), ids=(), count=3)
     assert router.from_client("a", one_way, b"", 0.0) == []

@@ -1,0 +1,46 @@
+"""The log of one-way requests that were lost. Their senders get no error, so nothing else would tell."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+log = logging.getLogger(__name__)
+
+QUIET_SECONDS = 10.0
+"""Seconds after a line during which further losses are only counted."""
+
+
+class LostSends:
+    """Logs the first loss at once, and then a sum for each quiet period."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._last = ("", "")  # The topic and the reason.
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, count: int, topic: str, reason: str) -> None:
+        """Record lost requests."""
+        self._count += count
+        self._last = (topic, reason)
+        if self._timer is None:
+            self._report()
+
+    def close(self) -> None:
+        """Log the losses that have only been counted."""
+        if self._timer:
+            self._timer.cancel()
+            self._timer = None
+        if self._count:
+            self._log()
+
+    def _report(self) -> None:
+        self._timer = None
+        if self._count:
+            self._log()
+            self._timer = asyncio.get_running_loop().call_later(QUIET_SECONDS, self._report)
+
+    def _log(self) -> None:
+        # The sender has chosen the names in both texts, so they are quoted and cut.
+        log.warning("one-way requests lost: %d; the last was for %.100r: %.300r", self._count, *self._last)
+        self._count = 0

@@ -1,0 +1,97 @@
+"""What a caller learns about its requests: responses arrive, and `may_have_run` agrees with the handlers' records."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import covey
+import pytest
+import zmq
+from support.bus.brokers import Brokers, cluster
+from support.bus.local_broker import LocalBroker, local  # noqa: F401
+from support.waiting import wait_until
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("node", [1, 2])
+async def test_fifty_replies_of_a_megabyte_reach_a_busy_caller(
+    folder: Path, node: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = os.urandom(1_000_000)
+    brokers = Brokers(folder)
+    async with AsyncExitStack() as stack:
+        for number in (1, 2):
+            await brokers.start(number)
+            stack.push_async_callback(brokers.stop, number)
+        counters = brokers.running[1][0].router.counters
+        async with (
+            covey.connect(folder / "1") as caller,
+            covey.connect(folder / str(node)) as provider,
+            provider.serve("files", {"fetch": lambda: data}),
+        ):
+            with monkeypatch.context() as patch:
+                patch.setattr(caller, "_send_ack", lambda: None)  # To the broker, it has stopped reading.
+                calls = asyncio.gather(*(caller.call("files", "fetch", node=node, timeout=60) for _ in range(50)))
+                await wait_until(lambda: counters["replies"] >= 50)
+            caller._send_ack()
+            assert await calls == [data] * 50
+
+
+async def test_an_error_says_whether_the_handler_may_have_run(folder: Path) -> None:
+    runs: list[str] = []
+
+    async def work(how: str) -> Any:
+        runs.append(how)
+        if how == "raise":
+            raise covey.Overloaded("the handler's own")
+        if how == "relay":
+            await provider.call("nobody", "work")
+        return bytes(20_000_000) if how == "large" else object()
+
+    cases = [
+        (covey.TooLarge, "shop", "work", "large", 2),
+        (covey.CoveyError, "shop", "work", "object", 2),
+        (covey.Overloaded, "shop", "work", "raise", 2),
+        (covey.NoService, "shop", "work", "relay", 2),
+        (covey.TooLarge, "shop", "work", bytes(20_000_000), 2),
+        (covey.UsageError, "shop", "work", object(), 2),
+        (covey.BadArguments, "shop", "work", 1, 2),
+        (covey.NoVerb, "shop", "rest", "", 2),
+        (covey.NoService, "shop", "work", "", 1),
+        (covey.NoService, "nobody", "work", "", 2),
+        (covey.Unreachable, "shop", "work", "", 3),
+        (covey.UnknownNode, "shop", "work", "", 4),
+    ]
+    async with cluster(folder, 2) as (caller, provider), provider.serve("shop", {"work": work}):
+        provider.relays_errors = True
+        for expected, service, method, how, node in cases:
+            runs.clear()
+            with pytest.raises(expected) as raised:
+                await caller.call(service, method, how=how, node=node)
+            assert raised.value.may_have_run is bool(runs), raised.value
+
+
+async def test_every_json_error_has_the_field(local: LocalBroker) -> None:  # noqa: F811
+    def fail() -> None:
+        raise covey.Overloaded("the handler's own")
+
+    socket = local.socket(zmq.REQ, "bus")
+    async with local.bus.serve("shop", {"fail": fail}):
+        for topic in (b"shop.fail", b"shop.rest", b"nobody.fail", b"invalid"):
+            await socket.send(topic)
+            _, error = await socket.recv_multipart()
+            assert json.loads(error)["may_have_run"] is (topic == b"shop.fail")
+
+
+async def test_the_broker_logs_lost_sends_in_two_lines(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with cluster(folder, 1) as (bus,):
+        for _ in range(5):
+            await bus.send("nobody", "work")
+            await bus.call("bus", "ping")
+    lines = [record for record in caplog.records if "'nobody.work'" in record.getMessage()]
+    assert [record.args[0] for record in lines] == [1, 4]
