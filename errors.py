@@ -241,13 +241,15 @@ class UnknownNode(Unreachable):
 
 
 class Overloaded(CoveyError):
-    """A queue is full because the receiver cannot keep up. Retry later."""
+    """A queue is full because the receiver cannot keep up. If `may_have_run` is false, retry later. Otherwise the
+    request may have taken effect and only its response was dropped, so check before retrying."""
 
     code = "bus.overloaded"
 
 
 class TooLarge(Refused):
-    """A message or value exceeds the size limit. Registry values are limited to 1 MiB."""
+    """A message or value exceeds the size limit. Registry values are limited to 1 MiB. If the message was a result,
+    the method has run."""
 
     code = "bus.too_large"
 

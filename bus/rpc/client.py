@@ -334,7 +334,7 @@ class Client:
         cause: str = "",
         **keywords: Any,
     ) -> None:
-        """Send a one-way request. Errors and losses are not reported.
+        """Send a one-way request. The sender learns of no error; a loss is logged where it happens.
 
         `about` is appended to the topic, to label the message in taps.
         """
@@ -441,7 +441,8 @@ class Client:
         """Provide a service for the duration of the context; raises NameTaken, Denied.
 
         `verbs` maps method names to functions, or is an object with methods marked by `covey.verb(ROLE)`. Unmarked
-        functions require the operator role. At most `concurrency` handlers run at once.
+        functions require the operator role. At most `concurrency` handlers run at once. Each request gets its own copy
+        of the context variables as they are now.
 
         Connections that all pass `shared=True` get the node's requests by their free capacity. With `shared="cluster"`,
         requests for `node="any"` are also balanced across nodes. When the context ends, accepted requests have `drain`
@@ -558,6 +559,7 @@ class Client:
 
     def _on_drained(self) -> None:
         while self._after_drain:
+            current_cause.set("")  # Within one process, this context is inherited from whoever sent a message.
             self._after_drain.pop(0)()
         self._outbox.flush()
         if self._is_registered and not self._is_reregistering:

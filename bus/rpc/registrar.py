@@ -105,10 +105,11 @@ class Registrar:
                 # The broker refills a slot as soon as it is free. If a round trip of an idle service brings no request,
                 # none is waiting on this node.
                 while True:
-                    await self._dispatcher.wait_until_idle(service.name)
+                    await self._dispatcher.wait_for_handlers(service.name)
                     received = service.received_messages
                     await self._synchronize()
-                    if service.received_messages == received and service.name not in self.awaited:
+                    is_idle = service.received_messages == received and self._dispatcher.is_idle(service.name)
+                    if is_idle and service.name not in self.awaited:
                         return
                     await asyncio.sleep(DRAIN_CHECK_SECONDS)
         except TimeoutError:

@@ -8,12 +8,9 @@ the concurrency limit from the first time it returns an awaitable.
 from __future__ import annotations
 
 import asyncio
-import errno
 import itertools
-import logging
 import math
-import traceback
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from functools import partial
 from types import CoroutineType
 from typing import Any
@@ -21,22 +18,13 @@ from typing import Any
 import msgspec
 
 from ...errors import (
-    BadArguments,
     Cancelled,
     CoveyError,
-    Denied,
-    InternalError,
-    NoDaemon,
     NoService,
-    NoVerb,
     Overloaded,
     ServiceDied,
     Timeout,
     TooLarge,
-    Unreachable,
-    UpstreamError,
-    WrongCluster,
-    from_wire,
 )
 from .. import codec
 from ..messages import Header, Kind, Role
@@ -44,13 +32,11 @@ from ..transport.priorities import is_for_user, serves_cluster, without_user_lab
 from .batching import Outbox
 from .deadlines import Deadlines
 from .execution import Execution, executions
+from .handler_errors import error_for_caller, report_failure, result_or_error, unsendable_error
 from .long_polls import LongPolls
+from .lost_sends import LostSends
 from .service import Request, Requests, Service, Verb, current_cause, request_factory, role_of
-
-log = logging.getLogger(__name__)
-
-_HOST_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
-"""Errors caused by the host, such as a full disk, rather than by a bug in the handler."""
+from .waiting_requests import Position, Waiting, WaitingRequests, count_requests
 
 MAX_READ_ONLY_REQUEST_BYTES = 1024 * 1024
 """Maximum request size for the read-only role. Decoding millions of small values would stall a service."""
@@ -58,31 +44,11 @@ MAX_READ_ONLY_REQUEST_BYTES = 1024 * 1024
 _CONCURRENCY_SHARES = {Role.LOOK: 0.5, Role.OPERATOR: 1.0, Role.ADMIN: 1.0, Role.COMPONENT: 1.5}
 """Each role's share of the concurrency limit, so that users cannot starve components."""
 
-CANCELLED = "the handler was cancelled"
-"""Reported to the caller when a handler is cancelled by its own code."""
-
-NOT_EXECUTED_ERRORS = (
-    BadArguments,
-    Denied,
-    NoDaemon,
-    NoService,
-    NoVerb,
-    Overloaded,
-    TooLarge,
-    Unreachable,
-    WrongCluster,
-)
-"""The errors with which the bus rejects a request. They invite a retry, so those of a nested call are not passed on."""
-
 _, REPLY, ERROR, *_ = Kind  # Looking up an enum member costs as much as a function call.
 LOOK = Role.LOOK
 
 _PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes, dict, list, tuple})
 """Result types that are known not to be awaitable."""
-
-
-Position = int | Sequence[int]
-"""The index of a request in its message, or the indexes passed to a batch handler."""
 
 
 class _Running(msgspec.Struct, frozen=True):
@@ -112,10 +78,12 @@ class RequestDispatcher:
         self._running: dict[int, _Running] = {}
         self._running_count = 0  # The requests in `_running`, except long polls; a batch handler has several.
         self._long_polls = LongPolls()
+        self._waiting = WaitingRequests()
+        self._lost_sends = LostSends()
         self._deadlines = Deadlines(self._loop, self._running, self._on_expired)
 
     def dispatch(self, header: Header, body: bytes | memoryview) -> None:
-        """Handle a request message. Invalid ones get an error but are not logged, since anyone can send them."""
+        """Handle a request message. Invalid calls get an error but are not logged, since anyone can send them."""
         name = header.destination.partition("@")[0]
         service = self.services.get(name)
         try:
@@ -135,27 +103,23 @@ class RequestDispatcher:
         except CoveyError as error:
             self.reject(header, error)
             return
-        make_request = request_factory(header) if verb.signature.takes_request else None
         role = Role.COMPONENT if serves_cluster(header.role, header) else role_of(header)
         limit = int(service.max_concurrent * _CONCURRENCY_SHARES[role])
         if is_for_user(header.topic):
             limit = limit // 2  # The rest is for locks and components.
-        try:
-            if verb.handles_batches:
-                self._run_batch_handler(header, verb, decoded, limit)
-                return
-            for index, arguments in enumerate(decoded):
-                if isinstance(arguments, CoveyError):
-                    self._refuse(header, index, arguments)
-                    continue
-                cause = header.cause(index)
-                current_cause.set(cause)
-                if verb.is_async and self._running_count >= limit and not verb.is_long_poll:
-                    self._refuse(header, index, _overloaded_error(header, limit))
-                    continue
-                self._run_handler(header, index, verb, make_request(index, cause) if make_request else None, arguments)
-        finally:
-            current_cause.set("")  # The loop handles other messages in this same context.
+        make_request = request_factory(header) if verb.signature.takes_request else None
+        runs: Iterable[tuple[Position, Any]] = (
+            _as_batch(header, decoded) if verb.handles_batches else enumerate(decoded)
+        )
+        for position, arguments in runs:
+            if isinstance(arguments, CoveyError):
+                self._refuse(header, position, arguments)
+            elif not verb.is_async or verb.is_long_poll or self._has_capacity(position, limit):
+                service.context.copy().run(self._run_handler, header, position, verb, make_request, arguments)
+            else:
+                size = codec.uncompressed_size(body, header.compressed) * count_requests(position) // header.count
+                waiting = Waiting(service, verb, header, position, arguments, size, self._loop.time())
+                self._queue_or_refuse(waiting, limit)
 
     def reject(self, header: Header, error: CoveyError) -> None:
         """Fail every request in a message that no handler has seen."""
@@ -169,24 +133,32 @@ class RequestDispatcher:
             number = self._find_request(source, call_id)
         if number is not None:
             self._abort(number, Cancelled("the caller cancelled the request", "it may have taken effect"))
+            return
+        for waiting in self._waiting.take_matching(partial(_is_call, source, call_id)):
+            error = Cancelled("the caller cancelled the request before it started")
+            self._refuse(waiting.header, waiting.position, error)
 
     def _find_request(self, source: str, call_id: int) -> int | None:
-        for number, running in self._running.items():
-            header, position = running.header, running.position
-            if isinstance(position, int) and header.ids and (header.source, header.ids[position]) == (source, call_id):
-                return number
-        return None
+        return next((number for number, running in self._running.items() if _is_call(source, call_id, running)), None)
 
-    async def wait_until_idle(self, name: str) -> None:
+    def is_idle(self, name: str) -> bool:
+        """Whether no request for a service is running or waiting."""
+        requests: list[_Running | Waiting] = [*self._running.values(), *self._waiting]
+        return not any(_service_of(request.header) == name for request in requests)
+
+    async def wait_for_handlers(self, name: str) -> None:
         """Wait until no handler of a service is running."""
         while futures := [running.future for running in self._running.values() if _service_of(running.header) == name]:
             await asyncio.wait(futures)
 
     def remove_service(self, name: str) -> None:
-        """Remove a service, cancel its running handlers and fail their requests."""
+        """Remove a service, cancel its running handlers and fail its requests."""
         del self.services[name]
+        for waiting in self._waiting.take_matching(lambda each: each.service.name == name):
+            self._refuse(waiting.header, waiting.position, NoService(f"service '{name}' has stopped"))
         for number, running in list(self._running.items()):
             if _service_of(running.header) == name:
+                self._log_if_interrupted(running)
                 self._stop_tracking(number)
                 running.future.cancel()
                 self._respond(running.header, running.position, _stopped_error(name))
@@ -194,6 +166,11 @@ class RequestDispatcher:
     async def close(self) -> None:
         """Cancel the running handlers and wait for them, without responding."""
         self._deadlines.close()
+        for waiting in self._waiting.take_matching(lambda _: True):
+            self._log_if_lost(waiting.header, waiting.position, "the connection was closed")
+        for running in self._running.values():
+            self._log_if_interrupted(running)
+        self._lost_sends.close()
         futures = [running.future for running in self._running.values()]
         self._running.clear()
         for future in futures:
@@ -201,34 +178,70 @@ class RequestDispatcher:
             future.cancel()
         await asyncio.gather(*futures, return_exceptions=True)
 
+    # --- waiting requests -----------------------------------------------------------------------------------
+
+    def _has_capacity(self, position: Position, limit: int) -> bool:
+        return self._running_count + count_requests(position) <= limit and limit not in self._waiting.queues
+
+    def _queue_or_refuse(self, waiting: Waiting, limit: int) -> None:
+        if not self._waiting.add(limit, waiting):
+            self._refuse(waiting.header, waiting.position, _overloaded_error(waiting.header, limit))
+        elif not self._running_count:  # This batch alone exceeds the limit, and no handler's end would start it.
+            self._loop.call_soon(self._start_waiting)
+
+    def _start_waiting(self) -> None:
+        """Start as many waiting requests as the limits allow."""
+        while waiting := self._waiting.take_next(self._running_count):
+            header = waiting.header
+            if header.budget > 0:
+                remaining = waiting.since + header.budget - self._loop.time()
+                if remaining <= 0:
+                    self._refuse(header, waiting.position, Timeout(f"'{header.topic}' timed out before it started"))
+                    continue
+                header = msgspec.structs.replace(header, budget=remaining)
+            waiting.service.context.copy().run(
+                self._run_handler, header, waiting.position, waiting.verb, request_factory(header), waiting.arguments
+            )
+
+    def _log_if_lost(self, header: Header, position: Position, reason: str) -> None:
+        """Log dropped requests if they are a user's one-way requests. The components' protocols expect losses."""
+        if header.is_one_way and header.role != Role.COMPONENT:
+            self._lost_sends.add(count_requests(position), header.topic, reason)
+
+    def _log_if_interrupted(self, running: _Running) -> None:
+        """Log a one-way request that is about to be cancelled, unless a thread has it and will finish it."""
+        execution = executions.get(running.future)
+        job = execution.thread_job if execution else None
+        if job is None or job.cancel():
+            self._log_if_lost(running.header, running.position, "the service has stopped")
+
     # --- running handlers -----------------------------------------------------------------------------------
 
-    def _run_batch_handler(self, header: Header, verb: Verb, decoded: list[Any], limit: int) -> None:
-        """Pass all valid requests of a message to a batch handler, and fail the invalid ones."""
-        positions = [position for position, arguments in enumerate(decoded) if not isinstance(arguments, CoveyError)]
-        if len(positions) < len(decoded):
-            for position in sorted(set(range(len(decoded))) - set(positions)):
-                self._refuse(header, position, decoded[position])
-            decoded = [decoded[position] for position in positions]
-        if verb.is_async and self._running_count + len(positions) > limit:
-            self._refuse(header, positions, _overloaded_error(header, limit))
-        elif positions:
-            current_cause.set(header.cause(positions[0]))
-            self._run_handler(header, positions, verb, None, Requests(header, positions, decoded))
-
     def _run_handler(
-        self, header: Header, position: Position, verb: Verb, request: Request | None, arguments: Any
+        self,
+        header: Header,
+        position: Position,
+        verb: Verb,
+        make_request: Callable[[int, str], Request] | None,
+        arguments: Any,
     ) -> None:
-        """Call a handler and respond with its result or error, now or when its awaitable is done."""
+        """Call a handler and respond with its result or error, now or when its awaitable is done.
+
+        This must run in a new copy of the service's context, which the handler's task or thread then inherits.
+        """
+        index = position if isinstance(position, int) else position[0]
+        cause = header.cause(index)
+        current_cause.set(cause)
+        request = make_request(index, cause) if make_request else None
         try:
             result = verb.run(request, arguments)
         except CoveyError as error:
             self._respond(header, position, error)
         except (Exception, asyncio.CancelledError) as error:
             # A CancelledError comes from a future that the handler read, not from a cancellation.
-            self._respond(header, position, _report_failure(header, error))
+            self._respond(header, position, report_failure(header, error))
         except BaseException as error:  # The program is exiting, but the caller gets a response first.
-            self._respond(header, position, _report_failure(header, error))
+            self._respond(header, position, report_failure(header, error))
             raise
         else:
             if type(result) in _PLAIN_TYPES:
@@ -263,7 +276,9 @@ class RequestDispatcher:
             if running.is_long_poll:
                 self._long_polls.remove(number)
             else:
-                self._running_count -= 1 if isinstance(running.position, int) else len(running.position)
+                self._running_count -= count_requests(running.position)
+                if self._waiting.queues:
+                    self._loop.call_soon(self._start_waiting)
         return running
 
     def _respond_when_done(
@@ -278,7 +293,7 @@ class RequestDispatcher:
         """Respond with a future's result, now or when it completes. `awaited` is what a task is going to await."""
         if future.done():
             executions.pop(future, None)  # A task can start eagerly.
-            self._respond(header, position, _result_or_error(header, future))
+            self._respond(header, position, result_or_error(header, future))
             return
         self._track(number, header, position, future, awaited, verb.is_long_poll)
         if header.budget > 0:
@@ -310,10 +325,10 @@ class RequestDispatcher:
             name = _service_of(header)
             # A program that exits cancels all tasks, and its services then begin to drain.
             is_exiting = future.cancelled() and name in self.services and self.services[name].is_draining
-            self._finish(running, _stopped_error(name) if is_exiting else _result_or_error(header, future))
+            self._finish(running, _stopped_error(name) if is_exiting else result_or_error(header, future))
         elif not future.cancelled():
             # The request was already answered, but a bug in the handler is still logged.
-            _result_or_error(header, future)
+            result_or_error(header, future)
 
     def _finish(self, running: _Running, result: Any) -> None:
         self._respond(running.header, running.position, result)
@@ -347,23 +362,24 @@ class RequestDispatcher:
                 result = [result] * len(position)
             elif type(result) is not list or len(result) != len(position):
                 type_error = TypeError(f"a list with {len(position)} results was expected, not {type(result).__name__}")
-                result = [_report_failure(header, type_error)] * len(position)
+                result = [report_failure(header, type_error)] * len(position)
             for index, item_result in zip(position, result, strict=True):
                 self._respond(header, index, item_result)
             return
         try:
             if isinstance(result, CoveyError):
-                kind, item = ERROR, self._encode_error(header, result)
+                kind, item = ERROR, codec.encode_error(error_for_caller(header, result, self.relays_errors))
             elif header.ids and header.ids[position]:
                 kind, item = REPLY, codec.encode_item(result)
             else:
                 return  # Nobody wants the result of a one-way request.
         except (CoveyError, TypeError, ValueError) as error:
-            kind, item = ERROR, codec.encode_error(_unsendable_error(header, error))
+            kind, item = ERROR, codec.encode_error(unsendable_error(header, error))
         self._send_response(header, position, kind, item)
 
     def _refuse(self, header: Header, position: Position, error: CoveyError) -> None:
         """Fail requests whose handler has not been called."""
+        self._log_if_lost(header, position, error.message)
         item = codec.encode_error(error, may_have_run=False)
         for index in (position,) if isinstance(position, int) else position:
             self._send_response(header, index, ERROR, item)
@@ -374,26 +390,6 @@ class RequestDispatcher:
         cause = causes[index] if len(causes) > 1 else causes[0]
         # The error of a one-way request is for nobody, but the broker counts it.
         self._outbox.add(kind, header.source if number else "", header.topic, item, number, cause)
-
-    def _encode_error(self, header: Header, error: CoveyError) -> bytes:
-        """Encode a handler's error. That of a nested call must not read as if this request had not been executed."""
-        if error.failed_call and isinstance(error, NOT_EXECUTED_ERRORS) and not self.relays_errors:
-            upstream = UpstreamError(
-                f"'{header.topic}' ran, but its call of '{error.failed_call}' failed: {error.message}",
-                "the request may have partly taken effect; check before retrying",
-            )
-            upstream.details = {
-                "call": error.failed_call,
-                "code": error.code,
-                "message": error.message,
-                "hint": error.hint,
-            }
-            if error.class_names:
-                upstream.details["classes"] = list(error.class_names)
-            error = upstream
-        elif error.failed_call and isinstance(error, Timeout) and not self.relays_errors:
-            error.details.setdefault("call", error.failed_call)
-        return codec.encode_error(error)
 
 
 def _service_of(header: Header) -> str:
@@ -408,35 +404,18 @@ def _overloaded_error(header: Header, limit: int) -> Overloaded:
     return Overloaded(f"{header.destination} is already handling {limit} requests", "try again later")
 
 
-def _unsendable_error(header: Header, error: Exception) -> CoveyError:
-    """Return the error that replaces a result which cannot be encoded."""
-    summary = f"'{without_user_label(header.topic)}' ran, but the result cannot be sent"
-    if isinstance(error, TooLarge):
-        return TooLarge(f"{summary}: {error.message}", "request less data, or make the method return it in parts")
-    if isinstance(error, CoveyError):
-        return from_wire(error.code, f"{summary}: {error.message}", error.hint)
-    return CoveyError(f"{summary}: {error}")
+def _is_call(source: str, call_id: int, request: _Running | Waiting) -> bool:
+    header = request.header
+    if not header.ids or not isinstance(request.position, int):
+        return False
+    return header.source == source and header.ids[request.position] == call_id
 
 
-def _result_or_error(header: Header, future: asyncio.Future[Any]) -> Any:
-    """Return a completed future's result, or its exception as a CoveyError."""
-    error = RuntimeError(CANCELLED) if future.cancelled() else future.exception()
-    if error is None:
-        return future.result()
-    return error if isinstance(error, CoveyError) else _report_failure(header, error)
-
-
-def _report_failure(header: Header, error: BaseException) -> CoveyError:
-    """Log a handler's unexpected exception, and return the error for the caller."""
-    if isinstance(error, OSError) and error.errno in _HOST_ERRNOS:
-        log.error("%s failed: %s", header.topic, error)
-        return CoveyError(
-            f"'{header.topic}' failed: {error}", "check the host's disk, memory and file limits, then retry"
-        )
-    log.error("%s failed", header.topic, exc_info=error)
-    frames = traceback.extract_tb(error.__traceback__)
-    location = f" ({frames[-1].name}, line {frames[-1].lineno})" if frames else ""
-    return InternalError(
-        f"'{header.topic}' failed: {type(error).__name__}: {error}{location}",
-        "this is a bug; the service's log has the traceback",
-    )
+def _as_batch(header: Header, decoded: list[Any]) -> Iterator[tuple[Position, Any]]:
+    """Yield the error of each invalid request, and then all valid ones as the argument of a batch handler."""
+    positions = [index for index, arguments in enumerate(decoded) if not isinstance(arguments, CoveyError)]
+    if len(positions) < len(decoded):
+        yield from ((index, error) for index, error in enumerate(decoded) if isinstance(error, CoveyError))
+        decoded = [decoded[index] for index in positions]
+    if positions:
+        yield positions, Requests(header, positions, decoded)

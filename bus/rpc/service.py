@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from functools import cache, cached_property, partial
 from types import FunctionType, MethodType
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
@@ -347,6 +347,8 @@ class Service:
         check_concurrency(concurrency)
         self.name = name
         self.shared = shared
+        self.context = copy_context()
+        """The context variables of the code that serves it. Each request runs in a copy of them."""
         self.drain_deadline: float | None = None
         """The loop time at which its drain ends, once that has begun."""
         self.is_drained = False

@@ -7,7 +7,7 @@ from typing import Any
 from ...components.client.many_nodes import call_all
 from ...config.labels import explain_no_match
 from ...errors import Ambiguous, CoveyError, NotFound
-from ..core.output import Block, Table, to_json, to_plain
+from ..core.output import Block, Table, describe_error, to_json, to_plain
 from ..core.session import Session, run_query
 
 Outcomes = dict[str, dict[str, Any]]
@@ -39,7 +39,7 @@ def call_nodes(service: str, verb: str, arguments: dict[str, Any], selector: dic
 
 def _describe(outcome: Any) -> dict[str, Any]:
     if isinstance(outcome, CoveyError):
-        return {"error": {"code": outcome.code, "message": outcome.message, "hint": outcome.hint}}
+        return {"error": describe_error(outcome)}
     return {"result": outcome}
 
 

@@ -58,6 +58,8 @@ def call(service: str, verb: str, pairs: tuple[str, ...], node: str | None, labe
 
     With --node all or --label, the nodes are called at the same time, and each one's result or error is printed. The
     exit code is then 1 if any node has failed, is down or has not responded by --timeout, and 4 if no node matches.
+
+    With -o json, an error has `may_have_run`. It is false only if the method certainly did not start.
     """
     if labels and node not in (None, "all"):
         raise UsageError(f"--label cannot be combined with --node {node}")
@@ -78,24 +80,38 @@ def call(service: str, verb: str, pairs: tuple[str, ...], node: str | None, labe
 
         return call_nodes(service, verb, arguments, parse_labels(labels))
 
+    return _call_node(service, verb, arguments, node)
+
+
+def _call_node(service: str, verb: str, arguments: dict[str, Any], node: str | None) -> int:
+    """Make one call. Every error says whether the method may have run, also one of connecting or of printing."""
+    may_have_run = False
+
     async def request(session: Session) -> Any:
+        nonlocal may_have_run
         bus = session.bus
         cluster = bus.node.cluster_id if settings().cluster is not None else ""
         timeout = session.remaining_seconds
+        may_have_run = True
         try:
             return await bus.call(service, verb, arguments, node=node, timeout=timeout, cluster=cluster)
-        except NoVerb as error:
-            if "@" in service:  # That is how the tap and `covey ping` name a service on a node.
+        except CoveyError as error:
+            may_have_run = error.may_have_run
+            if isinstance(error, NoVerb) and "@" in service:  # The tap and `covey ping` name a service like that.
                 name, _, place = service.partition("@")
                 error.hint = f"name the node separately: `covey call {name} {verb} --node {place}`"
-            raise
-        except NoService as error:
-            from .service_hints import improve_hint
+            elif isinstance(error, NoService):
+                from .service_hints import improve_hint
 
-            await improve_hint(session, error, service, lambda name: f"use --node {name} or --node any")
+                await improve_hint(session, error, service, lambda name: f"use --node {name} or --node any")
             raise
 
-    return run_query(request, _render)
+    try:
+        return run_query(request, _render)
+    except CoveyError as error:
+        error.failed_call = f"{service}.{verb}"
+        error.may_have_run = may_have_run
+        raise
 
 
 def _render(result: Any) -> list[Block]:

@@ -159,11 +159,18 @@ class Stream:
             print_note(text)
 
 
+def describe_error(error: CoveyError) -> dict[str, Any]:
+    """Return an error as JSON fields. A command can make several calls, so `may_have_run` comes with its `call`."""
+    fields: dict[str, Any] = {"code": error.code, "message": error.message, "hint": error.hint}
+    if error.failed_call:
+        fields |= {"call": error.failed_call, "may_have_run": error.may_have_run}
+    return fields
+
+
 def print_error(error: CoveyError, *, as_json: bool) -> None:
     """Print an error: an object on standard output with `-o json`, text on standard error otherwise."""
     if as_json:
-        body = {"code": error.code, "message": error.message, "hint": error.hint}
-        write(to_json({"schema": "covey/error/1", "error": body}))
+        write(to_json({"schema": "covey/error/1", "error": describe_error(error)}))
         return
     print_note(f"error[{error.code}]: {error.message}" + (f"\n  hint: {error.hint}" if error.hint else ""), ERROR)
 

@@ -10,7 +10,7 @@
 
 envelope: {schema: text, generated_at: time, cluster~: &named {name: text, id: text},
   node~: {number: int, name: text, id: text}, data: any, warnings: [text]}
-error: {schema: text, error: &error {code: text, message: text, hint: text}}
+error: {schema: text, error: &error {code: text, message: text, hint: text, (call): text, (may_have_run): bool}}
 
 # The envelope's `data` field.
 answers:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from ...bus.rpc.binding import ClusterBinding
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client, opened
 from ...bus.rpc.local_endpoint import find_endpoint
-from ...errors import ConnectionLost, UsageError
+from ...errors import ConnectionLost, CoveyError, UsageError
 from ..groups.client import Group, GroupEvents
 from ..registry.api import Registry
 from ..registry.locks.client import Lease, Lock, Renewal, describe_contender, read_holders
@@ -74,7 +74,11 @@ class Connection(Client):
 
         Raises an error only if no node was called: UsageError, NotDefined outside a cluster, or that of the daemon.
         """
-        return await call_all(self, service, verb, arguments, nodes=nodes, timeout=timeout, **keywords)
+        try:
+            return await call_all(self, service, verb, arguments, nodes=nodes, timeout=timeout, **keywords)
+        except CoveyError as error:
+            error.may_have_run = False
+            raise
 
     def group(self, name: str, state: Any = b"", voted: Iterable[str] = ()) -> Group:
         """Return a group membership for `async with`, which joins on entry and leaves on exit.

@@ -25,7 +25,7 @@ from typing import Any, Generic, Protocol, Self, TypeVar
 
 from ...bus.rpc.client import inherited_error
 from ...bus.rpc.execution import thread_execution, with_thread_deadline
-from ...errors import ConnectionLost, Timeout, UsageError
+from ...errors import ConnectionLost, Timeout, UsageError, not_run
 
 log = logging.getLogger(__name__)
 
@@ -69,18 +69,18 @@ class LoopThread:
     def check_process(self) -> None:
         """Raise ConnectionLost if the thread cannot run in this process."""
         if self.is_inherited:
-            raise inherited_error()
+            raise not_run(inherited_error())
         if sys.is_finalizing():
-            raise ConnectionLost("the interpreter is shutting down")
+            raise not_run(ConnectionLost("the interpreter is shutting down"))
 
     def submit(self, function: Callable[[], Any]) -> Future[Any]:
         """Start a function on the loop; raises ConnectionLost."""
         self.check_process()
         if threading.current_thread() is self._thread:
-            raise UsageError("an async handler cannot use the blocking connection", "make it a plain function")
+            raise not_run(UsageError("an async handler cannot use the blocking connection", "make it a plain function"))
         with self._lock:
             if self._closed.is_set():
-                raise ConnectionLost(CLOSED_MESSAGE)
+                raise not_run(ConnectionLost(CLOSED_MESSAGE))
             return asyncio.run_coroutine_threadsafe(resolve(function), self._loop)
 
     def run(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:

@@ -324,7 +324,8 @@ class Group(GroupEvents):
                 call = (await groups.await_vote(group=self.name, wait=POLL_SECONDS)).vote
                 if call is None:
                     continue
-                vote, reason = await self._run_vote_function(call)
+                # A task gives each vote its own copy of the context variables.
+                vote, reason = await asyncio.create_task(self._run_vote_function(call))
                 await call_groups(self._bus).vote(
                     group=self.name, protocol=call.protocol, phase=call.phase, vote=vote, why=reason
                 )

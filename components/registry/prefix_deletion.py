@@ -72,6 +72,8 @@ async def delete_prefix(
             page = await registry.ls(prefix=prefix, after=after, limit=limit)
     except CoveyError as error:
         error.details["deleted"] = 0 if dry_run else result.deleted
+        if error.details["deleted"]:
+            error.may_have_run = True  # Only the last of several calls can have been refused.
         raise
     return result
 

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import Context
 from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
@@ -102,7 +103,7 @@ class CallThreads:
 
     def _work(self) -> None:
         while (job := self._take_job()) is not None:
-            job.run()
+            Context().run(job.run)  # As on a new thread, a job sees no context variable of an earlier one.
             with self._lock:
                 self._open_jobs -= 1
                 self._unannounced.append(job)

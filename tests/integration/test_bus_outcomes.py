@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 from contextlib import AsyncExitStack
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +43,7 @@ async def test_fifty_replies_of_a_megabyte_reach_a_busy_caller(
             assert await calls == [data] * 50
 
 
+@pytest.mark.slow
 async def test_an_error_says_whether_the_handler_may_have_run(folder: Path) -> None:
     runs: list[str] = []
 
@@ -95,3 +97,38 @@ async def test_the_broker_logs_lost_sends_in_two_lines(folder: Path, caplog: pyt
             await bus.call("bus", "ping")
     lines = [record for record in caplog.records if "'nobody.work'" in record.getMessage()]
     assert [record.args[0] for record in lines] == [1, 4]
+
+
+@pytest.mark.slow
+async def test_a_burst_of_sends_to_a_busy_service_runs_in_order(local: LocalBroker) -> None:  # noqa: F811
+    gate = asyncio.Event()
+    runs: list[int] = []
+
+    async def work(number: int) -> None:
+        await gate.wait()
+        runs.append(number)
+
+    async with local.bus.serve("shop", {"work": work}, concurrency=1, drain=60):
+        for number in range(1500):
+            await local.bus.send("shop", "work", number=number)
+        await local.bus.call("shop", "ping")
+        gate.set()
+    assert runs == list(range(1500))
+
+
+async def test_a_blocking_connection_isolates_contexts_and_marks_refusals(local: LocalBroker) -> None:  # noqa: F811
+    user = ContextVar("user", default="nobody")
+
+    def swap(name: str) -> str:
+        return str(user.set(name).old_value)
+
+    def program() -> None:
+        with covey.connect_sync(local.folder) as bus:
+            user.set("server")
+            with bus.serve("shop", {"swap": swap}):
+                assert [bus.call("shop", "swap", name=name) for name in "ab"] == ["server"] * 2
+        with pytest.raises(covey.ConnectionLost) as raised:
+            bus.call("shop", "swap")
+        assert not raised.value.may_have_run
+
+    await asyncio.to_thread(program)

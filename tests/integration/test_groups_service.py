@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from pathlib import Path
 
 import msgspec
@@ -152,9 +153,12 @@ async def test_vote_functions_decide_proposals_and_expulsions_that_an_observer_s
         watch = GroupEvents(observer, "db")
         await watch.begin()
         seen: list[tuple[str, object, int]] = []
+        has_voted = ContextVar("has_voted", default=False)
 
         @first.vote
         def plain(proposal: GroupProposal) -> object:
+            assert not has_voted.get(), "each vote has its own context"
+            has_voted.set(True)
             seen.append((proposal.kind, proposal.body, proposal.phase))
             if proposal.kind == "expel":
                 return "approve"

@@ -23,7 +23,7 @@ IDLE_SECONDS = 3.0
 """How long a worker may idle while a request waits."""
 
 
-ERRORS = ("OutOfStock", "CardDeclined", "Failed")
+ERRORS = ("OutOfStock", "CardDeclined", "Failed", "Overloaded")
 
 
 @dataclass
@@ -41,6 +41,7 @@ class Calls(Area):
         self._errors = {name: getattr(covey, name, None) or type(name, (covey.CoveyError,), {}) for name in ERRORS}
         self._numbers = itertools.count()
         self._runs = Counter[int]()
+        self._refusals: dict[int, str] = {}  # The code of each error that has promised that its request did not run.
         self._workers: list[Worker] = []
         self._sent: dict[int, float] = {}
         self._callers: set[asyncio.Task[None]] = set()
@@ -68,6 +69,7 @@ class Calls(Area):
             self._runs[number] += 1
             if self._runs[number] > 1:
                 self.world.report("request-repeated", f"request {number} ran again on {worker.node}")
+            self._check_refusal(number)
             worker.idle_since = None
             try:
                 await asyncio.sleep(seconds)
@@ -148,12 +150,18 @@ class Calls(Area):
             elif outcome["node"] != number:
                 world.report("wrong-result", f"node {outcome['node']} responded for node {number}")
 
+    def _check_refusal(self, number: int) -> None:
+        """A refused request must not run, either before its error or after it."""
+        if self._runs[number] and (code := self._refusals.get(number)):
+            self.world.report("refused-request-ran", f"request {number} ran, but was refused with {code}")
+
     def _check_error(self, number: int, raised: covey.CoveyError, expected: str | None, started_at: float) -> None:
         world = self.world
         if raised.message == "as requested" and type(raised) is not self._errors[str(expected)]:
             world.report("wrong-error", f"{expected} arrived as {type(raised).__name__}")
-        if isinstance(raised, covey.NoService | covey.Overloaded) and self._runs[number]:
-            world.report("refused-request-ran", f"request {number} ran, but its caller got {raised.code}")
+        if not raised.may_have_run or isinstance(raised, covey.NoService):
+            self._refusals[number] = raised.code
+            self._check_refusal(number)
         never_started = isinstance(raised, covey.Timeout) and not self._runs[number]
         if never_started and world.now() > started_at + IDLE_SECONDS and world.is_calm_since(started_at - 60):
             for worker in self._workers:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import AsyncIterator
+from contextvars import ContextVar
 from typing import Any
 
 import msgspec
@@ -12,6 +13,7 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import Header, Kind, Role
+from covey.bus.rpc import waiting_requests
 from covey.bus.rpc.request_dispatch import RequestDispatcher
 from covey.bus.rpc.service import Request, Requests, Service, current_cause, verb
 from support.waiting import wait_until
@@ -406,3 +408,73 @@ async def test_removing_a_service_fails_only_its_own_requests(server: Server) ->
     server.store.gate.set()
     await wait_until(lambda: len(server.responses) == 4)
     assert server.responses[-1] == (3, Kind.REPLY, "c")
+
+
+async def test_each_request_starts_from_the_context_of_its_service(server: Server) -> None:
+    user = ContextVar[str]("user")
+
+    def plain() -> str:
+        return str(user.set("caller").old_value)
+
+    async def awaited() -> str:
+        return plain()
+
+    @verb(together=Note)
+    def batch(requests: Requests[Note]) -> list[str]:
+        return [plain()]
+
+    user.set("server")
+    server.dispatcher.services["store"] = Service("store", {"plain": plain, "awaited": awaited, "batch": batch})
+    user.set("reader")
+    for _ in range(2):
+        server.call("plain", {}, {}, role=Role.ADMIN)
+        server.call("batch", {"text": "a"})
+        server.call("awaited", {}, {}, role=Role.ADMIN)
+    await wait_until(lambda: len(server.responses) == 10)
+    assert server.results() == ["server"] * 10
+    assert user.get() == "reader"
+
+
+def send_to_busy_store(server: Server, keys: str) -> None:
+    server.dispatcher.services["store"].max_concurrent = 1
+    server.call("wait", *({"key": key} for key in keys), ids=(), role=Role.ADMIN)
+
+
+async def test_a_call_waits_behind_sends_unless_its_caller_gives_up(server: Server) -> None:
+    send_to_busy_store(server, "ab")
+    server.call("wait", {"key": "cancelled"}, ids=(1,), role=Role.ADMIN)
+    server.call("wait", {"key": "late"}, ids=(2,), role=Role.ADMIN, budget=1e-9)
+    server.call("wait", {"key": "c"}, ids=(3,), role=Role.ADMIN, budget=60)
+    server.dispatcher.cancel("asker@2", 1)
+    server.store.gate.set()
+    await wait_until(lambda: len(server.responses) == 3)
+    assert [key for key, *_ in server.store.seen] == ["a", "b", "c"]
+    outcomes = [(type(error), error.may_have_run) for _, _, error in server.responses[:2]]
+    assert outcomes == [(errors.Cancelled, False), (errors.Timeout, False)]
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_WAITING_REQUESTS", 2), ("MAX_WAITING_BYTES", 15)])
+async def test_sends_beyond_the_queue_or_left_in_it_are_logged(
+    server: Server, limit: str, value: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(waiting_requests, limit, value)
+    send_to_busy_store(server, "abcd")
+    assert server.counted == ["bus.overloaded"]
+    server.dispatcher.remove_service("store")
+    await server.dispatcher.close()
+    await asyncio.sleep(0)
+    assert [record.args[:2] for record in caplog.records] == [(1, "store.wait"), (3, "store.wait")]
+
+
+async def test_a_plain_function_that_returns_a_coroutine_is_refused_before_it_is_called(server: Server) -> None:
+    called: list[str] = []
+
+    def decorated(key: str) -> Any:
+        called.append(key)
+        return server.store.chosen(key=key)
+
+    server.dispatcher.services["store"] = Service("store", {"decorated": decorated})
+    server.dispatcher.services["store"].max_concurrent = 1
+    server.call("decorated", {"key": "a"}, {"key": "b"}, role=Role.ADMIN)
+    assert called == ["a"]
+    assert not server.responses[0][2].may_have_run

@@ -173,3 +173,10 @@ def test_the_read_only_role_cannot_use_up_a_peers_request_limit(
 
     assert [is_forwarded(number, Role.LOOK) for number in range(1, 8)] == [True] * 5 + [False] * 2
     assert [is_forwarded(number, Role.COMPONENT) for number in range(11, 18)] == [True] * 5 + [False] * 2
+
+
+@pytest.mark.parametrize("reached", [False, True])
+def test_a_request_on_a_failed_link_may_have_run_only_if_the_peer_was_reached(router: Router, reached: bool) -> None:
+    router.from_client("a", request("store@2"), b"", 0.0)
+    (output,) = router.link_down(2, "no response", reached)
+    assert errors_in(output)[0].may_have_run is reached

@@ -217,3 +217,10 @@ def test_late_discovery_exits_with_timeout(covey, bus) -> None:
 def test_duration_is_rejected_as_line_count(covey) -> None:
     result = covey("log", "show", "--last", "5m")
     assert (result.exit_code, "a number of lines such as 50, got '5m'" in result.stderr) == (2, True)
+
+
+@pytest.mark.parametrize("may_have_run", [False, True])
+def test_a_failed_call_says_whether_the_method_may_have_run(may_have_run: bool, covey, bus) -> None:
+    bus.responses["shop", "order"] = errors.from_wire("bus.overloaded", "full", may_have_run=may_have_run)
+    error = json.loads(covey("call", "shop", "order", "-o", "json").stdout)["error"]
+    assert (error["call"], error["may_have_run"]) == ("shop.order", may_have_run)

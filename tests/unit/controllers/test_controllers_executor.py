@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -352,6 +353,14 @@ async def test_lingering_threads_are_reused_and_then_end(executor: Executor) -> 
     calls = [executor.call(barrier.wait, deadline=LONG_DEADLINE_SECONDS) for _ in range(barrier.parties)]
     await asyncio.gather(*calls)
     await wait_until(lambda: not any(thread.is_alive() for thread in threads))
+
+
+async def test_a_reused_thread_keeps_no_context_variable(executor: Executor) -> None:
+    executor.threads.linger_seconds = 0.3
+    user = ContextVar("user", default="")
+    for _ in range(5):
+        await executor.call(lambda: user.set("earlier"), deadline=LONG_DEADLINE_SECONDS)
+        assert await executor.call(lambda: user.get() == "", deadline=LONG_DEADLINE_SECONDS)
 
 
 async def test_a_result_does_not_wait_for_a_later_call_that_hangs(executor: Executor) -> None:
