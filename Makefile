@@ -18,6 +18,8 @@ MINIMUM := $(VENV)/minimum
 NEWEST := $(VENV)/newest
 ANSIBLE := $(VENV)/ansible
 STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py
+# The fast suite has no Hypothesis tests, and that plugin would spend seconds preparing for the deselected ones.
+FAST_SUITE := --suite=fast -p no:hypothesispytest
 
 .PHONY: nodejs-packages release-check pythons-test newest-python-test scale-test network-test bench-test etcd-test help demo demo-failover demo-test test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test actor-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
@@ -138,7 +140,7 @@ $(TEST_INSTALLED): pyproject.toml
 	$(create_environment)
 	@echo "Installing covey and its test tools in $(VENV)."
 	$(call install,--editable '.[test]')
-	$(call compile_tests,--suite=fast)
+	$(call compile_tests,$(FAST_SUITE))
 	@touch $@ $(DEMO_INSTALLED)
 
 # The demo builds a plugin with setuptools. The walkthroughs continue in this environment, and `covey plugin test` needs pytest.
@@ -166,7 +168,7 @@ $(COMPILED): | $(INSTALLED)
 # Work stealing keeps a module's tests together. Scheduling by group takes quadratic time in the number of tests.
 # `make check` runs the structural tests.
 test: $(TEST_INSTALLED)
-	$(BIN)/pytest -n auto --dist=worksteal --suite=fast $(STRUCTURAL_TESTS:%=--ignore=%)
+	$(BIN)/pytest -n auto --dist=worksteal $(FAST_SUITE) $(STRUCTURAL_TESTS:%=--ignore=%)
 
 # OPTIONS are passed to pytest.
 test-system: $(INSTALLED) | $(COMPILED)
@@ -201,7 +203,7 @@ explore-known: $(INSTALLED)
 
 # The report names any test that should be marked as slow.
 test-quick: $(TEST_INSTALLED)
-	$(BIN)/pytest -q -n auto --dist=worksteal --suite=fast --durations=5 --durations-min=1 tests/unit
+	$(BIN)/pytest -q -n auto --dist=worksteal $(FAST_SUITE) --durations=5 --durations-min=1 tests/unit
 
 # For a release without one of the extras, pip only warns.
 $(VENV)/release-%/.installed: | $(INSTALLED)
@@ -275,7 +277,7 @@ $(NEWEST)/.installed: pyproject.toml | $(INSTALLED)
 
 # These tests cover the code that inspects an author's functions, or depends on the interpreter's limits.
 newest-python-test: $(NEWEST)/.installed
-	$(NEWEST)/bin/pytest -q --suite=fast tests/unit/plugins \
+	$(NEWEST)/bin/pytest -q $(FAST_SUITE) tests/unit/plugins \
 		$(patsubst %,tests/unit/bus/test_bus_%.py,annotations codec interface nesting pending_calls request_dispatch) \
 		$(patsubst %,tests/unit/controllers/test_controllers_%.py,binding options rpc)
 
