@@ -24,6 +24,8 @@ from covey.bus.server.broker_service import run_broker
 from covey.testing import run_covey
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 COUNT = 100_000
 
 LISTENER = """
@@ -65,7 +67,6 @@ def summary(line: bytes | str) -> dict[str, int]:
     return totals
 
 
-@pytest.mark.slow
 async def test_a_slow_reader_accounts_for_all_of_100_000_messages(folder: Path) -> None:
     async with run_broker(BrokerSettings(f"{folder}/run")), connect(folder) as bus:
         tap = start_covey(folder, "tap", "--topic", "app.*", "-o", "json")

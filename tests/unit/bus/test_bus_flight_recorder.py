@@ -59,6 +59,7 @@ def test_the_oldest_messages_are_evicted_when_the_capacity_is_nearly_used(pack_e
     assert 0.85 < len(messages) * size / flight_recorder.CAPACITY_BYTES < 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pack_every", [1, 30_000])
 def test_the_reach_is_limited_only_after_an_eviction(pack_every: int) -> None:
     assert filled_recorder(100, pack_every).reach() == float("inf")
