@@ -44,7 +44,7 @@ MAX_READ_ONLY_REQUEST_BYTES = 1024 * 1024
 _CONCURRENCY_SHARES = {Role.LOOK: 0.5, Role.OPERATOR: 1.0, Role.ADMIN: 1.0, Role.COMPONENT: 1.5}
 """Each role's share of the concurrency limit, so that users cannot starve components."""
 
-_, REPLY, ERROR, *_ = Kind  # Looking up an enum member costs as much as a function call.
+REQUEST, REPLY, ERROR, *_ = Kind  # Looking up an enum member costs as much as a function call.
 LOOK = Role.LOOK
 
 _PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes, dict, list, tuple})
