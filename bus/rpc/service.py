@@ -401,7 +401,7 @@ class Service:
 
     def describe(self) -> list[dict[str, Any]]:
         """List the methods with their arguments, results and required roles."""
-        if self._description is None:  # It takes tens of milliseconds, and any user may call it.
+        if self._description is None:  # It takes 2 ms for each method, and any user may call it.
             self._description = [method.describe() for method in self.verbs.values()]
         return self._description
 
