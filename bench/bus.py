@@ -49,6 +49,7 @@ ROW_TITLES = {
     "taps": "requests per second with a tap, relative to no tap",
 }
 MAIN_FIGURE = {"round_trip": "p50", "pipelined": "rate", "events": "rate"}
+BASELINES = ("limit", "bare", "nats", "nats-2-tls", "redis", "mosquitto")
 
 Results = dict[str, dict[str, list[dict[str, float]]]]
 
@@ -98,7 +99,7 @@ def summarize_results(results: Results) -> dict[str, Any]:
             },
             "ratios": {
                 baseline: ratios_to(systems, figure, baseline)
-                for baseline in ("limit", "bare", "nats", "redis", "mosquitto", "covey-2")
+                for baseline in (*BASELINES, "covey-2")
                 if systems.get(baseline)
             },
         }
@@ -110,7 +111,7 @@ def format_report(report: dict[str, Any], options: argparse.Namespace) -> str:
     for row, result in report["rows"].items():
         if row not in COMPARED_ROWS:
             continue
-        baselines = [name for name in ("limit", "bare", "nats", "redis", "mosquitto") if name in result["ratios"]]
+        baselines = [name for name in BASELINES if name in result["ratios"]]
         lines += ["", ROW_TITLES[row].format(in_flight=options.in_flight)]
         figures = ("p50", "p99") if row == "round_trip" else ("rate",)
         lines.append(

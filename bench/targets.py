@@ -1,4 +1,4 @@
-"""Print the headline figures: the bus against NATS, the registry against etcd, and node memory.
+"""Print the headline figures: the bus on one and two nodes against NATS, the registry against etcd, and node memory.
 
 Runs bus.py, registry.py and dcm.py, and prints one table.
 """
@@ -34,12 +34,17 @@ BUS_COMPARISONS = (
     Comparison("pipelined, async handler / NATS", "pipelined", "covey-async", "rate"),
     Comparison("events / NATS", "events", "covey", "rate"),
 )
+LINK_COMPARISONS = (
+    Comparison("two nodes: round trip / NATS", "round_trip", "covey-2-curve", "p50"),
+    Comparison("two nodes: pipelined / NATS", "pipelined", "covey-2-curve", "rate"),
+    Comparison("two nodes: events / NATS", "events", "covey-2-curve", "rate"),
+)
 REGISTRY_COMPARISONS = (
     Comparison("put latency / etcd", "put", "covey", "p50"),
     Comparison("puts per second / etcd", "puts", "covey", "rate"),
 )
 
-PARTS = ("bus", "registry", "memory")
+PARTS = ("bus", "links", "registry", "memory")
 LINE_FORMAT = "{:<34}{:>13}{:>13}{:>21}  {}"
 
 
@@ -78,6 +83,11 @@ def main() -> None:
             "bus.py", *common, "--systems=covey,covey-async,nats", "--only=round_trip,pipelined,events"
         )
         lines += ratio_lines(result, BUS_COMPARISONS, "nats")
+    if "links" in options.only:
+        result = run_benchmark(
+            "bus.py", *common, "--systems=covey-2-curve,nats-2-tls", "--only=round_trip,pipelined,events"
+        )
+        lines += ratio_lines(result, LINK_COMPARISONS, "nats-2-tls")
     if "registry" in options.only:
         result = run_benchmark("registry.py", *common, f"--keys={options.keys}", "--only=put,puts")
         lines += ratio_lines(result, REGISTRY_COMPARISONS, "etcd")

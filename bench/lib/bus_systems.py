@@ -38,12 +38,12 @@ class WorkerError(Exception):
 
 
 class Worker:
-    """A child process that uses the control protocol of bus_common.py."""
+    """A child process that uses the control protocol of bus_common.py. The option `python` names its interpreter."""
 
     def __init__(self, module: str, role: str, options: dict[str, Any]) -> None:
         self.role = f"{module} {role}"
         self._process = subprocess.Popen(
-            [sys.executable, "-m", module, role, json.dumps(options)],
+            [options.get("python", sys.executable), "-m", module, role, json.dumps(options)],
             cwd=BENCH,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -112,13 +112,21 @@ class RunningSystem(NamedTuple):
 
 
 def start_covey(
-    stack: ExitStack, directory: Path, uvloop: bool, nodes: int = 1, mode: str = "curve", async_handler: bool = False
+    stack: ExitStack,
+    directory: Path,
+    uvloop: bool,
+    nodes: int = 1,
+    mode: str = "curve",
+    async_handler: bool = False,
+    python: str = sys.executable,
 ) -> RunningSystem:
     """Start real nodes. The client and subscriber use the first, the service and publisher the last."""
     cluster = stack.enter_context(closing(Cluster(nodes, mode=mode, fresh=True, hardware=True)))
+    for node in cluster:
+        node.python = python
     cluster.up()
     stack.callback(lambda: [node.stop() for node in reversed(list(cluster))])  # reaped children count as our CPU time
-    common = {"shared": str(directory / "shared"), "uvloop": uvloop, "async": async_handler}
+    common = {"shared": str(directory / "shared"), "uvloop": uvloop, "async": async_handler, "python": python}
 
     def options_for(role: str) -> dict[str, Any]:
         if nodes > 1 and role in ("client", "subscriber"):
@@ -148,6 +156,51 @@ def start_nats(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem
     start_server(stack, port, "nats-server", "-a", "127.0.0.1", "-p", str(port))
     options = {"server": f"nats://127.0.0.1:{port}", "shared": str(directory / "shared"), "uvloop": uvloop}
     return RunningSystem("workers.bus_nats", lambda role: options)
+
+
+def start_nats_pair(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
+    """Start two servers with mutual TLS between them. As with covey, a client's own connection is not encrypted."""
+    certificate, key = make_certificate(directory)
+    tls = {"cert_file": str(certificate), "key_file": str(key), "ca_file": str(certificate)}
+    servers: list[str] = []
+    routes: list[str] = []
+    for number in (1, 2):
+        port = free_port()
+        route_port = free_port()
+        cluster = {"name": "bench", "listen": f"127.0.0.1:{route_port}", "tls": tls, "routes": routes}
+        config = directory / f"nats-{number}.conf"
+        config.write_text(json.dumps({"listen": f"127.0.0.1:{port}", "cluster": cluster}, indent=2))
+        start_server(stack, port, "nats-server", "-c", str(config))
+        servers.append(f"nats://127.0.0.1:{port}")
+        routes.append(f"nats://127.0.0.1:{route_port}")
+    wait_for_nats_route(port)
+
+    def options_for(role: str) -> dict[str, Any]:
+        server = servers[0] if role in ("client", "subscriber") else servers[1]
+        return {"server": server, "shared": str(directory / "shared"), "uvloop": uvloop}
+
+    return RunningSystem("workers.bus_nats", options_for)
+
+
+def make_certificate(directory: Path) -> tuple[Path, Path]:
+    """Write a self-signed certificate for the loopback address, and return its file and that of its key."""
+    certificate = directory / "certificate.pem"
+    key = directory / "key.pem"
+    command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=bench -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run([*command.split(), "-out", certificate, "-keyout", key], check=True, capture_output=True)
+    return certificate, key
+
+
+def wait_for_nats_route(port: int) -> None:
+    """Wait until a NATS server lists a second one in its greeting."""
+    deadline = time.monotonic() + 10
+    while time.monotonic() < deadline:
+        with socket.create_connection(("127.0.0.1", port), 5) as connection, connection.makefile() as lines:
+            greeting = json.loads(lines.readline().removeprefix("INFO"))
+        if len(greeting.get("connect_urls", ())) > 1:
+            return
+        time.sleep(0.05)
+    raise WorkerError("the NATS servers have not connected to each other")
 
 
 def start_redis(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
@@ -202,6 +255,7 @@ SYSTEMS = {
     "limit": System("libzmq in C", start_libzmq, lambda: ""),
     "bare": System("bare Python", start_bare, lambda: "", ("round_trip",)),
     "nats": System("NATS, nats-py", start_nats, _requirement_check("nats-server", "nats")),
+    "nats-2-tls": System("NATS, two servers, TLS", start_nats_pair, _requirement_check("nats-server", "nats")),
     "redis": System("Redis, redis-py", start_redis, _requirement_check("redis-server", "redis")),
     "mosquitto": System("Mosquitto, paho", start_mosquitto, _requirement_check("mosquitto", "paho")),
 }

@@ -14,10 +14,12 @@ from lib.registry_common import VALUE, Store, key_name, serve_client
 SERVER_JOIN_TIMEOUT_SECONDS = 60.0
 
 
-def start_cluster(stack: ExitStack, servers: int, direct_links: bool = True) -> Cluster:
+def start_cluster(stack: ExitStack, servers: int, direct_links: bool = True, python: str | None = None) -> Cluster:
     """Start a cluster in which every node is a registry server, with process isolation and CURVE."""
     cluster = Cluster(servers, isolation="process", mode="curve")
     stack.callback(cluster.close)
+    for node in cluster:
+        node.python = python
     cluster.up()
     if not direct_links:  # The brokers have loaded their keys, and a registry that cannot load its own uses them.
         for node in cluster:

@@ -1,0 +1,122 @@
+"""Compare calls, events and puts with those of another installation of covey, such as the last release.
+
+Each installation runs its own nodes and clients. Both clusters stay up and take turns in short rounds, so that a
+change in the host's speed affects them alike. A ratio is this installation's figure divided by the other's.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import statistics
+import sys
+import tempfile
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import psutil
+from lib.bus_systems import measure_events, start_covey, start_worker
+from lib.costs import CostMeter
+from lib.registry_covey import start_cluster
+from lib.rounds import name_list_parser, ratios_to
+
+KEYS = 2000
+MAIN_FIGURE = {"round_trip": "p50", "pipelined": "rate", "events": "rate", "put": "p50", "puts": "rate"}
+UNITS = {"p50": "µs", "rate": "/s"}
+LINE_FORMAT = "{:<24}{:>13}{:>13}{:>21}{:>11}"
+
+Result = dict[str, float]
+Measurements = dict[str, Callable[..., Result]]
+"""For each row, a function that measures it for `seconds`."""
+
+
+def start_bus(stack: ExitStack, python: str, nodes: int = 1, async_handler: bool = False) -> Measurements:
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="covey-bench-")))
+    system = start_covey(stack, directory, uvloop=False, nodes=nodes, async_handler=async_handler, python=python)
+    start_worker(stack, system.module, "service", system.options_for("service"))
+    client = start_worker(stack, system.module, "client", system.options_for("client"))
+    rows: Measurements = {row: partial(client.request, do=row, in_flight=200) for row in ("round_trip", "pipelined")}
+    if not async_handler:
+        rows["events"] = partial(measure_events, system)
+    return rows
+
+
+def start_registry(stack: ExitStack, python: str) -> Measurements:
+    cluster = start_cluster(stack, 3, python=python)
+    primary = cluster[cluster[1].call("registry", "status")["primary"]]
+    client = start_worker(stack, "lib.registry_covey", "client", {"state": str(primary.state), "python": python})
+    client.request(do="fill", keys=KEYS, modulo=KEYS)
+    return {row: partial(client.request, do=row, clients=32) for row in ("put", "puts")}
+
+
+PARTS: dict[str, Callable[[ExitStack, str], Measurements]] = {
+    "bus": start_bus,
+    "async": partial(start_bus, async_handler=True),
+    "links": partial(start_bus, nodes=2),
+    "registry": start_registry,
+}
+
+
+class Installation:
+    """The running nodes and clients of one installation."""
+
+    def __init__(self, stack: ExitStack, part: str, python: str) -> None:
+        others = list_descendants()
+        self.measurements = PARTS[part](stack, python)
+        self.pids = list_descendants() - others
+
+    def measure(self, row: str, seconds: float) -> Result:
+        meter = CostMeter(self.pids)
+        result = self.measurements[row](seconds=seconds)
+        if "cpu" not in result:  # Events have new clients in each round, and come with their own costs.
+            result |= meter.read().per_request(result["total"])
+        return result
+
+
+def list_descendants() -> set[int]:
+    return {process.pid for process in psutil.Process().children(recursive=True)}
+
+
+def compare(installations: dict[str, Installation], row: str, options: argparse.Namespace) -> list[str]:
+    """Measure a row, and return its cells."""
+    names = list(installations)
+    results: dict[str, list[Result]] = {name: [] for name in names}
+    for _ in range(options.rounds):
+        for name in names:
+            results[name].append(installations[name].measure(row, options.seconds))
+        names.reverse()
+    figure = MAIN_FIGURE[row]
+    medians = [statistics.median(result[figure] for result in rounds) for rounds in results.values()]
+    return [
+        *(f"{median:,.0f} {UNITS[figure]}" for median in medians),
+        "{median:.2f} ({min:.2f}-{max:.2f})".format(**ratios_to(results, figure, "other")["this"]),
+        "{median:.2f}".format(**ratios_to(results, "cpu", "other")["this"]),
+    ]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("python", type=os.path.abspath, help="the interpreter of the other installation")
+    parser.add_argument("--only", type=name_list_parser(list(PARTS)), default=PARTS, help=",".join(PARTS))
+    parser.add_argument(
+        "--rows", type=name_list_parser(list(MAIN_FIGURE)), default=MAIN_FIGURE, help=",".join(MAIN_FIGURE)
+    )
+    parser.add_argument("--rounds", type=int, default=9, help="rounds per row (default 9)")
+    parser.add_argument("--seconds", type=float, default=0.4, help="duration of each measurement (default 0.4)")
+    options = parser.parse_args()
+    print(LINE_FORMAT.format("median", "this", "other", "ratio (min-max)", "CPU ratio"))
+    for part in options.only:
+        with ExitStack() as stack:
+            installations = {
+                "this": Installation(stack, part, sys.executable),
+                "other": Installation(stack, part, options.python),
+            }
+            for row in installations["this"].measurements:
+                if row in options.rows:
+                    print(LINE_FORMAT.format(f"{part}: {row}", *compare(installations, row, options)), flush=True)
+
+
+if __name__ == "__main__":
+    main()
