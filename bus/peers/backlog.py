@@ -5,22 +5,19 @@ Whatever libzmq or the kernel has been given leaves in that order. A session the
 
 A short burst leaves in the order in which it was sent. Once the backlog has not been empty for `CONGESTED_SECONDS`,
 the link is *congested*, and only each flow keeps its order (see `flows`). The priorities then share the line by weight,
-so that none of them starves, and the flows of one priority take turns.
+so that none of them starves, and the flows of one priority take turns. An event joins its flow only when
+those that must arrive before it have left (see `event_order`).
 """
 
 from __future__ import annotations
 
-import math
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import Any
 
-from ...errors import Malformed
-from .. import codec
-from ..messages import FIRST_RECEIPT_ID, Header, Kind
 from ..transport.priorities import SMALL_BYTES, Priority
-from .flows import EVENTS, Flow, flow_of
+from .event_order import EventOrder
+from .flows import Flow
+from .waiting import Waiting
 
 CONGESTED_SECONDS = 0.5
 """Seconds without an empty backlog after which a link is congested."""
@@ -31,54 +28,11 @@ MAX_EVENT_DELAY_SECONDS = 2.0
 QUIET_PUBLISHER_BYTES = 16 * 1024
 """A publisher with fewer bytes waiting is not the one that fills the line, and keeps its events."""
 
-_WEIGHTS = {Priority.URGENT: 64, Priority.COMPONENT: 8, Priority.CALL: 4, Priority.STREAM: 1}
+_WEIGHTS = {Priority.URGENT: 64, Priority.COMPONENT: 8, Priority.CALL: 4, Priority.STREAM: 1, Priority.SMALL_EVENT: 1}
 """Each priority's share of a line that all of them could fill."""
 
 _IN_ORDER = Flow(Priority.CALL)
 """Holds the messages of all flows that are not independent, until the link is congested."""
-
-
-@dataclass(eq=False, slots=True)
-class Waiting:
-    """A message in the backlog. The first `offset` bytes of its body have left, in pieces that carry `number`."""
-
-    header: Header
-    frames: list[Any]
-    service: str
-    size: int
-    flow: Flow
-    queued_at: float
-    offset: int = 0
-    number: int = 0
-
-    @classmethod
-    def create(cls, now: float, kind: Kind, frames: list[Any], service: str) -> Waiting:
-        """Classify a header and a body."""
-        try:
-            header = codec.decode_header(frames[0])
-        except Malformed:  # Rejecting it is the receiver's job.
-            header = Header(kind)
-        size = len(frames[0]) + len(frames[1])
-        return cls(header, frames, service, size, flow_of(header, size), now)
-
-    @property
-    def remaining(self) -> int:
-        """The bytes that have not left."""
-        return self.size - self.offset
-
-    @property
-    def is_small_call(self) -> bool:
-        """Whether somebody waits for this message, and sending it delays no other noticeably."""
-        return self.size <= SMALL_BYTES and self.flow.priority is not Priority.STREAM
-
-    @property
-    def expires_at(self) -> float:
-        """When its caller stops waiting. A one-way request, which has no id of a caller, does not expire."""
-        ids = self.header.ids
-        has_only_calls = bool(ids) and all(0 < number < FIRST_RECEIPT_ID for number in ids)
-        if has_only_calls and self.header.budget > 0:
-            return self.queued_at + self.header.budget
-        return math.inf
 
 
 class Backlog:
@@ -88,7 +42,10 @@ class Backlog:
         self.messages = 0
         self.bytes = 0
         self.is_congested = False
+        self.event_order = EventOrder()
         self._busy_since = 0.0
+        self._waiting: dict[Waiting, None] = {}  # Oldest first.
+        self._calls: dict[tuple[str, int], Waiting] = {}  # By caller and id, until the call is cancelled.
         # For each priority that has messages, its flows in the order of their turns.
         self._flows: dict[Priority, OrderedDict[Flow, deque[Waiting]]] = {}
         # The bytes that each priority has sent, divided by its weight. The lowest is next.
@@ -98,23 +55,15 @@ class Backlog:
         self._publisher_bytes: Counter[str] = Counter()
 
     def __iter__(self) -> Iterator[Waiting]:
-        for queue in self._queues():
-            yield from queue
+        return iter(self._waiting)
 
     def wait_seconds(self, now: float) -> float:
         """Return for how long the oldest message has waited."""
-        return now - min((queue[0].queued_at for queue in self._queues()), default=now)
-
-    def bytes_by_topic(self) -> Counter[str]:
-        """Return the waiting bytes of each topic."""
-        sizes: Counter[str] = Counter()
-        for message in self:
-            sizes[message.header.topic] += message.remaining
-        return sizes
+        return now - next((message.queued_at for message in self), now)
 
     def is_modest(self, message: Waiting) -> bool:
         """Whether a new message is a small call or a quiet publisher's event, and so not what fills the line."""
-        if message.flow is EVENTS:
+        if message.flow.has_events:
             return self._publisher_bytes[message.header.source] < QUIET_PUBLISHER_BYTES
         return message.is_small_call
 
@@ -132,7 +81,19 @@ class Backlog:
             self._busy_since = message.queued_at
         self.messages += 1
         self._count_bytes(message, message.size)
-        self._enqueue(message)
+        self._waiting[message] = None
+        if caller := message.caller:
+            for number in message.header.ids:
+                self._calls[caller, number] = message
+        self._enqueue_if_released(message)
+
+    def cancel(self, caller: str, number: int) -> Waiting | None:
+        """Note that a caller has given up a call. Return its message if none of the calls in it is wanted any more."""
+        message = self._calls.pop((caller, number), None)
+        if message is None:
+            return None
+        message.cancelled_calls += 1
+        return message if message.cancelled_calls == len(message.header.ids) else None
 
     def detect_congestion(self, now: float) -> None:
         """Separate the flows if the link has become congested."""
@@ -143,7 +104,7 @@ class Backlog:
         self.is_congested = True
         # No independent flow has this priority, so it holds nothing else.
         for message in self._flows.pop(_IN_ORDER.priority, {_IN_ORDER: ()})[_IN_ORDER]:
-            self._enqueue(message)
+            self._enqueue_if_released(message)
 
     def next_message(self) -> Waiting:
         """Return the message whose turn it is. The backlog must not be empty."""
@@ -162,27 +123,34 @@ class Backlog:
             self.remove(message)
 
     def remove(self, message: Waiting) -> None:
-        """Remove what is left of `next_message`."""
+        """Remove what is left of `next_message`, or of a message that `cancel` has returned."""
         flow = self._queue_key(message)
         flows = self._flows[flow.priority]
-        flows[flow].popleft()
+        flows[flow].remove(message)
         if not flows[flow]:
             del flows[flow]
         if not flows:
             del self._flows[flow.priority]
         self._count_bytes(message, -message.remaining)
+        del self._waiting[message]
+        if caller := message.caller:
+            for number in message.header.ids:
+                self._calls.pop((caller, number), None)
+        if flow.has_events:
+            for released in self.event_order.remove(message):
+                self._enqueue(released)
         self.messages -= 1
         if not self.messages:
             self.is_congested = False
-
-    def _queues(self) -> Iterator[deque[Waiting]]:
-        for flows in self._flows.values():
-            yield from flows.values()
 
     def _queue_key(self, message: Waiting) -> Flow:
         if self.is_congested or message.flow.is_independent:
             return message.flow
         return _IN_ORDER
+
+    def _enqueue_if_released(self, message: Waiting) -> None:
+        if not self._queue_key(message).has_events or self.event_order.add(message):
+            self._enqueue(message)
 
     def _enqueue(self, message: Waiting) -> None:
         flow = self._queue_key(message)
@@ -194,7 +162,7 @@ class Backlog:
 
     def _count_bytes(self, message: Waiting, size: int) -> None:
         self.bytes += size
-        if message.flow is EVENTS:
+        if message.flow.has_events:
             publisher = message.header.source
             self._event_bytes += size
             self._publisher_bytes[publisher] += size

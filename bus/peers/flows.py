@@ -18,17 +18,18 @@ _SIZE_CLASSES = (SMALL_BYTES, 2 * MAX_BATCH_BYTES)
 
 
 class Flow(NamedTuple):
-    """Identifies a flow. One that `is_independent` has no order relative to the others, even without congestion."""
+    """Identifies a flow. One that `is_independent` has no order relative to the others, even without congestion.
+
+    One that `has_events` also carries the confirmations, rejections and tallies of subscriptions.
+    """
 
     priority: Priority
     sender: str = ""
     receiver: str = ""
     size_class: int = 0
     is_independent: bool = False
+    has_events: bool = False
 
-
-EVENTS = Flow(Priority.STREAM)
-"""All events, with the confirmations and tallies of subscriptions, which count the events before them."""
 
 BROKER = Flow(Priority.COMPONENT)
 """The broker's other messages. An invitation must follow the error that has announced it."""
@@ -39,7 +40,8 @@ HELLOS = Flow(Priority.URGENT, is_independent=True)
 def flow_of(header: Header, size: int) -> Flow:
     """Return the flow of a message of `size` bytes."""
     if _belongs_to_events(header):
-        return EVENTS
+        priority = Priority.SMALL_EVENT if size <= SMALL_BYTES else Priority.STREAM
+        return Flow(priority, header.source, has_events=True)
     if header.kind is Kind.CONTROL:
         return HELLOS if header.topic == HELLO else BROKER
     sender = header.source.partition("@")[0]

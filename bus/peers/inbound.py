@@ -6,7 +6,7 @@ import asyncio
 import secrets
 import socket
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -15,7 +15,7 @@ import zmq
 
 from .. import codec
 from ..counters import SessionStatus
-from ..messages import Kind
+from ..messages import Header, Kind
 from ..transport import loopback, zap
 from ..transport.keys import Keys
 from ..transport.listener import MAX_QUEUED_BYTES, Incoming, Listener
@@ -138,6 +138,20 @@ class InboundLinks:
         """Whether a session's window has room for a message."""
         inbound = self._acceptor.sessions.get(int.from_bytes(key, "big"))
         return inbound is not None and inbound.session.has_capacity(kind, size)
+
+    def cancel(self, key: bytes, caller: str, number: int) -> Header | None:
+        """Give up a call, and return the header of its response if that withdraws it."""
+        inbound = self._acceptor.sessions.get(int.from_bytes(key, "big"))
+        if inbound is None:
+            return None
+        header, effects = inbound.session.cancel(self._loop.time(), caller, number)
+        self._perform(effects)
+        return header
+
+    def follow_subscriptions(self, key: bytes, subscriptions: Container[tuple[int, str]]) -> None:
+        """Keep the order of a session's events within each of these subscriptions, which the caller keeps current."""
+        if inbound := self._acceptor.sessions.get(int.from_bytes(key, "big")):
+            inbound.session.backlog.event_order.subscriptions = subscriptions
 
     def end(self, key: bytes, reason: str) -> None:
         """End a session now, and call `on_down` if it existed."""

@@ -18,7 +18,7 @@ import msgspec
 
 from ...errors import CoveyError, KeyMalformed, Malformed, Overloaded, Unreachable, UsageError
 from ..counters import LinkStatus
-from ..messages import Kind, Peer
+from ..messages import Header, Kind, Peer
 from ..transport import zap
 from ..transport.keys import Keys, is_key
 from ..transport.sockets import Context, new_context
@@ -272,6 +272,15 @@ class Links:
                 "`covey network explain` shows them",
             )
         link.send(kind, frames, service)
+
+    def cancel(self, key: LinkKey, caller: str, number: int) -> Header | None:
+        """Give up a call, and return the header of its request if that withdraws it."""
+        link = self.links.get(key)
+        if link is None or link.dialer.session is None:
+            return None
+        header, effects = link.dialer.session.cancel(asyncio.get_running_loop().time(), caller, number)
+        link.perform(effects)
+        return header
 
     def keep_open(self, wanted: Collection[LinkKey]) -> None:
         """Keep these links open and reconnect them. Others stay open only while in use."""

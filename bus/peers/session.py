@@ -25,13 +25,14 @@ import msgspec
 
 from ...errors import Malformed, Overloaded
 from ..counters import Counters
-from ..messages import Kind
+from ..messages import Header, Kind
 from ..transport.flow_control import ACK_AFTER_BYTES, WINDOW_MESSAGES, Window
 from ..transport.priorities import SMALL_BYTES, Priority
-from .backlog import Backlog, Waiting
+from .backlog import Backlog
 from .endpoints import LinkKey
 from .pacing import Pacer
 from .pieces import MIN_PIECE_BYTES, Assembler, make_piece, make_withdrawal
+from .waiting import Waiting
 
 VERSION = 1
 """First byte of every session frame."""
@@ -328,6 +329,14 @@ class Session:
         """Whether the window has room for a message."""
         return self._window.has_capacity(kind, size)
 
+    def cancel(self, now: float, caller: str, number: int) -> tuple[Header | None, list[Effect]]:
+        """Give up a call. If that withdraws its message, which the peer then never delivers, return its header."""
+        message = self.backlog.cancel(caller, number)
+        if message is None:
+            return None, []
+        # The backlog continues with the next acknowledgement, since its next message may be about to be cancelled too.
+        return message.header, self._withdraw(now, message)
+
     def attach(self, now: float, ack: int) -> bool:
         """Use a new connection whose peer has received up to `ack`. Return False if that is impossible."""
         if not self._acked <= ack <= self._sent:
@@ -502,7 +511,7 @@ class Session:
         return self._send_numbered(now, PIECE, piece, message.service, None)
 
     def _withdraw(self, now: float, message: Waiting) -> list[Effect]:
-        """Drop a request or response whose caller has timed out. Sending it would only make the next one late too."""
+        """Drop a request or response whose caller has given up. Sending it would only make the next one late too."""
         self.backlog.remove(message)
         self._window.release(message.size)
         if not message.offset:

@@ -47,6 +47,7 @@ from ..messages import (
     MAX_TIMEOUT_SECONDS,
     READ,
     SUBSCRIBE,
+    SUBSCRIBING,
     TALLY,
     WELCOME,
     WORKERS_FEATURE,
@@ -533,7 +534,7 @@ class Client:
             workers=shared or msgspec.UNSET,
             cancellable=bool(self._dispatcher.services) or msgspec.UNSET,
             draining=self._registrar.draining() or msgspec.UNSET,
-            accepts=(TALLY, BACKLOG),
+            accepts=(SUBSCRIBING, TALLY, BACKLOG),
             cluster=self.binding.cluster_id or msgspec.UNSET,
         )
         if self.wants_read_only:

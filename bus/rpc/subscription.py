@@ -26,6 +26,7 @@ from ..messages import (
     RESOLVE,
     SUBSCRIBE,
     SUBSCRIBED,
+    SUBSCRIBING,
     TALLY,
     UNSUBSCRIBE,
     Header,
@@ -475,6 +476,8 @@ class Subscriptions:
             self.handle_resolved(msgspec.msgpack.decode(body, type=Resolve))
         elif topic == SUBSCRIBED:
             self.handle_confirmation(msgspec.msgpack.decode(body, type=Subscribed))
+        elif topic == SUBSCRIBING:
+            self.confirm(msgspec.msgpack.decode(body, type=Subscribe))
         elif topic == TALLY:
             self.handle_tallies(msgspec.msgpack.decode(body, type=list[Tally]))
         elif topic == BACKLOG:

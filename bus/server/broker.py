@@ -26,12 +26,15 @@ from ..capture.redaction import Redaction
 from ..capture.tap import Taps
 from ..messages import (
     BACKLOG,
+    CANCEL,
+    GOODBYE,
     HELLO,
     HELLO_WANTED,
     INVITE,
     PEER_TOPIC,
     REFUSED_TOPIC,
     SUBSCRIBE,
+    SUBSCRIBING,
     TALLY,
     TAP_TOPIC,
     Header,
@@ -70,6 +73,7 @@ from .names import read_names
 from .open_files import OpenFiles
 from .retained_files import RetainedFiles
 from .router import NO_SUBSCRIBER, Router
+from .withdrawals import withdraw_requests, withdraw_response
 
 SWEEP_SECONDS = 1.0
 """Seconds between checks for expired requests and taps."""
@@ -255,7 +259,9 @@ class Broker:
 
     def cancel(self, source: str, number: int) -> None:
         """Pass on another node's cancellation of a call."""
-        self._send(self.router.exchange.cancel(source, number))
+        exchange = self.router.exchange
+        self._send(withdraw_response(exchange, self.inbound, self.router.inbound_peers.values(), source, number))
+        self._send(exchange.cancel(source, number))
 
     def set_capacities(self, node: int, capacities: Mapping[str, int]) -> None:
         """Record the capacity of each balanced service on another node."""
@@ -331,9 +337,18 @@ class Broker:
         if header.topic == HELLO:
             self._handle_hello(key, body)
             return
+        client = self.router.clients.get(key)
+        if client and header.topic == CANCEL:
+            self._withdraw_requests(client, header.ids)
+        elif client and header.topic == GOODBYE:
+            self._withdraw_requests(client, list(client.pending))
         self._outputs += self.router.from_client(key, header, body, time.monotonic())
         if header.topic == SUBSCRIBE:
             self.links.keep_open(self.router.required_links())
+
+    def _withdraw_requests(self, client: LocalClient, ids: Iterable[int]) -> None:
+        self._flush()  # A request may have arrived in this wake-up, and not be on its link yet.
+        self._outputs += withdraw_requests(self.router.exchange, self.links, client, ids)
 
     def _on_inbound_message(self, key: bytes, frames: list[bytes], public_key: str | None) -> None:
         """Register a peer on its hello, or route its message. The session ends if the key is not that node's."""
@@ -347,6 +362,7 @@ class Broker:
             hello = self._decode_hello(frames[1])
             if hello and hello.node and not self._end_if_impostor(key, public_key, hello.node.number):
                 self.router.add_inbound_peer(key, hello.node, hello.accepts or ())
+                self.inbound.follow_subscriptions(key, self.router.inbound_peers[key].subscriptions)
                 self._report_recovery(hello.node.number)
                 self.links.skip_backoff(hello.node.number)
             return
@@ -468,6 +484,8 @@ class Broker:
         return Role.ADMIN if uid in (0, os.getuid()) else self._roles.get(uid, Role.LOOK)
 
     def _on_client_gone(self, key: int) -> None:
+        if client := self.router.clients.get(key):
+            self._withdraw_requests(client, list(client.pending))
         self._outputs += self.router.remove_client(key, "its connection ended")
         self._flush()
         self._save_retained()
@@ -548,7 +566,7 @@ class Broker:
         self.publish(REFUSED_TOPIC, msgspec.to_builtins(refusal))
 
     def _make_hello(self) -> list[bytes]:
-        body = msgspec.msgpack.encode(Hello(node=self.router.node, accepts=(INVITE, TALLY)))
+        body = msgspec.msgpack.encode(Hello(node=self.router.node, accepts=(INVITE, SUBSCRIBING, TALLY)))
         return [codec.encode_header(Header(Kind.CONTROL, topic=HELLO)), body]
 
     def _on_link_up(self, key: LinkKey) -> None:

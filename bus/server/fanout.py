@@ -11,11 +11,12 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Any
 
 from ...errors import Overloaded, TooLarge, UsageError
 from .. import codec
-from ..messages import MAX_NAME_LENGTH, TALLY, Header, Kind, Subscribe, Tally, matching_patterns, topic_matches
+from ..messages import MAX_NAME_LENGTH, SUBSCRIBING, TALLY, Header, Kind, Subscribe, Tally, matching_patterns, topic_matches
 from ..peers.endpoints import Endpoint, LocalClient, Output, broker_message
 from ..peers.session import PEER_TIMEOUT_SECONDS
 from ..transport.compression import compress
@@ -59,6 +60,7 @@ class Fanout:
         self.remote_retained = RetainedEvents(is_reserved_topic)
         """The retained events of other nodes."""
         self.confirmed: dict[tuple[int, str], float] = {}  # When each remote subscription was confirmed.
+        self.accepted: dict[tuple[int, str], float] = {}  # When `SUBSCRIBING` arrived, for the unconfirmed ones.
         # For formerly confirmed ones, the time from which events may be missing.
         self._gap_starts: dict[tuple[int, str], float] = {}
         self._unconfirmed_seconds: dict[tuple[int, str], int] = {}
@@ -107,6 +109,7 @@ class Fanout:
             return False
         del self._subscribers[key]
         self.confirmed.pop(key, None)
+        self.accepted.pop(key, None)
         self._gap_starts.pop(key, None)
         if key[0]:
             self.tallies.remove(key)
@@ -144,6 +147,8 @@ class Fanout:
         for key in subscriptions:
             self.tallies.suspend(key)
             self._unconfirmed_seconds.pop(key, None)
+            if accepted_at := self.accepted.pop(key, None):  # All of its events have waited behind the confirmation.
+                self.mark_gap(*key, time.monotonic() - accepted_at + CONFIRMATION_TRANSIT_SECONDS)
             confirmed_at = self.confirmed.pop(key, None)
             if confirmed_at is not None:
                 started_at = max(last_event_at - PEER_TIMEOUT_SECONDS, confirmed_at - CONFIRMATION_TRANSIT_SECONDS)
@@ -158,9 +163,18 @@ class Fanout:
         started_at = self._gap_starts.get((node, topic))
         return time.monotonic() - started_at if started_at else 0.0
 
+    def accept(self, node: int, topic: str) -> list[Output]:
+        """Record that another node has accepted a subscription, and tell those that wait for its confirmation."""
+        key = (node, topic)
+        if key in self.confirmed or key not in self._subscribers:
+            return []
+        self.accepted.setdefault(key, time.monotonic())
+        return [output for endpoint in self._subscribers[key] for output in make_acceptance(endpoint, node, topic)]
+
     def confirm(self, node: int, topic: str) -> None:
         """Record a remote subscription's confirmation."""
         self.confirmed[node, topic] = time.monotonic()
+        self.accepted.pop((node, topic), None)
         self._gap_starts.pop((node, topic), None)
 
     def subscribers(self, node: int, topic: str) -> tuple[Endpoint, ...]:
@@ -284,12 +298,13 @@ class Fanout:
         due, self.tallies_due = self.tallies_due, {}
         for endpoint in due:
             reports = [self.tallies.report(key, len(endpoint.missed)) for key in sorted(endpoint.unreported)]
-            if tallies := [tally for tally in reports if tally]:
-                message = broker_message(endpoint, Header(Kind.CONTROL, topic=TALLY), codec.encode(tallies))
-                if not message:
-                    continue
-                outputs += message
-            if not endpoint.missed:
+            tallies = [tally for tally in reports if tally]
+            # On a full line, a message with several tallies would make each subscription wait for the others' events.
+            groups = [tallies] if isinstance(endpoint, LocalClient) else [[tally] for tally in tallies]
+            header = Header(Kind.CONTROL, topic=TALLY)
+            messages = [broker_message(endpoint, header, codec.encode(group)) for group in groups if group]
+            outputs += chain.from_iterable(messages)
+            if all(messages) and not endpoint.missed:
                 endpoint.unreported.clear()
         return outputs
 
@@ -374,6 +389,13 @@ class Fanout:
     @staticmethod
     def _is_subscribed(endpoint: Endpoint, node: int, topic: str) -> bool:
         return any((node, pattern) in endpoint.subscriptions for pattern in matching_patterns(topic))
+
+
+def make_acceptance(endpoint: Endpoint, node: int, topic: str) -> list[Output]:
+    """Return `SUBSCRIBING` for a subscriber. One of release 0.6.0 or older gets nothing, and waits for `SUBSCRIBED`."""
+    if SUBSCRIBING not in endpoint.accepts:
+        return []
+    return broker_message(endpoint, Header(Kind.CONTROL, topic=SUBSCRIBING), codec.encode(Subscribe(topic, node)))
 
 
 def _compress_for_peer(header: Header, frame: bytes, body: Any) -> tuple[bytes, Any]:

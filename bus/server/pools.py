@@ -450,6 +450,11 @@ class Pools:
                 job.failed_sends += 1
                 self._requeue(pool, key, job)
 
+    def handle_withdrawal(self, key: JobKey) -> None:
+        """Free the slot of a call that will never reach the node to which it was assigned."""
+        if key in self.remote_jobs:
+            self._release(key)
+
     def cancel(self, key: JobKey) -> Job | None:
         """Ensure that a call is not sent again. Return it if it was waiting here."""
         job = self._held_calls.get(key)

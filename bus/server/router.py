@@ -35,6 +35,7 @@ from ..messages import (
     RESOLVE,
     SUBSCRIBE,
     SUBSCRIBED,
+    SUBSCRIBING,
     TALLY,
     UNSUBSCRIBE,
     WELCOME,
@@ -65,7 +66,7 @@ from ..peers.endpoints import (
 from ..transport.traffic import service_of
 from . import suspension
 from .early_lookups import EarlyLookups
-from .fanout import MAX_PEER_SUBSCRIPTIONS, MAX_SUBSCRIPTIONS, Fanout
+from .fanout import MAX_PEER_SUBSCRIPTIONS, MAX_SUBSCRIPTIONS, Fanout, make_acceptance
 from .grants import Grants
 from .locator import SEARCH_SECONDS
 from .names import Names, check_names
@@ -412,6 +413,8 @@ class Router:
                 self.counters["forged_source"] += 1
         elif node is not None and header.kind is Kind.CONTROL and header.topic == SUBSCRIBED:
             return self._handle_remote_confirmation(node, body)
+        elif node is not None and header.kind is Kind.CONTROL and header.topic == SUBSCRIBING:
+            return self._handle_remote_acceptance(node, body)
         elif node is not None and header.kind is Kind.CONTROL and header.topic == TALLY:
             self._handle_remote_tallies(node, body)
         elif node is not None and header.kind is Kind.CONTROL and header.topic == INVITE:
@@ -682,6 +685,7 @@ class Router:
             was_last = self.fanout.unsubscribe(endpoint, normalized)
             is_link_open = was_last and self._link_for(node, spec.topic) in self._open_links
             return self._send_to_link(UNSUBSCRIBE, node, Subscribe(spec.topic)) if is_link_open else []
+        is_repeat = (node, spec.topic) in endpoint.subscriptions and not spec.reader
         try:
             # An unconfigured broker knows no peers yet, so it accepts any node.
             if node and node not in self.peers and self.node.number:
@@ -696,6 +700,8 @@ class Router:
         if not node:
             local_spec = msgspec.structs.replace(spec, node=0)
             confirmation = self._make_confirmation(endpoint, spec, self.fanout.retained.has_gap(local_spec))
+            if is_repeat and isinstance(endpoint, InboundPeer):  # The first confirmation has not arrived.
+                confirmation += make_acceptance(endpoint, 0, spec.topic)
             return confirmation + self.fanout.initial_events(endpoint, local_spec)
         return self._subscribe_remotely(endpoint, spec, is_first)
 
@@ -728,6 +734,8 @@ class Router:
         is_link_open = self._link_for(node, spec.topic) in self._open_links
         if is_first:  # If the link is down, `link_up` sends it.
             return self._send_to_link(SUBSCRIBE, node, Subscribe(spec.topic, since=since)) if is_link_open else []
+        if (node, spec.topic) in self.fanout.accepted:
+            return make_acceptance(endpoint, node, spec.topic)
         if (node, spec.topic) not in self.fanout.confirmed:
             return []
         # Only the remote broker knows which sources have disconnected, so ask it for the retained events.
@@ -753,6 +761,14 @@ class Router:
         self.fanout.tallies.follow((node, topic), tally)
         spec, has_gap = Subscribe(topic, node), tally is not None and tally.has_gap
         return [output for endpoint in subscribers for output in self._make_confirmation(endpoint, spec, has_gap)]
+
+    def _handle_remote_acceptance(self, node: int, body: Any) -> list[Output]:
+        try:
+            topic = _subscribe_decoder.decode(body).topic
+        except codec.DECODE_ERRORS:
+            count_malformed(self.counters, "body")
+            return []
+        return self.fanout.accept(node, topic)
 
     def _handle_remote_tallies(self, node: int, body: Any) -> None:
         try:

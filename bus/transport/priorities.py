@@ -24,7 +24,8 @@ class Priority(enum.IntEnum):
     URGENT = 0  # Heartbeats, votes and lease renewals. If one is late, a node or a lock counts as lost.
     COMPONENT = 1  # The other calls between components.
     CALL = 2  # Users' calls.
-    STREAM = 3  # Events, taps, snapshots and backups.
+    SMALL_EVENT = 3  # Among the streams, only one of these would leave for each piece of a large message.
+    STREAM = 4  # Larger events, taps, snapshots and backups.
 
 
 def is_for_user(topic: str) -> bool:

@@ -11,7 +11,7 @@ from functools import partial
 
 import pytest
 from covey.bus import codec
-from covey.bus.messages import FIRST_RECEIPT_ID, TALLY, Header, Kind, Role
+from covey.bus.messages import FIRST_RECEIPT_ID, Header, Kind, Role
 from covey.bus.peers.acceptor import Acceptor
 from covey.bus.peers.backlog import MAX_EVENT_DELAY_SECONDS
 from covey.bus.peers.pacing import TcpPath
@@ -132,14 +132,25 @@ def test_a_burst_on_a_fast_line_arrives_whole_and_before_the_reply_that_follows_
     assert not line.refused
 
 
-def test_a_tally_never_overtakes_events():
+def test_many_small_events_pass_another_publishers_burst():
     line = Line()
-    tally = Header(Kind.CONTROL, topic=TALLY)
-    line.send(EVENT, 2 * RATE)
-    line.send(tally)
-    line.send(REPLY)
-    line.run(4.0)
-    assert [message.header for message in line.arrivals] == [REPLY, EVENT, tally]
+    line.send(EVENT, 3 * RATE)
+    line.repeat(0.005, 1.5, QUIET_EVENT)
+    line.run(1.8)
+    assert line.arrivals == line.messages[1:]
+
+
+def test_a_batch_is_withdrawn_once_all_of_its_calls_are_cancelled():
+    line = Line()
+    line.send(CALL, RATE // 4)
+    for ids in ((2, 3), (4, 5), (6, 0)):
+        line.send(replace(CALL, ids=ids, count=2))
+    for number in (1, 2, 3, 4, 4, 6):
+        _, effects = line.a.session.cancel(line.now, CALL.source, number)
+        line._perform("A", effects, "cancel")
+    line.run(1.0)
+    assert line.arrivals == line.messages[2:]
+    assert line.a.session.unacknowledged == 0
 
 
 def test_the_largest_request_delays_only_its_own_client():

@@ -1,0 +1,83 @@
+"""Which of the events that wait for a congested link may leave. Pure: no I/O.
+
+A *sequence* is a set of messages that must arrive in the order in which they were sent. Each publisher's events are
+one. So are the events that match a subscription of the peer, with its confirmations and tallies, which count the events
+before them. A message can be in several sequences, and is *released* once it is the first of each.
+
+Each subscription therefore receives exactly what it would if nothing overtook, whichever release the peer runs.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Container
+from typing import NamedTuple
+
+import msgspec
+
+from .. import codec
+from ..messages import TALLY, Kind, Subscribe, Tally, matching_patterns
+from .waiting import Waiting
+
+
+class _Sequence(NamedTuple):
+    """Names a sequence by one of its fields."""
+
+    pattern: str = ""
+    publisher: str = ""
+
+
+class EventOrder:
+    """The sequences of one session. `subscriptions` has the peer's current patterns, each with the node number 0."""
+
+    def __init__(self) -> None:
+        self.subscriptions: Container[tuple[int, str]] = ()
+        self._members: dict[_Sequence, OrderedDict[Waiting, None]] = {}
+        # For each message that is not released, the sequences in which it waits for an earlier one.
+        self._blocked: dict[Waiting, set[_Sequence]] = {}
+
+    def add(self, message: Waiting) -> bool:
+        """Append a message to its sequences, and return whether it is released."""
+        for sequence in _sequences_of(message):
+            members = self._members.setdefault(sequence, OrderedDict())
+            if members and self._is_observed(sequence, message):
+                self._blocked.setdefault(message, set()).add(sequence)
+            members[message] = None
+        return message not in self._blocked
+
+    def remove(self, message: Waiting) -> list[Waiting]:
+        """Remove a message that has left, and return those that this releases."""
+        released = []
+        for sequence in _sequences_of(message):
+            members = self._members[sequence]
+            del members[message]
+            if not members:
+                del self._members[sequence]
+                continue
+            first = next(iter(members))
+            if first in self._blocked:
+                self._blocked[first].discard(sequence)
+                if not self._blocked[first]:
+                    del self._blocked[first]
+                    released.append(first)
+        return released
+
+    def _is_observed(self, sequence: _Sequence, message: Waiting) -> bool:
+        """Whether the peer can tell if a message overtakes others of this sequence."""
+        if message.header.kind is not Kind.EVENT or sequence.publisher:
+            return True
+        # The subscription for which an event was sent may have ended since, but the peer still retains the topic.
+        return sequence.pattern == message.header.topic or (0, sequence.pattern) in self.subscriptions
+
+
+def _sequences_of(message: Waiting) -> list[_Sequence]:
+    """Return a message's sequences. An event is in those of all patterns, since the peer may yet subscribe to one."""
+    header = message.header
+    body = message.frames[1]
+    if header.kind is Kind.EVENT:
+        return [_Sequence(publisher=header.source), *map(_Sequence, matching_patterns(header.topic))]
+    if header.kind is Kind.ERROR:
+        return [_Sequence(codec.decode_error_body(body).details.get("topic", "*"))]
+    if header.topic == TALLY:
+        return [_Sequence(tally.topic) for tally in msgspec.msgpack.decode(body, type=list[Tally])]
+    return [_Sequence(msgspec.msgpack.decode(body, type=Subscribe).topic)]

@@ -1,0 +1,65 @@
+"""A message that waits for its turn on a link. Pure: no I/O."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+from ...errors import Malformed
+from .. import codec
+from ..messages import FIRST_RECEIPT_ID, Header, Kind
+from ..transport.priorities import SMALL_BYTES, Priority
+from .flows import Flow, flow_of
+
+
+@dataclass(eq=False, slots=True)
+class Waiting:
+    """A message in the backlog. The first `offset` bytes of its body have left, in pieces that carry `number`."""
+
+    header: Header
+    frames: list[Any]
+    service: str
+    size: int
+    flow: Flow
+    queued_at: float
+    offset: int = 0
+    number: int = 0
+    cancelled_calls: int = 0
+
+    @classmethod
+    def create(cls, now: float, kind: Kind, frames: list[Any], service: str) -> Waiting:
+        """Classify a header and a body."""
+        try:
+            header = codec.decode_header(frames[0])
+        except Malformed:  # Rejecting it is the receiver's job.
+            header = Header(kind)
+        size = len(frames[0]) + len(frames[1])
+        return cls(header, frames, service, size, flow_of(header, size), now)
+
+    @property
+    def remaining(self) -> int:
+        """The bytes that have not left."""
+        return self.size - self.offset
+
+    @property
+    def is_small_call(self) -> bool:
+        """Whether somebody waits for this message, and sending it delays no other noticeably."""
+        return self.size <= SMALL_BYTES and self.flow.priority <= Priority.CALL
+
+    @property
+    def caller(self) -> str:
+        """Who waits for these requests or responses. It is empty if any item, such as a one-way request, is no call."""
+        header = self.header
+        if not header.ids or self.flow.has_events:
+            return ""
+        if min(header.ids) <= 0 or max(header.ids) >= FIRST_RECEIPT_ID:
+            return ""
+        return header.source if header.kind is Kind.REQUEST else header.destination
+
+    @property
+    def expires_at(self) -> float:
+        """When its caller stops waiting."""
+        if self.header.budget > 0 and self.caller:
+            return self.queued_at + self.header.budget
+        return math.inf
