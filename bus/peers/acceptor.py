@@ -51,6 +51,7 @@ MAX_SESSIONS = 20_000
 CHECK_SLACK_SECONDS = 0.25
 """Seconds by which a heartbeat may be late, so that sessions share one timer and the dialer's heartbeat comes first."""
 
+_CHECK_SECONDS = HEARTBEAT_SECONDS + CHECK_SLACK_SECONDS
 
 QUIET_SECONDS = 0.5
 """Seconds without a message after which the connection is checked for a large transfer."""
@@ -107,7 +108,8 @@ class Acceptor:
         if inbound is None:
             raise Unreachable("the other node's broker disconnected", "it reconnects on its next request")
         effects = inbound.session.send(now, kind, frames, service)
-        self._next_check_at = min(self._next_check_at, now + HEARTBEAT_SECONDS + CHECK_SLACK_SECONDS)
+        if self._next_check_at > now + _CHECK_SECONDS:
+            self._next_check_at = now + _CHECK_SECONDS
         if inbound.session.ack_deadline is None:
             self._ack_deadlines.pop(inbound.session.number, None)
         return effects
@@ -130,7 +132,7 @@ class Acceptor:
                 return []
             effects = session.handle_frame(now, type, sequence, ack, extra, frames[1:])
             if type == PING:  # The session may have been slow until now.
-                self._next_check_at = min(self._next_check_at, now + HEARTBEAT_SECONDS + CHECK_SLACK_SECONDS)
+                self._next_check_at = min(self._next_check_at, now + _CHECK_SECONDS)
             if session.ack_deadline is None:
                 self._ack_deadlines.pop(number, None)
             elif number not in self._ack_deadlines:
@@ -260,7 +262,7 @@ class Acceptor:
             effects.append(Up(key))
         elif type == RESUME:
             inbound.session.counters.resumed += 1
-        self._next_check_at = min(self._next_check_at, now + HEARTBEAT_SECONDS + CHECK_SLACK_SECONDS)
+        self._next_check_at = min(self._next_check_at, now + _CHECK_SECONDS)
         session = inbound.session
         # An OPEN starts from nothing, so it fits only a session in which nothing was received or acknowledged.
         is_consistent = session.attach(now, ack) and (type == RESUME or session.is_unused)

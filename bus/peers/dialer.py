@@ -126,6 +126,8 @@ class State(enum.Enum):
     UP = "up"
 
 
+UP = State.UP  # Looking up an enum member costs as much as a function call.
+
 _TRANSITIONS: dict[State, frozenset[State]] = {
     State.IDLE: frozenset({State.CONNECTING, State.BACKING_OFF}),
     State.BACKING_OFF: frozenset({State.CONNECTING, State.BACKING_OFF, State.IDLE}),
@@ -185,7 +187,7 @@ class Dialer:
     @property
     def up(self) -> bool:
         """Whether the session is open and connected."""
-        return self.state is State.UP
+        return self.state is UP
 
     @property
     def wants_slow(self) -> bool:
@@ -223,7 +225,7 @@ class Dialer:
         session = self.session
         if session is not None:
             effects: list[Any] = session.send(now, kind, frames, service)
-            if self.state is State.BACKING_OFF and not self._was_accepted:
+            if not self._was_accepted and self.state is State.BACKING_OFF:
                 self._state_deadline = min(self._state_deadline, self._earliest_retry)
             return effects
         session = self._create_session(now)
@@ -356,7 +358,7 @@ class Dialer:
         if session is None or number != session.number:
             self.counters.malformed += 1
             return []
-        if self.state is State.UP and type in IN_SESSION_TYPES:
+        if self.state is UP and type in IN_SESSION_TYPES:
             effects: list[Any] = session.handle_frame(now, type, sequence, ack, extra, frames)
             if type in NUMBERED_TYPES:
                 self.last_used_at = now

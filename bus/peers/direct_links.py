@@ -24,6 +24,7 @@ from ..counters import LinkLoad
 from ..messages import HELLO, Header, Hello, Kind, NodeInfo, Peer, SubnetRoute
 from ..timers import call_aligned
 from ..transport.keys import Keys
+from ..transport.listener import Incoming
 from ..transport.traffic import Traffic
 from ..transport.trust import Refusal
 from .authorization import Authorizer
@@ -44,6 +45,7 @@ SWEEP_SECONDS = 1.0
 REFUSAL_COUNTER_PREFIXES = ("refused_", "malformed", "messages_repeated")
 """Prefixes of the counters for errors of peers."""
 
+REQUEST, *_, CONTROL = Kind  # Looking up an enum member costs as much as a function call.
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 
 
@@ -188,10 +190,10 @@ class DirectLinks:
     def send(self, number: int, frames: list[Any]) -> None:
         """Send header and body to a node; raises Overloaded, and Unreachable when there is no link."""
         if number in self._verified:
-            self._outbound_links.send(number, Kind.REQUEST, frames, self._service)
+            self._outbound_links.send(number, REQUEST, frames, self._service)
         else:
-            self._inbound.send(self._inbound_sessions.get(number, b""), Kind.REQUEST, frames, self._service)
-        self._meter.count(number, "out", self._topic, Kind.REQUEST, len(frames[0]) + len(frames[1]))
+            self._inbound.send(self._inbound_sessions.get(number, b""), REQUEST, frames, self._service)
+        self._meter.count(number, "out", self._topic, REQUEST, len(frames[0]) + len(frames[1]))
 
     def loads(self, peer: int) -> list[LinkLoad]:
         """Return the load of the link with a node, or of all links if `peer` is 0."""
@@ -232,14 +234,14 @@ class DirectLinks:
 
     def _make_hello(self) -> list[Any]:
         body = msgspec.msgpack.encode(Hello(node=self.local_node))
-        return [codec.encode_header(Header(Kind.CONTROL, topic=HELLO)), body]
+        return [codec.encode_header(Header(CONTROL, topic=HELLO)), body]
 
     def _on_outbound_message(self, key: LinkKey, frames: list[bytes]) -> None:
         assert isinstance(key, int)
         header = self._decode_header(frames)
         if header is None:
             return
-        if header.kind is not Kind.CONTROL:
+        if header.kind is not CONTROL:
             if key in self._verified:
                 self._count_received(key, self._outbound_links.host(key), frames)
                 self._on_message(key, header, frames[1])
@@ -261,40 +263,38 @@ class DirectLinks:
 
     # --- inbound links------------------------------------------------------------------------------------------
 
-    def _on_inbound_message(self, key: bytes, frames: list[bytes], public_key: str | None) -> None:
+    def _on_inbound_message(self, key: bytes, frames: list[bytes], sender: Incoming) -> None:
         header = self._decode_header(frames)
         if header is None:
             return
         number = self._inbound_nodes.get(key)
-        if header.kind is Kind.CONTROL:
+        if header.kind is CONTROL:
             node = self._decode_hello(header, frames[1])
             if node and number is None:
-                self._handle_inbound_hello(key, node, public_key)
+                self._handle_inbound_hello(key, node, sender)
         elif number is None:
             self.counters["refused_stranger"] += 1
-        elif not self._end_if_impostor(key, number, public_key):
-            self._count_received(number, self._inbound.host(key), frames)
+        elif not self._end_if_impostor(key, number, sender):
+            self._count_received(number, sender.host, frames)
             self._on_message(number, header, frames[1])
 
-    def _handle_inbound_hello(self, key: bytes, node: NodeInfo, public_key: str | None) -> None:
+    def _handle_inbound_hello(self, key: bytes, node: NodeInfo, sender: Incoming) -> None:
         """Verify and answer an inbound hello."""
         number = node.number
         if node.cluster_id != self.local_node.cluster_id or number not in self._wanted:
             self.counters["refused_stranger"] += 1
             self._inbound.end(key, "it is not an expected peer")
             return
-        if self._end_if_impostor(key, number, public_key):
+        if self._end_if_impostor(key, number, sender):
             return
         self._inbound_nodes[key], self._inbound_sessions[number] = number, key
         with suppress(CoveyError):
-            self._inbound.send(key, Kind.CONTROL, self._make_hello())
+            self._inbound.send(key, CONTROL, self._make_hello())
         self._on_change(number, True, "")
 
-    def _end_if_impostor(self, key: bytes, number: int, public_key: str | None) -> bool:
+    def _end_if_impostor(self, key: bytes, number: int, sender: Incoming) -> bool:
         """Disconnect a peer whose key is not that of the node it claims to be."""
-        if self._authorizer is None or not self._authorizer.check_refused(
-            public_key or "", number, self._inbound.host(key)
-        ):
+        if self._authorizer is None or not self._authorizer.check_refused(sender.key, number, sender.host):
             return False
         self._inbound.end(key, f"its key is not that of node #{number}")
         return True
@@ -309,7 +309,7 @@ class DirectLinks:
     def _count_received(self, number: int, host: str, frames: list[bytes]) -> None:
         size = len(frames[0]) + len(frames[1])
         self.traffic.received(host, self._service, size)
-        self._meter.count(number, "in", self._topic, Kind.REQUEST, size)
+        self._meter.count(number, "in", self._topic, REQUEST, size)
 
     # --- both directions ----------------------------------------------------------------------------------------
 

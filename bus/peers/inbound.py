@@ -71,14 +71,14 @@ class AccessPolicy(NamedTuple):
 class InboundLinks:
     """The inbound sessions of one port. A session's key outlives its connections and is never reused.
 
-    `on_frames(key, [header, body], public_key)` receives each message once. `on_down(key, reason)` reports
+    `on_frames(key, [header, body], connection)` receives each message once. `on_down(key, reason)` reports
     a failed session, and `on_closed(key)` one that the peer closed as idle. Without a `policy` there is no encryption,
     and only root and this user may connect.
     """
 
     def __init__(
         self,
-        on_frames: Callable[[bytes, list[bytes], str | None], None],
+        on_frames: Callable[[bytes, list[bytes], Incoming], None],
         on_down: Callable[[bytes, str], None],
         on_closed: Callable[[bytes], None] = lambda key: None,
         counters: Counter[str] | None = None,
@@ -117,6 +117,7 @@ class InboundLinks:
         )
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline = 0.0
+        self._is_timer_near = False  # Whether the timer fires before any acknowledgement that becomes due from now on.
         self._loop = asyncio.get_running_loop()
         self._arm_scheduled = False
 
@@ -160,17 +161,6 @@ class InboundLinks:
     def public_keys(self) -> dict[bytes, str]:
         """Return each session's public key, which is empty in open mode."""
         return {inbound.key: inbound.public_key for inbound in self._acceptor.sessions.values()}
-
-    def public_key(self, key: bytes) -> str | None:
-        """Return a session's public key, or None in open mode or after its end."""
-        inbound = self._acceptor.sessions.get(int.from_bytes(key, "big"))
-        return inbound.public_key or None if inbound else None
-
-    def host(self, key: bytes) -> str:
-        """Return the remote address of a session's connection, or "" if it has none now."""
-        inbound = self._acceptor.sessions.get(int.from_bytes(key, "big"))
-        connection = self._connections.get(inbound.connection or b"") if inbound else None
-        return connection.host if connection else ""
 
     def last_heard_at(self, key: bytes) -> float | None:
         """Return the loop time of a session's last message, or None if it has no connection."""
@@ -260,7 +250,7 @@ class InboundLinks:
         if self._policy and self._policy.is_revoked and self._policy.is_revoked(connection.key, host):
             self._listener.disconnect(connection)
             return
-        if not self._traffic.allows_inbound(host):
+        if self._traffic.is_cut and not self._traffic.allows_inbound(host):
             return
         frames = framing.unpack(frames, self._limits.body_bytes)
         # A lone session frame is counted here. A message is counted by its receiver, which knows its service.
@@ -268,21 +258,21 @@ class InboundLinks:
             self._traffic.received(host, "", len(frames[0]))
             if connection.descriptor and (session := self._acceptor.session_on(name)):
                 session.pacer.path = TcpPath(*connection.descriptor.window_and_min_rtt())
-        self._perform(self._acceptor.handle_frames(now, name, frames, connection.key))
+        self._perform(self._acceptor.handle_frames(now, name, frames, connection.key), connection)
         if name in self._opening and self._acceptor.session_on(name):
             del self._opening[name]
             if not self._rate_limit:  # Only the join port has a rate limit, so this is a cluster node.
                 self._listener.trust(connection)
 
-    def _perform(self, effects: Sequence[Effect]) -> None:
+    def _perform(self, effects: Sequence[Effect], sender: Incoming | None = None) -> None:
         try:
             for effect in effects:
                 if isinstance(effect, Transmit):
                     self._transmit(effect)
                 elif isinstance(effect, Deliver):
                     assert isinstance(effect.key, bytes)
-                    public_key = self.public_key(effect.key) if self._policy else None
-                    self._on_frames(effect.key, effect.frames, public_key)
+                    assert sender is not None
+                    self._on_frames(effect.key, effect.frames, sender)
                 elif isinstance(effect, Down):
                     assert isinstance(effect.key, bytes)
                     self._on_down(effect.key, effect.reason)
@@ -290,21 +280,20 @@ class InboundLinks:
                     assert isinstance(effect.key, bytes)
                     self._on_closed(effect.key)
         finally:
-            self._arm_soon()
+            if not self._is_timer_near:
+                self._arm_soon()
 
     def _transmit(self, effect: Transmit) -> None:
         name, *frames = effect.frames
         connection = self._connections.get(name)
-        if connection is None or not self._traffic.allows_outbound(connection.host):
+        if connection is None or (self._traffic.is_cut and not self._traffic.allows_outbound(connection.host)):
             return
         self._listener.send(connection, framing.pack(frames, self._policy is not None))
         self._traffic.sent(connection.host, effect.service, sum(map(len, frames)))
 
     def _arm_soon(self) -> None:
         """Set the timer after this loop iteration, since a reply may still carry the acknowledgement."""
-        if not self._arm_scheduled and (
-            self._timer is None or self._timer_deadline > self._loop.time() + ACK_DELAY_SECONDS
-        ):
+        if not self._arm_scheduled:
             self._arm_scheduled = True
             self._loop.call_soon(self._arm)
 
@@ -316,9 +305,11 @@ class InboundLinks:
                 self._timer.cancel()
             self._timer_deadline = deadline
             self._timer = self._loop.call_at(deadline, self._on_timer)
+        self._is_timer_near = self._timer is not None and self._timer_deadline <= self._loop.time() + ACK_DELAY_SECONDS
 
     def _on_timer(self) -> None:
         self._timer = None
+        self._is_timer_near = False
         now = max(self._loop.time(), self._timer_deadline)
         for name in self._acceptor.quiet_connections(now):
             descriptor = self._connections[name].descriptor

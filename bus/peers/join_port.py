@@ -10,6 +10,7 @@ from typing import Any
 from ...errors import CoveyError, Malformed
 from .. import codec
 from ..messages import HELLO, Header, Kind
+from ..transport.listener import Incoming
 from .authorization import Authorizer
 from .endpoints import count_malformed
 from .inbound import InboundLinks, PortLimits
@@ -84,23 +85,21 @@ class JoinPort:
         """The number of sessions."""
         return len(self._inbound.public_keys())
 
-    def _on_message(self, session: bytes, frames: list[bytes], public_key: str | None) -> None:
+    def _on_message(self, session: bytes, frames: list[bytes], sender: Incoming) -> None:
         """Pass on a request that the join filter allows. The filter returns a string as the reason for a refusal."""
-        address = self._inbound.host(session)
+        address = sender.host
         try:
             if len(frames) != 2:
                 raise Malformed(f"{len(frames)} frames, expected 2", kind="frames")
             header = codec.decode_header(frames[0])
         except Malformed as error:
             count_malformed(self._counters, error)
-            self._authorizer.record_refusal("join_malformed", address, public_key or "")
+            self._authorizer.record_refusal("join_malformed", address, sender.key)
             return
         if header.kind is Kind.CONTROL and header.topic == HELLO:
             return  # Every broker sends a hello first, but it has no meaning here.
-        filtered = self._authorizer.join_filter.filter_request(
-            self._loop.time(), session, public_key or "", address, header
-        )
+        filtered = self._authorizer.join_filter.filter_request(self._loop.time(), session, sender.key, address, header)
         if isinstance(filtered, str):
-            self._authorizer.record_refusal(filtered, address, public_key or "")
+            self._authorizer.record_refusal(filtered, address, sender.key)
         else:
             self._on_request(session, filtered, frames[1])

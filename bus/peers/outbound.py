@@ -23,7 +23,7 @@ from ..transport import zap
 from ..transport.keys import Keys, is_key
 from ..transport.sockets import Context, new_context
 from ..transport.traffic import Traffic, host_of
-from .dialer import AdoptProbe, CloseProbe, Connect, Dialer, DialerEffect, Disconnect, OpenProbe, State
+from .dialer import UP, AdoptProbe, CloseProbe, Connect, Dialer, DialerEffect, Disconnect, OpenProbe, State
 from .endpoints import LinkKey, count_malformed, node_of, split_link_address
 from .link_meter import Connected
 from .session import ACK_DELAY_SECONDS, END_REJECTED, END_SHUTDOWN, Closed, Deliver, Down, Transmit, Up, parse_frame
@@ -47,15 +47,14 @@ class Link:
         self._probe: TcpConnection | None = None  # A second connection, while a preferred address is being probed.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline = 0.0
+        self._is_timer_near = False  # Whether the timer fires before any acknowledgement that becomes due from now on.
         self._arm_scheduled = False
+        self.host = ""
+        """The remote address of the connection, or "" if there is none."""
 
     def send(self, kind: Kind, frames: list[Any], service: str = "") -> None:
         """Send header and body; raises Overloaded."""
-        effects = self.dialer.send(self._loop.time(), kind, frames, service)
-        if self._timer and not self.dialer.wants_slow and len(effects) == 1 and isinstance(effects[0], Transmit):
-            self._transmit(effects[0])  # This moves no deadline forward, so the timer can stay as it is.
-        else:
-            self.perform(effects)
+        self.perform(self.dialer.send(self._loop.time(), kind, frames, service))
 
     def perform(self, effects: Sequence[DialerEffect]) -> None:
         try:
@@ -73,7 +72,7 @@ class Link:
                 elif isinstance(effect, AdoptProbe):
                     probe, self._probe = self._probe, None
                     self._disconnect()
-                    self._connection = probe
+                    self._use_connection(probe)
                 elif isinstance(effect, CloseProbe):
                     self._close_probe()
                 elif isinstance(effect, Up):
@@ -85,17 +84,14 @@ class Link:
                 elif isinstance(effect, Closed):
                     self._links.on_closed(self.key)
         finally:
-            self._arm_soon()
+            # A link that is up sets no deadline nearer than that of an acknowledgement, so an earlier timer can stay.
+            if not (self._is_timer_near and self.dialer.state is UP):
+                self._arm_soon()
 
     def set_peer(self, peer: Peer) -> None:
         """Change the peer's addresses."""
         self.peer = peer
         self.perform(self.dialer.set_addresses(self._loop.time(), peer.addresses))
-
-    @property
-    def host(self) -> str:
-        """The remote address of the connection, or "" if there is none."""
-        return self._connection.host if self._connection else ""
 
     def close(self) -> None:
         """End the session and close the connections, without callbacks."""
@@ -104,15 +100,19 @@ class Link:
         self._disconnect()
 
     def _transmit(self, effect: Transmit) -> None:
-        connection = self._connection
-        if connection is None or not self._links.traffic.allows_outbound(connection.host):
+        traffic = self._links.traffic
+        if self._connection is None or (traffic.is_cut and not traffic.allows_outbound(self.host)):
             return
-        connection.send(effect.frames)
-        self._links.traffic.sent(connection.host, effect.service, sum(map(len, effect.frames)))
+        self._connection.send(effect.frames)
+        traffic.sent(self.host, effect.service, sum(map(len, effect.frames)))
+
+    def _use_connection(self, connection: TcpConnection | None) -> None:
+        self._connection = connection
+        self.host = connection.host if connection else ""
 
     def _connect(self, address: str) -> None:
         try:
-            self._connection = self._open_connection(address)
+            self._use_connection(self._open_connection(address))
         except CoveyError as error:
             # The dialer's effects are still being performed, so it learns of the failure afterwards.
             self._loop.call_soon(self._on_failure, None, str(error), False)
@@ -136,7 +136,8 @@ class Link:
         return connection  # In a simulated partition the attempt just times out, as it would on a real network.
 
     def _on_message(self, connection: TcpConnection, frames: list[bytes]) -> None:
-        if connection is not self._connection or not self._links.traffic.allows_inbound(connection.host):
+        traffic = self._links.traffic
+        if connection is not self._connection or (traffic.is_cut and not traffic.allows_inbound(self.host)):
             return
         try:
             type, number, sequence, ack, extra = parse_frame(frames[0], len(frames))
@@ -146,7 +147,7 @@ class Link:
             return
         # A lone session frame is counted here. A message is counted by its receiver, which knows its service.
         if len(frames) == 1:
-            self._links.traffic.received(connection.host, "", len(frames[0]))
+            traffic.received(self.host, "", len(frames[0]))
             if self.dialer.session:
                 self.dialer.session.pacer.path = connection.path()
         self.perform(self.dialer.handle_frame(self._loop.time(), type, number, sequence, ack, extra, frames[1:]))
@@ -168,7 +169,8 @@ class Link:
             self.perform(self.dialer.handle_probe_result(self._loop.time(), succeeded))
 
     def _disconnect(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._use_connection(None)
         if connection:
             connection.close()
 
@@ -179,9 +181,7 @@ class Link:
 
     def _arm_soon(self) -> None:
         """Set the timer after this loop iteration, since a reply may still carry the acknowledgement."""
-        # A link that is up sets no deadline nearer than that of an acknowledgement, so an earlier timer can stay.
-        nearest = ACK_DELAY_SECONDS if self.dialer.state is State.UP else 0.0
-        if not self._arm_scheduled and (self._timer is None or self._timer_deadline > self._loop.time() + nearest):
+        if not self._arm_scheduled:
             self._arm_scheduled = True
             self._loop.call_soon(self._arm)
 
@@ -197,6 +197,7 @@ class Link:
                 self._timer.cancel()
             self._timer_deadline = deadline
             self._timer = self._loop.call_at(deadline, self._on_timer)
+        self._is_timer_near = self._timer is not None and self._timer_deadline <= self._loop.time() + ACK_DELAY_SECONDS
 
     def _is_timer_obsolete(self, deadline: float) -> bool:
         """Whether the timer is early and can be postponed. Unless the session is slow, it also samples a transfer."""
@@ -205,6 +206,7 @@ class Link:
 
     def _on_timer(self) -> None:
         self._timer = None
+        self._is_timer_near = False
         # A clock that counts whole milliseconds may fire slightly early.
         now = max(self._loop.time(), self._timer_deadline)
         if self._connection and self._connection.transferring():

@@ -59,6 +59,8 @@ NUMBERED_TYPES = frozenset((DATA, PIECE))
 IN_SESSION_TYPES = frozenset((DATA, PIECE, ACK, PING, PONG, RESEND, SLOW_PING))
 """The frame types within an open session. All others open or end one."""
 
+_UNANSWERED_TYPES = frozenset((ACK, PONG, RESEND))
+
 END_IDLE, END_SHUTDOWN, END_UNKNOWN_SESSION, END_TIMEOUT, END_FULL, END_MISMATCH, END_REJECTED = range(1, 8)
 END_REASONS = {
     END_IDLE: "the link was idle",
@@ -307,10 +309,12 @@ class Session:
     def send(self, now: float, kind: Kind, frames: list[Any], service: str = "") -> list[Effect]:
         """Send a message, or keep it for later; raises Overloaded."""
         size = len(frames[0]) + len(frames[1])
-        if self._may_skip_backlog(now, size) and self._window.try_add(kind, size):
+        is_light = self._in_flight_bytes + size <= SMALL_CALL_EXTRA_BYTES  # Whatever the pacer's limit is, this fits.
+        may_leave = not self.backlog.messages and (is_light or self._is_within_limit(now, size))
+        if may_leave and self._window.try_add(kind, size):
             self._record_accepted(now, size)
             effects = self._send_numbered(now, DATA, frames, service, size)
-            if self._in_flight_bytes > SMALL_CALL_EXTRA_BYTES:
+            if not is_light:
                 effects += self._request_ack_if_due(now)
             return effects
         message = Waiting.create(now, kind, frames, service)
@@ -441,13 +445,8 @@ class Session:
 
     # --- sending ------------------------------------------------------------------------------------------------
 
-    def _may_skip_backlog(self, now: float, size: int) -> bool:
-        if self.backlog.messages:
-            return False
-        total = self._in_flight_bytes + size
-        if total <= SMALL_CALL_EXTRA_BYTES or not self.is_paced:
-            return True
-        return total <= self.pacer.limit(now)
+    def _is_within_limit(self, now: float, size: int) -> bool:
+        return not self.is_paced or self._in_flight_bytes + size <= self.pacer.limit(now)
 
     def _has_room_for(self, now: float, kind: Kind, message: Waiting) -> bool:
         """One program can fill the window, so the messages that matter more or cost little may exceed it."""
@@ -596,21 +595,21 @@ class Session:
         return [self._make_frame(now, RESEND, 0)]
 
     def _handle_ack(self, now: float, ack: int) -> None:
-        wire_size = 0
-        for _ in range(ack - self._acked):
+        in_flight_before = self._in_flight_bytes
+        while self._acked < ack:
             entry = self._queue.popleft()
-            wire_size += entry.wire_size
+            self._acked += 1
+            self._in_flight_bytes -= entry.wire_size
             if entry.completes is not None:
                 self._window.release(entry.completes)
-        self._acked = ack
-        self._in_flight_bytes -= wire_size
-        self.pacer.record_acknowledged(now, wire_size)
+        if in_flight_before > SMALL_BYTES:  # A link that was nearly idle says nothing about the line's rate.
+            self.pacer.record_acknowledged(now, in_flight_before - self._in_flight_bytes)
 
     def _make_frame(
         self, now: float, type: int, sequence: int, extra: int = 0, frames: list[Any] | None = None, service: str = ""
     ) -> Transmit:
         # These frames get no response, so they do not postpone a dialer's heartbeat.
-        if self.route or type not in (ACK, PONG, RESEND):
+        if self.route or type not in _UNANSWERED_TYPES:
             self._last_sent_at = now
         self.ack_deadline = None
         self._unacked_messages = self._unacked_bytes = 0

@@ -64,6 +64,7 @@ from ..rpc.lost_sends import LostSends
 from ..timers import call_aligned
 from ..transport.inproc import listeners
 from ..transport.keys import Keys, is_key
+from ..transport.listener import Incoming
 from ..transport.traffic import Traffic, service_of
 from ..transport.trust import Refusal
 from .grants import Grant
@@ -350,36 +351,34 @@ class Broker:
         self._flush()  # A request may have arrived in this wake-up, and not be on its link yet.
         self._outputs += withdraw_requests(self.router.exchange, self.links, client, ids)
 
-    def _on_inbound_message(self, key: bytes, frames: list[bytes], public_key: str | None) -> None:
+    def _on_inbound_message(self, key: bytes, frames: list[bytes], sender: Incoming) -> None:
         """Register a peer on its hello, or route its message. The session ends if the key is not that node's."""
         header = self._decode_header(frames)
         if header is None:
             return
         size = len(frames[0]) + len(frames[1])
-        self.traffic.received(self.inbound.host(key), service_of(header.topic), size)
+        self.traffic.received(sender.host, service_of(header.topic), size)
         self.meter.count(key, "in", header.topic, header.kind, size)
         if header.kind is CONTROL and header.topic == HELLO:
             hello = self._decode_hello(frames[1])
-            if hello and hello.node and not self._end_if_impostor(key, public_key, hello.node.number):
+            if hello and hello.node and not self._end_if_impostor(key, sender, hello.node.number):
                 self.router.add_inbound_peer(key, hello.node, hello.accepts or ())
                 self.inbound.follow_subscriptions(key, self.router.inbound_peers[key].subscriptions)
                 self._report_recovery(hello.node.number)
                 self.links.skip_backoff(hello.node.number)
             return
         peer = self.router.inbound_peers.get(key)
-        if peer and self._end_if_impostor(key, public_key, peer.node.number):
+        if peer and self._end_if_impostor(key, sender, peer.node.number):
             return
         body, now = frames[1], time.monotonic()
         self._capture("in", header, frames[0], header.source, body, now)
         if header.compressed:
             header, body = self._unpack_if_declined(header, body)
-        self._outputs += self.router.from_inbound_peer(key, header, body, now, public_key or "")
+        self._outputs += self.router.from_inbound_peer(key, header, body, now, sender.key)
 
-    def _end_if_impostor(self, key: bytes, public_key: str | None, number: int) -> bool:
+    def _end_if_impostor(self, key: bytes, sender: Incoming, number: int) -> bool:
         """Disconnect a peer whose key is not that of the node it claims to be."""
-        if self.authorizer is None or not self.authorizer.check_refused(
-            public_key or "", number, self.inbound.host(key)
-        ):
+        if self.authorizer is None or not self.authorizer.check_refused(sender.key, number, sender.host):
             return False
         self.inbound.end(key, f"its key is not that of node {self.router.exchange.node_names.node(number)}")
         return True

@@ -16,7 +16,17 @@ from typing import Any
 
 from ...errors import Overloaded, TooLarge, UsageError
 from .. import codec
-from ..messages import MAX_NAME_LENGTH, SUBSCRIBING, TALLY, Header, Kind, Subscribe, Tally, matching_patterns, topic_matches
+from ..messages import (
+    MAX_NAME_LENGTH,
+    SUBSCRIBING,
+    TALLY,
+    Header,
+    Kind,
+    Subscribe,
+    Tally,
+    matching_patterns,
+    topic_matches,
+)
 from ..peers.endpoints import Endpoint, LocalClient, Output, broker_message
 from ..peers.session import PEER_TIMEOUT_SECONDS
 from ..transport.compression import compress

@@ -133,6 +133,7 @@ class Exchange:
         self.held_responses = HeldResponses(self.replace_dropped_reply)
         self._local_sources: dict[str, LocalClient] = {}
         self._routes: dict[str, Endpoint] = {}
+        self._peer_routes: dict[str, Endpoint] = {}
         self._lanes: dict[tuple[int, str], Lane] = {}
 
     def register_client(self, client: LocalClient) -> None:
@@ -165,6 +166,7 @@ class Exchange:
         client.services, client.shared, client.served = services, shared, True
         self.services |= dict.fromkeys(services, client)
         self._routes.clear()
+        self._peer_routes.clear()
         return self.pools.dispatch_all(now)
 
     def set_capacities(self, node: int, capacities: Mapping[str, int], now: float) -> list[Output]:
@@ -185,6 +187,7 @@ class Exchange:
         )
         self.locator.reset(sorted(peers.keys() - {node.number}), self.node_names)
         self._routes.clear()
+        self._peer_routes.clear()
         # Services with the same address list share a link, which is named after the first of them.
         self._lanes = {
             (number, service): Lane(
@@ -329,8 +332,9 @@ class Exchange:
             count_malformed(self.counters, "replayed")
             return []
         try:
-            # Cached routes serve only local callers, because a peer's request must never go on to another node.
-            target = self._routes.get(destination) if isinstance(origin, LocalClient) else None
+            # Peers have their own cache, because a peer's request must never go on to another node.
+            routes = self._peer_routes if isinstance(origin, InboundPeer) else self._routes
+            target = routes.get(destination)
             if assigned is not None:
                 target = assigned
             # A cached route is keyed by destination alone. It does not show that the topic is too long, or that a bulk
@@ -344,7 +348,7 @@ class Exchange:
                 if isinstance(origin, LocalClient) and node and not node.isdecimal() and ":" not in node:
                     return self._route_by_name(origin, service, node, header, body, now)
                 # A peer uses `any` to offer a balanced request.
-                target = None if node == ANY_NODE else self._find_target(origin, header)
+                target = None if node == ANY_NODE else self._find_target(origin, header, routes)
                 if target is None or (isinstance(target, LocalClient) and service in target.shared):
                     accept = self.pools.submit if target else self.pools.offer
                     jobs = split_into_jobs(origin, source, role, uid, key, header, body, now)
@@ -717,7 +721,7 @@ class Exchange:
         if count and role != COMPONENT:
             self.on_lost_sends(count, topic, reason)
 
-    def _find_target(self, origin: Endpoint, header: Header) -> Endpoint:
+    def _find_target(self, origin: Endpoint, header: Header, routes: dict[str, Endpoint]) -> Endpoint:
         """Return the local client or the link that a request goes to, and cache the route where that is safe.
 
         Raises a CoveyError if the destination is invalid, unknown or not served.
@@ -754,10 +758,10 @@ class Exchange:
             target = Endpoint(Connection("link", key))
             if is_bulk:
                 return target  # It is not cached, because other requests to this destination use another link.
-        if isinstance(origin, LocalClient) and not self.pools.has_workers(service):
-            if len(self._routes) >= MAX_ROUTES:
-                self._routes.clear()
-            self._routes[destination] = target
+        if not self.pools.has_workers(service):
+            if len(routes) >= MAX_ROUTES:
+                routes.clear()
+            routes[destination] = target
         return target
 
     def _reply_individually(

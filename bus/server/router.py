@@ -350,13 +350,13 @@ class Router:
             return self._request_hello(Connection("peer", key))
         if not codec.is_valid_header(header):
             count_malformed(self.counters, "header")
-        elif self._is_foreign(peer) and header.kind is Kind.CONTROL and header.topic == SUBSCRIBE:
+        elif header.kind is CONTROL and header.topic == SUBSCRIBE and self._is_foreign(peer):
             self.counters["wrong_cluster"] += 1
             return self._reject_foreign_subscription(peer, header, body)
-        elif header.kind is Kind.REQUEST:
+        elif header.kind is REQUEST:
             source = header.source
             # Name its cluster, so that the service can reject the request.
-            if self._is_foreign(peer) and not header.cluster:
+            if not header.cluster and self._is_foreign(peer):
                 header = msgspec.structs.replace(header, cluster=peer.node.cluster_id)
             # A peer is trusted for its callers' roles, but may speak only for callers on its own node.
             if source.endswith(peer.suffix) and source.count("@") == 1 and len(source) <= MAX_NAME_LENGTH:
@@ -397,7 +397,7 @@ class Router:
         node = node_of(key)
         if not codec.is_valid_header(header):
             count_malformed(self.counters, "header")
-        elif header.kind is Kind.REPLY or (header.kind is Kind.ERROR and header.ids):
+        elif header.kind is REPLY or (header.kind is ERROR and header.ids):
             return self.exchange.reply_from_link(Connection("link", key), header, body, now)
         elif node is not None and header.kind is Kind.EVENT:
             if not 0 < len(header.topic) <= MAX_NAME_LENGTH:

@@ -34,34 +34,27 @@ _MAX_BYTES = {kind: int(WINDOW_BYTES * share) for kind, share in _SHARES.items()
 
 
 class Window:
-    """One connection's unacknowledged messages.
+    """One connection's unacknowledged `messages`, and their size in `bytes`.
 
     Below the acknowledgement thresholds any message fits, so a full window always leads to an acknowledgement.
     """
 
-    __slots__ = ("_acked_bytes", "_acked_messages", "_sent_bytes", "_sent_messages")
+    __slots__ = ("_acked_bytes", "_acked_messages", "bytes", "messages")
 
     def __init__(self) -> None:
-        self._sent_messages = self._sent_bytes = 0
+        self.messages = self.bytes = 0
         self._acked_messages = self._acked_bytes = 0
 
     @property
-    def messages(self) -> int:
-        """The number of unacknowledged messages."""
-        return self._sent_messages - self._acked_messages
-
-    @property
-    def bytes(self) -> int:
-        """The size of the unacknowledged messages."""
-        return self._sent_bytes - self._acked_bytes
+    def totals(self) -> tuple[int, int]:
+        """The messages and bytes with which a client would acknowledge everything."""
+        return self._acked_messages + self.messages, self._acked_bytes + self.bytes
 
     def has_capacity(self, kind: Kind, size: int) -> bool:
         """Whether a message of that kind and size (header and body) may be sent now."""
-        messages = self._sent_messages - self._acked_messages
-        unacked_bytes = self._sent_bytes - self._acked_bytes
-        if messages < ACK_AFTER_MESSAGES and unacked_bytes < ACK_AFTER_BYTES:
+        if self.messages < ACK_AFTER_MESSAGES and self.bytes < ACK_AFTER_BYTES:
             return True
-        return messages < _MAX_MESSAGES[kind] and unacked_bytes + size <= _MAX_BYTES[kind]
+        return self.messages < _MAX_MESSAGES[kind] and self.bytes + size <= _MAX_BYTES[kind]
 
     def has_modest_share(self, kind: Kind, size: int) -> bool:
         """Whether a message may be sent although others' large ones have used up the window's bytes."""
@@ -77,31 +70,33 @@ class Window:
 
     def release(self, size: int) -> None:
         """Stop counting one message."""
-        self._acked_messages += 1
-        self._acked_bytes += size
+        self.messages -= 1
+        self.bytes -= size
 
     def add(self, size: int) -> None:
         """Count a message that was sent."""
-        self._sent_messages += 1
-        self._sent_bytes += size
+        self.messages += 1
+        self.bytes += size
 
     def try_add(self, kind: Kind, size: int) -> bool:
         """Count a message that is about to be sent, or return False if it does not fit."""
-        messages = self._sent_messages - self._acked_messages
-        unacked_bytes = self._sent_bytes - self._acked_bytes
         # Below both thresholds the client owes no acknowledgement, so it may have read everything already.
-        may_be_empty = messages < ACK_AFTER_MESSAGES and unacked_bytes < ACK_AFTER_BYTES
-        if not may_be_empty and (messages >= _MAX_MESSAGES[kind] or unacked_bytes + size > _MAX_BYTES[kind]):
+        may_be_empty = self.messages < ACK_AFTER_MESSAGES and self.bytes < ACK_AFTER_BYTES
+        if not may_be_empty and not self.has_capacity(kind, size):
             return False
-        self._sent_messages += 1
-        self._sent_bytes += size
+        self.messages += 1
+        self.bytes += size
         return True
 
     def acknowledge(self, messages: int, size: int) -> bool:
         """Apply acknowledged totals. Return False and change nothing if they are impossible."""
-        if not self._acked_messages <= messages <= self._sent_messages:
+        sent_messages, sent_bytes = self.totals
+        if not self._acked_messages <= messages <= sent_messages:
             return False
-        if not self._acked_bytes <= size <= self._sent_bytes:
+        if not self._acked_bytes <= size <= sent_bytes:
             return False
-        self._acked_messages, self._acked_bytes = messages, size
+        self._acked_messages = messages
+        self._acked_bytes = size
+        self.messages = sent_messages - messages
+        self.bytes = sent_bytes - size
         return True

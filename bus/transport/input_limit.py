@@ -18,7 +18,10 @@ from .descriptor import Descriptor
 from .sockets import LoopSocket
 
 CHECK_DELAY_SECONDS = 0.02
-"""Seconds from activity on a connection until it is checked."""
+"""Seconds from activity on a connection until it is checked, on average. All sockets check at the same time."""
+
+BUSY_BYTES = 1024
+"""A connection that has delivered this much between two checks is checked again, which costs less than watching it."""
 
 IDLE_CHECK_SECONDS = 1.0
 """Seconds between checks of all connections, for input that libzmq read before the loop noticed it."""
@@ -89,14 +92,20 @@ class InputLimit:
         Its reader is removed until then, because nothing here reads the data, so it would fire again at once.
         """
         self._loop.remove_reader(descriptor.fileno())
+        self._schedule_check(descriptor)
+
+    def _schedule_check(self, descriptor: Descriptor) -> None:
         self._active.add(descriptor)
         if self._timer is None:
-            self._timer = self._loop.call_later(CHECK_DELAY_SECONDS, self._check_active)
+            self._timer = call_aligned(CHECK_DELAY_SECONDS, self._check_active)
 
     def _check_active(self) -> None:
         active, self._active, self._timer = self._active, set(), None
         for descriptor in active:
-            self._loop.add_reader(descriptor.fileno(), self._check_soon, descriptor)
+            if descriptor.delivered - self._delivered[descriptor] >= BUSY_BYTES:
+                self._schedule_check(descriptor)
+            else:
+                self._loop.add_reader(descriptor.fileno(), self._check_soon, descriptor)
         self._check(active)
 
     def _check_all(self) -> None:

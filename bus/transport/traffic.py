@@ -23,7 +23,7 @@ UNKNOWN_NETWORK = ""
 """The network of an address outside all defined subnets."""
 
 MAX_CACHED_HOSTS = 20_000
-"""Addresses whose network is remembered."""
+"""Pairs of an address and a service whose counters are remembered."""
 
 MAX_COUNTERS = 1000
 """Distinct networks and services. Further ones count as `other`."""
@@ -35,13 +35,15 @@ class Traffic:
     def __init__(self) -> None:
         self._counts: dict[tuple[str, str], list[int]] = {}  # Messages and bytes sent, then received.
         self._routes: Prefixes[SubnetRoute] = Prefixes({})
-        self._networks: dict[str, str] = {}
+        self._counts_by_host: dict[tuple[str, str], list[int]] = {}
+        self.is_cut = False
+        """Whether a partition is being simulated."""
         self._blocked: tuple[frozenset[str], frozenset[str]] = (frozenset(), frozenset())
 
     def set_routes(self, routes: Mapping[str, SubnetRoute]) -> None:
         """Set the route of each subnet prefix."""
         self._routes = Prefixes(routes)
-        self._networks.clear()
+        self._counts_by_host.clear()
 
     def source_for(self, host: str) -> str:
         """Return the local address for a connection to a host, or "" if no subnet specifies one."""
@@ -51,6 +53,7 @@ class Traffic:
     def cut(self, out: Collection[str], into: Collection[str]) -> None:
         """Simulate a partition for a lab: drop traffic to the hosts in `out` and from those in `into`."""
         self._blocked = (frozenset(out), frozenset(into))
+        self.is_cut = any(self._blocked)
 
     def allows_outbound(self, host: str) -> bool:
         """Whether traffic to a host passes the simulated partition, if there is one."""
@@ -62,13 +65,13 @@ class Traffic:
 
     def sent(self, host: str, service: str, size: int) -> None:
         """Count a message to a host."""
-        counts = self._counts_for(host, service)
+        counts = self._counts_by_host.get((host, service)) or self._find_counts(host, service)
         counts[0] += 1
         counts[1] += size
 
     def received(self, host: str, service: str, size: int) -> None:
         """Count a message from a host."""
-        counts = self._counts_for(host, service)
+        counts = self._counts_by_host.get((host, service)) or self._find_counts(host, service)
         counts[2] += 1
         counts[3] += size
 
@@ -76,18 +79,17 @@ class Traffic:
         """Return the counters by network and service."""
         return [TrafficCounters(*key, *counts) for key, counts in sorted(self._counts.items())]
 
-    def _counts_for(self, host: str, service: str) -> list[int]:
-        network = self._networks.get(host)
-        if network is None:
-            if len(self._networks) >= MAX_CACHED_HOSTS:
-                self._networks.clear()
-            network = self._networks[host] = self._find_network(host)
+    def _find_counts(self, host: str, service: str) -> list[int]:
+        if len(self._counts_by_host) >= MAX_CACHED_HOSTS:
+            self._counts_by_host.clear()
+        network = self._find_network(host)
         key = (network, service or BUS_SERVICE)
         counts = self._counts.get(key)
         if counts is None:
             if len(self._counts) >= MAX_COUNTERS:
                 key = (network, "other")
             counts = self._counts.setdefault(key, [0, 0, 0, 0])
+        self._counts_by_host[host, service] = counts
         return counts
 
     def _find_network(self, host: str) -> str:

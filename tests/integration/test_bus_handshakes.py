@@ -36,7 +36,7 @@ class Server:
         self.refused: list[tuple[str, str, str]] = []
         policy = AccessPolicy(self.keys, self._check_key, lambda *refusal: self.refused.append(refusal))
         self.inbound = InboundLinks(
-            lambda _, frames, user: self.received.append((frames[0], user)), lambda *_: None, policy=policy
+            lambda _, frames, sender: self.received.append((frames[0], sender.key)), lambda *_: None, policy=policy
         )
         (self.address,) = self.inbound.listen([f"{HOST}:0"])
 

@@ -86,8 +86,8 @@ class Side:
         self.received.append(frames[0])
         self.bodies.append(frames[1])
 
-    def _on_inbound_message(self, key: bytes, frames: list[bytes], user: str | None) -> None:
-        assert user is None
+    def _on_inbound_message(self, key: bytes, frames: list[bytes], sender: Any) -> None:
+        assert not sender.key
         if key not in self.keys:
             self.keys.append(key)
         self._record(frames)

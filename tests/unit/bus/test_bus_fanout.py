@@ -50,7 +50,7 @@ def fill(router: Router, key: str, messages: int = WINDOW_MESSAGES) -> None:
 def read_all(router: Router, key: str) -> list[Output]:
     window = router.clients[key].window
     assert window
-    ids = (window._sent_messages, window._sent_bytes)
+    ids = window.totals
     return router.from_client(key, Header(Kind.CONTROL, ids, topic=READ), b"", 0.0)
 
 
@@ -167,7 +167,7 @@ def test_a_newer_event_replaces_the_catch_up(router: Router) -> None:
     publish(router, "app.a", 1)
     window = router.clients["x"].window
     assert window
-    window.acknowledge(window._sent_messages, window._sent_bytes)  # As if its READ had arrived just before.
+    window.acknowledge(*window.totals)  # As if its READ had arrived just before.
     assert delivered_events(publish(router, "app.a", 2)) == [("x", "app.a", 2)]
     assert router.clients["x"].missed == {}
 

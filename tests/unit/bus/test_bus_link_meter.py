@@ -8,9 +8,9 @@ import pytest
 from covey.bus import codec
 from covey.bus.counters import Counters, LinkLoad, TopicShare
 from covey.bus.messages import Header, Kind
-from covey.bus.peers.waiting import Waiting
 from covey.bus.peers.link_meter import MAX_TOPIC_COUNTERS, Connected, LinkMeter
 from covey.bus.peers.session import Session
+from covey.bus.peers.waiting import Waiting
 from covey.bus.transport.descriptor import TcpStatistics
 
 

@@ -165,7 +165,7 @@ class RouterModel(RuleBasedStateMachine):
     def reads(self, key: str) -> None:
         client = self.router.clients.get(key)
         if client and client.window:
-            ids = (client.window._sent_messages, client.window._sent_bytes)
+            ids = client.window.totals
             self.send("local", key, Header(Kind.CONTROL, ids, topic=READ), b"")
 
     @rule(key=CLIENTS)
