@@ -94,6 +94,7 @@ def flood_with_events(line, seconds=8.0):
     line.run(seconds + 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rate", "knows_window", "limit"), [(RATE, True, 0.15), (RATE, False, 0.4), (RATE / 10, True, 0.4)]
 )
@@ -104,6 +105,7 @@ def test_renewals_and_replies_pass_twice_the_lines_rate_of_events(rate, knows_wi
     assert not line.downs
 
 
+@pytest.mark.slow
 def test_a_full_line_stays_full_and_drops_only_the_heavy_publishers_events():
     line = Line()
     started_at = line.now
@@ -122,6 +124,7 @@ def test_a_peer_without_pacing_gets_everything_in_the_order_sent():
     assert not line.a.session.is_paced
 
 
+@pytest.mark.slow
 def test_a_burst_on_a_fast_line_arrives_whole_and_before_the_reply_that_follows_it():
     line = Line(rate=100 * RATE, round_trip=0.001)
     for _ in range(150):
@@ -153,6 +156,7 @@ def test_a_batch_is_withdrawn_once_all_of_its_calls_are_cancelled():
     assert line.a.session.unacknowledged == 0
 
 
+@pytest.mark.slow
 def test_the_largest_request_delays_only_its_own_client():
     line = Line()
     other = replace(CALL, source="client-2@1")
@@ -165,6 +169,7 @@ def test_the_largest_request_delays_only_its_own_client():
     assert line.arrivals[-2:] == line.messages[:2]
 
 
+@pytest.mark.slow
 def test_a_renewal_is_accepted_after_users_have_filled_the_window():
     line = Line()
     for size in (1_000_000, 10_000, 0):
@@ -176,6 +181,7 @@ def test_a_renewal_is_accepted_after_users_have_filled_the_window():
     assert [message.header for message in line.arrivals] == [RENEWAL]
 
 
+@pytest.mark.slow
 def test_large_replies_that_fill_the_window_leave_room_for_small_ones_and_for_quiet_publishers():
     line = Line()
     for size in (1_000_000, 5000):
@@ -207,6 +213,7 @@ def test_expired_calls_leave_the_backlog_but_one_way_requests_do_not():
     assert line.a.session.unacknowledged == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_pieces_survive_broken_connections_and_little_is_sent_twice(seed):
     line = Line(seed)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
+import pytest
 from covey.bus import codec
 from covey.bus.messages import READ, SUBSCRIBE, SUBSCRIBED, UNSUBSCRIBE, Header, Hello, Kind, NodeInfo, Role, Subscribe
 from covey.bus.peers.endpoints import Connection, Output
@@ -16,6 +17,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from msgspec import msgpack, structs
 from support.bus.router import LOCAL_NODE, PEERS, header_of
+
+pytestmark = pytest.mark.slow
 
 CLIENTS = st.sampled_from(["a", "s", "x"])
 NAMES = {"s": "store", "x": "shop"}
