@@ -26,6 +26,7 @@ _UPKEEP = {
 
 # These methods only read. They are routine in a trace that a component has begun.
 _CHECKS = {
+    "backups": ("report",),
     "bus": ("echo", "latencies", "links", "traffic"),
     "controller": ("discover", "next_page", "ping", "read", "revision"),
     "dcm": (

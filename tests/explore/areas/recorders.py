@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 
 import covey
@@ -15,6 +16,7 @@ SERVICE = "absent"
 class Recorders(Area):
     async def set_up(self) -> None:
         self._called_at = self.world.now()
+        self._recorded_at = time.monotonic()  # The recorder does not use the loop's clock.
         for bus in self.world.buses.values():
             with suppress(covey.NoService):
                 await bus.call(SERVICE, "run")
@@ -28,8 +30,8 @@ class Recorders(Area):
 
     async def _find_call(self, node: str) -> None:
         broker = call_broker(self.world.buses[node])
-        age = self.world.now() - self._called_at
-        attached = await broker.tap_attach(filter=f'topic == "{SERVICE}.run"', pairs=True, last=age + 60)
+        attached = await broker.tap_attach(filter=f'topic == "{SERVICE}.run"', pairs=True, last=86_400)
+        age = time.monotonic() - self._recorded_at
         kinds = []
         while True:
             batch = await broker.tap_next(tap=attached.tap)
@@ -37,6 +39,6 @@ class Recorders(Area):
             if len(kinds) >= 2 or not batch.counters.past:
                 break
         await broker.tap_detach(tap=attached.tap)
-        was_flooded = attached.periods and attached.periods.users < self.world.now() - self._called_at
+        was_flooded = attached.periods and attached.periods.users < age
         if kinds[:2] != ["request", "error"] and not was_flooded:
             self.world.report("call-forgotten", f"after {age:.0f} s, the flight recorder of {node} has only {kinds}")
