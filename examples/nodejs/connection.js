@@ -14,7 +14,8 @@ const HELLO_RETRY_MILLISECONDS = 2000;
 // The header's fields up to the last one that is used here, in order, with their defaults.
 const HEADER = {
   kind: 0, ids: [], source: "", destination: "", topic: "", count: 1, cluster: "", role: 0, uid: -1,
-  budget: 0, sequence: 0, compressed: false, welcome: false, causes: [],
+  budget: 0, sequence: 0, compressed: false, welcome: false, causes: [], request_ids: [], key: "", lost: 0,
+  abouts: [], which: new Uint8Array(), run: 0,
 };
 
 // Emits "ready" after each registration, and "request" and "event" with a header and an encoded body.
