@@ -34,8 +34,9 @@ await() {
 
 clean_up() {
     trap '' INT TERM HUP PIPE # A second Ctrl-C must not leave nodes running.
-    stop_nodes >/dev/null 2>&1 || true
-    rm -rf "$directory"
+    exec 3>&2 &>/dev/null     # bash may report a killed node at any later command.
+    stop_nodes || true
+    rm -rf "$directory" 2>&3
 }
 
 examples=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)

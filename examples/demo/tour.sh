@@ -74,8 +74,10 @@ run 'id=$(grep -om1 "[^ ]*#[0-9]*" calls.txt)   # the trace id of the call'
 run 'covey tap --trace "$id" -o table'
 
 say "4. Kill oak. The others notice, and carry on"
-run "kill -KILL $oak_pid"
-wait "$oak_pid" 2>/dev/null || true
+{
+    run "kill -KILL $oak_pid"
+    wait "$oak_pid" || true
+} 2>/dev/null # bash reports the killed job at either command.
 await covey cluster wait-for members=2
 await is_down oak
 run 'covey node ls'
