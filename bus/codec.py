@@ -29,6 +29,9 @@ MAX_BATCH_BYTES = 64 * 1024
 MAX_BODY_BYTES = 16 * 1024 * 1024
 """Bytes, after decompression. Registry values hold at most 1 MiB; lists of many resources are the largest bodies."""
 
+SHORTENED_ERROR_CHARACTERS = 1000
+"""What is kept of the message and the hint of an error that exceeds `MAX_BODY_BYTES`."""
+
 MAX_COUNTER = 1 << 53
 """Largest counter accepted from a sender, so that sums remain encodable."""
 
@@ -251,17 +254,24 @@ def encode_error(error: CoveyError, may_have_run: bool = True) -> bytes:
     """
     # An error must always be delivered, but file names need not be Unicode and a subclass can hold values of any type.
     message = error.message if "message" in vars(error) else error.message or type(error).__name__
-    return encode(
-        ErrorBody(
-            str(error.code),
-            _printable(message),
-            _printable(error.hint or ""),
-            _sendable_values(error.details),
-            error.class_names or msgspec.UNSET,
-            _sendable_values(custom_attributes(error)) or msgspec.UNSET,
-            msgspec.UNSET if may_have_run else False,
-        )
+    body = ErrorBody(
+        str(error.code),
+        _printable(message),
+        _printable(error.hint or ""),
+        _sendable_values(error.details),
+        error.class_names or msgspec.UNSET,
+        _sendable_values(custom_attributes(error)) or msgspec.UNSET,
+        msgspec.UNSET if may_have_run else False,
     )
+    data = encode(body)
+    return data if len(data) <= MAX_BODY_BYTES else encode(_shorten_error(body, len(data)))
+
+
+def _shorten_error(body: ErrorBody, size: int) -> ErrorBody:
+    """Return the start of an error that exceeds a message. The broker would disconnect a client that sent it whole."""
+    message = f"{body.message[:SHORTENED_ERROR_CHARACTERS]} (shortened from an error of {size} bytes)"
+    hint = body.hint[:SHORTENED_ERROR_CHARACTERS]
+    return msgspec.structs.replace(body, message=message, hint=hint, details={}, attributes=msgspec.UNSET)
 
 
 def _sendable_values(values: object) -> dict[str, Any]:

@@ -191,9 +191,8 @@ class Client:
         except TimeoutError:
             await self.close()
             hint = "it may be stopped, overloaded or short of open files: run `covey doctor`"
-            raise NoDaemon(
-                f"the broker at {self._endpoint} did not respond within {HELLO_TIMEOUT_SECONDS:g} s", hint
-            ) from None
+            message = f"the broker at {self._endpoint} did not respond within {HELLO_TIMEOUT_SECONDS:g} s"
+            raise not_run(NoDaemon(message, hint)) from None
         except BaseException:
             await self.close()
             raise

@@ -6,7 +6,7 @@ import os
 import socket as sockets
 from pathlib import Path
 
-from ...errors import NoDaemon
+from ...errors import NoDaemon, not_run
 
 DEFAULT_STATE = "/var/lib/covey"
 
@@ -27,11 +27,12 @@ def find_endpoint(state: str | os.PathLike[str] | None) -> str:
             pass  # A broker is listening, but its backlog is full.
         except PermissionError:
             hint = "have the owner run `chmod o+x` on it and on its parent folders"
-            raise NoDaemon(f"the state folder {run_directory.parent} is not accessible to this user", hint) from None
+            message = f"the state folder {run_directory.parent} is not accessible to this user"
+            raise not_run(NoDaemon(message, hint)) from None
         except OSError as error:
             reason = error.strerror or str(error)
             nested_sockets = sorted(run_directory.parent.glob("*/run/bus.sock"))
             if nested_sockets:
                 hint = f"a subfolder is a node's state folder: --state {nested_sockets[0].parents[1]}"
-            raise NoDaemon(f"no daemon is listening on {path}: {reason}", hint) from None
+            raise not_run(NoDaemon(f"no daemon is listening on {path}: {reason}", hint)) from None
     return f"ipc://{path}"

@@ -132,3 +132,9 @@ async def test_a_blocking_connection_isolates_contexts_and_marks_refusals(local:
         assert not raised.value.may_have_run
 
     await asyncio.to_thread(program)
+
+
+def test_nothing_has_run_without_a_daemon(tmp_path) -> None:
+    with pytest.raises(covey.NoDaemon) as caught:
+        covey.connect_sync(tmp_path)
+    assert not caught.value.may_have_run

@@ -160,3 +160,15 @@ def test_an_unknown_error_code_is_preserved() -> None:
 )
 def test_split_address_returns_the_service_and_the_node(text: str, expected: tuple[str, int | str | None]) -> None:
     assert split_address(text) == expected
+
+
+@pytest.mark.parametrize("part", ["message", "hint", "detail"])
+def test_an_error_that_exceeds_a_message_is_shortened(part: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(codec, "MAX_BODY_BYTES", 5000)
+    texts = {"message": "no key", "hint": "list them", "detail": "/a"}
+    texts[part] += "x" * 5000
+    data = codec.encode_error(errors.NotFound(texts["message"], texts["hint"], key=texts["detail"]))
+    assert len(data) <= 5000
+    decoded = codec.decode_error(data)
+    assert type(decoded) is errors.NotFound
+    assert decoded.message.startswith("no key") and "shortened" in decoded.message
