@@ -183,6 +183,7 @@ def test_a_new_owner_that_resembles_another_gets_a_warning(node):
         assert apply(node, owner, greetings(b="1"), plan=True)["warnings"] == []
 
 
+@pytest.mark.smoke
 def test_a_whole_rollback_restores_the_owners_and_names_them(node):
     apply(node, None, greetings(a="1"))
     apply(node, "web", greetings(a="1"))

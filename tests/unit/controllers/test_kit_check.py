@@ -196,6 +196,7 @@ def test_error_is_reported_at_its_position(package: Path, case: str) -> None:
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.name)
+@pytest.mark.slow  # The examples need libraries that `make test` does not install.
 def test_the_examples_have_no_findings(example: Path) -> None:
     assert [finding.render() for finding in check_package(example)] == []
 
