@@ -140,8 +140,9 @@ class RegistryMachine:
         deadline = self.raft.deadline
         transfer_deadline = self._transfer_requests.deadline if self._transfer_requests.waiting else None
         lease_deadline = self._lease_timers.deadline if self.raft.state is State.WRITABLE_LEADER else None
-        timers = (self._watchers.deadline, self._retry_proposal_at, self._next_slice_at)
-        for candidate in (*timers, transfer_deadline, lease_deadline):
+        watch_deadline = self._watchers.deadline
+        timers = (watch_deadline, self._retry_proposal_at, self._next_slice_at, transfer_deadline, lease_deadline)
+        for candidate in timers:
             if candidate is not None and (deadline is None or candidate < deadline):
                 deadline = candidate
         return deadline
@@ -219,7 +220,8 @@ class RegistryMachine:
             raft.transition(Trigger.DISK_FULL)
             # This commits, after all pending entries, as soon as there is disk space.
             self._propose(entries.WritesOpened(), [])
-        self._apply_committed(0 if self._has_backlog else self.settings.slice_bytes)
+        if self.store.index < raft.log.commit_index:
+            self._apply_committed(0 if self._has_backlog else self.settings.slice_bytes)
         self._serve_confirmed_reads()
         if self._transfer_requests.waiting:
             for waiter, result in self._transfer_requests.pop_finished(self._now, raft):

@@ -33,6 +33,8 @@ from .write_latency import WriteLatency
 RUN_ID_BITS = 53
 """Random bits in a run id: as many as a JSON number holds exactly."""
 
+_FROM_LEADER = (peer_messages.AppendEntries, peer_messages.InstallSnapshot)
+
 
 class Raft:
     """One server's Raft state. Servers are identified by their node numbers, and 0 means none."""
@@ -326,8 +328,7 @@ class Raft:
                 self._reject_outdated_sender(source)
                 return
             self.observe_generation(now, message.generation)
-        from_leader = isinstance(message, peer_messages.AppendEntries | peer_messages.InstallSnapshot)
-        if self.state is State.DAMAGED and not from_leader:
+        if self.state is State.DAMAGED and not isinstance(message, _FROM_LEADER):
             return  # A damaged replica neither votes nor counts toward a quorum.
         if handler := self._handlers.get(type(message)):
             handler(self, now, source, message)
@@ -374,7 +375,8 @@ class Raft:
             self._reject_outdated_sender(source)
             return
         self._follow_leader(now, source, message.term)
-        self.leader_status = LeaderStatus(message.phase, message.writable)
+        if self.leader_status != (message.phase, message.writable):
+            self.leader_status = LeaderStatus(message.phase, message.writable)
         self.upgraded_servers = message.upgraded_servers
         if self.state is State.DAMAGED:
             self.send(

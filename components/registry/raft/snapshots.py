@@ -73,7 +73,7 @@ class SnapshotSchedule:
     @property
     def has_grown(self) -> bool:
         """Whether the log has grown enough for another snapshot since the last one was started."""
-        return self._log_bytes >= max(self._min_log_bytes, self.snapshot_bytes // 2)
+        return self._log_bytes >= self._min_log_bytes and self._log_bytes >= self.snapshot_bytes // 2
 
     @property
     def is_due(self) -> bool:

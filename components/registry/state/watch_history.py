@@ -94,7 +94,9 @@ class History:
         """
         events: list[tuple[int, Event]] = []
         size, last_revision = 0, start - 1
-        first = bisect_left(self._changes, start, self._dropped, key=attrgetter("revision"))
+        first = len(self._changes) - 1  # Each commit asks for its own revision.
+        if first < self._dropped or self._changes[first].revision != start:
+            first = bisect_left(self._changes, start, self._dropped, key=attrgetter("revision"))
         for position in range(first, len(self._changes)):
             change = self._changes[position]
             for event in change.events:
