@@ -20,6 +20,7 @@ from typing import Any
 
 from ...config.utilities.routine import is_routine_traffic, routine_causes
 from ..messages import RESPONSE_KINDS, Header
+from ..transport.priorities import SMALL_BYTES
 from .message_ring import BLOCK_BYTES, ENTRY_OVERHEAD_BYTES, Block, Entry, MessageRing
 from .record import CapturedMessage, Record, RecordedPeriods
 from .routine_faults import FAULT_BYTES, Call, RoutineFaults, is_fault
@@ -35,6 +36,9 @@ _FULL_BLOCKS_BYTES = CAPACITY_BYTES - FAULT_BYTES - 2 * BLOCK_BYTES
 
 MAX_STORED_BODY_BYTES = 64 * 1024
 """Largest body that is stored. Of a larger one, only the size is."""
+
+MAX_UNSORTED_MESSAGES = 64
+"""Small messages are sorted into the stores in runs of this many, which is faster and delays few of them."""
 
 TAP_TOPIC_PREFIX = "bus.tap_"
 """Topic prefix of the taps' own traffic, which is never captured."""
@@ -82,6 +86,7 @@ class Recorder:
         self._users = MessageRing()
         self._routine = MessageRing()
         self._faults = RoutineFaults()
+        self._unsorted: list[tuple[Header, Entry, int]] = []
         self._started_at = time.monotonic()
 
     def record(
@@ -98,7 +103,17 @@ class Recorder:
         size = len(body)
         if size > MAX_STORED_BODY_BYTES:
             body, size = size, 0
-        entry = Entry(at, direction, header_frame, source, body, undelivered)
+        self._unsorted.append((header, Entry(at, direction, header_frame, source, body, undelivered), size))
+        if size > SMALL_BYTES or len(self._unsorted) >= MAX_UNSORTED_MESSAGES:
+            self._sort_into_stores()
+
+    def _sort_into_stores(self) -> None:
+        unsorted, self._unsorted = self._unsorted, []
+        for header, entry, body_size in unsorted:
+            self._store(header, entry, body_size)
+
+    def _store(self, header: Header, entry: Entry, body_size: int) -> None:
+        source = entry.source
         # This runs for every message, so the usual cases avoid calling Python functions.
         causes = header.causes
         if header.abouts or len(causes) > 1:
@@ -114,7 +129,7 @@ class Recorder:
             if header.ids or header.kind in RESPONSE_KINDS:  # Heartbeats and replication have no response.
                 self._faults.observe(header, entry)
         ring.newest.append(entry)
-        ring.newest_bytes += len(header_frame) + size + ENTRY_OVERHEAD_BYTES
+        ring.newest_bytes += len(entry.header_frame) + body_size + ENTRY_OVERHEAD_BYTES
         if ring.newest_bytes >= BLOCK_BYTES:
             ring.close_block()
             self._evict()
@@ -127,15 +142,18 @@ class Recorder:
 
     def compress_block(self) -> None:
         """Compress one block of each ring. Call periodically."""
+        self._sort_into_stores()
         self._users.compress_block()
         self._routine.compress_block()
 
     def reach(self) -> float:
         """Return for how many seconds back it has every message, or infinity if none has been evicted."""
+        self._sort_into_stores()
         return time.monotonic() - max(self._users.evicted_until, self._routine.evicted_until)
 
     def periods(self, limit: float) -> RecordedPeriods:
         """Return for how many seconds back, up to `limit`, it has each kind of message."""
+        self._sort_into_stores()
         now = time.monotonic()
         limit = min(limit, now - self._started_at)
         faults_since = min(self._faults.evicted_until, self._routine.evicted_until)
@@ -147,6 +165,7 @@ class Recorder:
 
     def replay(self, seconds: float, node: int) -> Replay:
         """Return the stored messages of the last `seconds`."""
+        self._sort_into_stores()
         since = time.monotonic() - seconds
         routine_since = max(since, self._routine.evicted_until)
         stores = [self._users.blocks_after(since), self._routine.blocks_after(routine_since)]

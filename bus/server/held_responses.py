@@ -75,6 +75,16 @@ class HeldResponses:
         self.queues[caller] = queue
         return []
 
+    def withdraw(self, connection: Endpoint, caller: str, number: int) -> Header | None:
+        """Drop the response to a cancelled call and return its header, if it waits here in a message of its own."""
+        queue = self.queues.get(connection) or _Queue()
+        for response in queue.responses:
+            if response.header.ids == (number,) and response.header.destination == caller:
+                queue.responses.remove(response)
+                queue.size -= response.size
+                return response.header
+        return None
+
     def release(self, now: float, peer_has_capacity: Callable[[bytes, Kind, int], bool]) -> Iterator[Output]:
         """Yield the responses that fit now, and errors for those that have expired.
 

@@ -43,7 +43,8 @@ def withdraw_response(
     for peer in peers:
         if not caller.endswith(peer.suffix):
             continue
-        if header := inbound.cancel(peer.connection.key, caller, number):
+        held = exchange.held_responses.withdraw(peer, caller, number)
+        if header := held or inbound.cancel(peer.connection.key, caller, number):
             error = Cancelled("the caller cancelled the request while its response was being sent")
             return exchange.make_error(peer, header.ids, caller, header.topic, header.causes, error)
     return []

@@ -9,9 +9,11 @@ from contextlib import AsyncExitStack
 
 import covey
 import pytest
+from covey.bus.messages import Kind
 from covey.bus.peers import backlog
 from covey.bus.peers.pieces import make_withdrawal
 from covey.bus.peers.session import PIECE, Session
+from covey.bus.transport import flow_control
 from support.bus.brokers import Brokers
 from support.waiting import wait_until
 
@@ -93,6 +95,18 @@ async def test_the_response_to_a_cancelled_call_is_withdrawn(line):
         call = asyncio.create_task(caller.call("store", "get", node=2, timeout=None))
         await line.wait_until_full()
         call.cancel()
+        await line.wait_until_empty()
+
+
+async def test_a_cancelled_response_that_waits_for_the_links_window_is_withdrawn(line, monkeypatch):
+    monkeypatch.setitem(flow_control._MAX_BYTES, Kind.REPLY, len(LARGE))
+    provider = await line.connect(2)
+    caller = await line.connect(1)
+    async with provider.serve("store", {"get": lambda: LARGE}):
+        calls = [asyncio.create_task(caller.call("store", "get", node=2, timeout=None)) for _ in range(2)]
+        await wait_until(lambda: line.far.router.exchange.held_responses.queues)
+        for call in reversed(calls):
+            call.cancel()
         await line.wait_until_empty()
 
 
