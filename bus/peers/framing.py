@@ -6,6 +6,7 @@ followed by pieces: release 0.1.0 accepts no larger frame. See docs/reference/wi
 
 from __future__ import annotations
 
+import struct
 from typing import Any
 
 from .session import FRAME_SIZE
@@ -19,6 +20,9 @@ PIECE_BYTES = 64 * 1024
 CURVE_OVERHEAD_BYTES = 33
 """Bytes that CURVE adds to a frame. libzmq's frame size limit includes them."""
 
+_PREFIX = struct.Struct(f"!{FRAME_SIZE}sH")  # The session frame and the size of the header.
+_HEADER_START = _PREFIX.size
+
 
 def pack(message: list[Any], encrypted: bool) -> list[Any]:
     """Return the frames to send."""
@@ -26,7 +30,7 @@ def pack(message: list[Any], encrypted: bool) -> list[Any]:
         return message
     session, header, body = message
     if len(header) + len(body) <= MAX_SINGLE_FRAME_BYTES:
-        return [b"".join((session, len(header).to_bytes(2, "big"), header, body))]
+        return [_PREFIX.pack(session, len(header)) + header + body]
     if len(body) <= PIECE_BYTES or not encrypted:
         return message
     view = memoryview(body)
@@ -36,10 +40,10 @@ def pack(message: list[Any], encrypted: bool) -> list[Any]:
 
 def unpack(frames: list[Any], max_body: int) -> list[Any]:
     """Undo `pack`. Invalid layouts are returned unchanged, and the session rejects them."""
-    if len(frames) == 1 and len(frames[0]) > FRAME_SIZE + 2:
-        data, start = frames[0], FRAME_SIZE + 2
-        end = start + int.from_bytes(data[FRAME_SIZE:start], "big")
-        return [data[:FRAME_SIZE], data[start:end], data[end:]]
+    if len(frames) == 1 and len(data := frames[0]) > _HEADER_START:
+        session, header_size = _PREFIX.unpack_from(data)
+        end = _HEADER_START + header_size
+        return [session, data[_HEADER_START:end], data[end:]]
     if len(frames) > 3:
         size = sum(map(len, frames[3:]))
         if PIECE_BYTES < size <= max_body and frames[2] == size.to_bytes(8, "big"):

@@ -210,7 +210,7 @@ class InboundLinks:
         if self._policy is None and (reason := loopback.refusal_reason(connected)):
             self._listener.disconnect(connection, reason)
             return
-        name = _connection_name(connection)
+        name = connection.name
         if len(self._opening) >= MAX_OPENING_CONNECTIONS:
             self._listener.disconnect(next(iter(self._opening.values())), "handshake")
         elif self._limits.connections and len(self._connections) >= self._limits.connections:
@@ -224,7 +224,7 @@ class InboundLinks:
 
     def _on_close(self, connection: Incoming) -> None:
         """Count an abnormal end. The connection's session waits for the next one."""
-        name, reason = _connection_name(connection), connection.reason
+        name, reason = connection.name, connection.reason
         self._connections.pop(name, None)
         self._opening.pop(name, None)
         if reason in ("huge", "truncated"):
@@ -241,7 +241,7 @@ class InboundLinks:
 
     def _on_message(self, connection: Incoming, frames: list[bytes]) -> None:
         """Pass a message to the session protocol, unless a rate limit, a revoked key or a lab's partition stops it."""
-        now, host, name = self._loop.time(), connection.host, _connection_name(connection)
+        now, host, name = self._loop.time(), connection.host, connection.name
         if name not in self._connections:
             return  # The connection closed before it was admitted.
         if self._rate_limit and not self._rate_limit.allow(now, name.hex()):
@@ -323,8 +323,3 @@ def _authorize(policy: AccessPolicy, key: str, address: str) -> str:
     if reason:
         policy.on_refusal(reason, address, key)
     return reason
-
-
-def _connection_name(connection: Incoming) -> bytes:
-    """Return the acceptor's name for a connection."""
-    return connection.number.to_bytes(8, "big")

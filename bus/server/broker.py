@@ -163,6 +163,8 @@ class Broker:
         self.join_port: JoinPort | None = None
         self._vouched: tuple[frozenset[int], float] = (frozenset(), 0.0)  # The nodes, and when the vouching expires.
         self._outputs: list[Output] = []
+        # The session, host, header and size of each message from another node, until it has been forwarded.
+        self._uncounted: list[tuple[LinkKey | bytes, str, Header, int]] = []
         self._sweeper: asyncio.TimerHandle | None = None
         self._started = False
         self._tapped = False
@@ -353,12 +355,13 @@ class Broker:
 
     def _on_inbound_message(self, key: bytes, frames: list[bytes], sender: Incoming) -> None:
         """Register a peer on its hello, or route its message. The session ends if the key is not that node's."""
-        header = self._decode_header(frames)
-        if header is None:
+        try:
+            header = codec.decode_header(frames[0])
+        except Malformed as error:
+            self._count_malformed(error)
             return
         size = len(frames[0]) + len(frames[1])
-        self.traffic.received(sender.host, service_of(header.topic), size)
-        self.meter.count(key, "in", header.topic, header.kind, size)
+        self._uncounted.append((key, sender.host, header, size))
         if header.kind is CONTROL and header.topic == HELLO:
             hello = self._decode_hello(frames[1])
             if hello and hello.node and not self._end_if_impostor(key, sender, hello.node.number):
@@ -393,12 +396,13 @@ class Broker:
         self._flush()
 
     def _on_link_message(self, key: LinkKey, frames: list[bytes]) -> None:
-        header = self._decode_header(frames)
-        if header is None:
+        try:
+            header = codec.decode_header(frames[0])
+        except Malformed as error:
+            self._count_malformed(error)
             return
         size = len(frames[0]) + len(frames[1])
-        self.traffic.received(self.links.host(key), service_of(header.topic), size)
-        self.meter.count(key, "in", header.topic, header.kind, size)
+        self._uncounted.append((key, self.links.host(key), header, size))
         if header.kind is CONTROL and header.topic == HELLO_WANTED:
             self.links.repeat_hello()
             return
@@ -420,15 +424,6 @@ class Broker:
             with suppress(Malformed):
                 return msgspec.structs.replace(header, compressed=False), codec.unpack_body(body, compressed=True)
         return header, body
-
-    def _decode_header(self, frames: list[bytes]) -> Header | None:
-        try:
-            if len(frames) != 2:
-                raise Malformed(f"{len(frames)} frames, expected 2", kind="frames")
-            return codec.decode_header(frames[0])
-        except Malformed as error:
-            self._count_malformed(error)
-            return None
 
     def _count_malformed(self, cause: str | Malformed) -> None:
         count_malformed(self.router.counters, cause)
@@ -522,6 +517,10 @@ class Broker:
             self._send(held_responses.release(time.monotonic(), self.inbound.has_capacity))
         if self.router.fanout.tallies_due:  # Only now is it known which of the events could not be sent.
             self._send(self.router.fanout.report_tallies())
+        while self._uncounted:
+            key, host, header, size = self._uncounted.pop()
+            self.traffic.received(host, service_of(header.topic), size)
+            self.meter.count(key, "in", header.topic, header.kind, size)
 
     def _send(self, outputs: Iterable[Output]) -> None:
         """Write each output to its connection, then send the router's responses to those that were undeliverable."""

@@ -76,6 +76,7 @@ class Incoming:
 
     def __init__(self) -> None:
         self.number = next(connection_numbers)
+        self.name = self.number.to_bytes(8, "big")
         self.host = self.key = self.reason = ""
         self.uid = self.pid = -1
         self.endpoint = b""  # The endpoint that accepted it.
