@@ -108,8 +108,7 @@ class Acceptor:
         if inbound is None:
             raise Unreachable("the other node's broker disconnected", "it reconnects on its next request")
         effects = inbound.session.send(now, kind, frames, service)
-        if self._next_check_at > now + _CHECK_SECONDS:
-            self._next_check_at = now + _CHECK_SECONDS
+        self._next_check_at = min(self._next_check_at, now + _CHECK_SECONDS)
         if inbound.session.ack_deadline is None:
             self._ack_deadlines.pop(inbound.session.number, None)
         return effects

@@ -21,10 +21,10 @@ from .waiting import Waiting
 
 
 class _Sequence(NamedTuple):
-    """Names a sequence by one of its fields."""
+    """Names a sequence by its pattern or its publisher."""
 
-    pattern: str = ""
-    publisher: str = ""
+    name: str
+    is_publisher: bool = False
 
 
 class EventOrder:
@@ -64,10 +64,10 @@ class EventOrder:
 
     def _is_observed(self, sequence: _Sequence, message: Waiting) -> bool:
         """Whether the peer can tell if a message overtakes others of this sequence."""
-        if message.header.kind is not Kind.EVENT or sequence.publisher:
+        if message.header.kind is not Kind.EVENT or sequence.is_publisher:
             return True
         # The subscription for which an event was sent may have ended since, but the peer still retains the topic.
-        return sequence.pattern == message.header.topic or (0, sequence.pattern) in self.subscriptions
+        return sequence.name == message.header.topic or (0, sequence.name) in self.subscriptions
 
 
 def _sequences_of(message: Waiting) -> list[_Sequence]:
@@ -75,7 +75,7 @@ def _sequences_of(message: Waiting) -> list[_Sequence]:
     header = message.header
     body = message.frames[1]
     if header.kind is Kind.EVENT:
-        return [_Sequence(publisher=header.source), *map(_Sequence, matching_patterns(header.topic))]
+        return [_Sequence(header.source, is_publisher=True), *map(_Sequence, matching_patterns(header.topic))]
     if header.kind is Kind.ERROR:
         return [_Sequence(codec.decode_error_body(body).details.get("topic", "*"))]
     if header.topic == TALLY:

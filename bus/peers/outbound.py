@@ -63,30 +63,34 @@ class Link:
                     self._transmit(effect)
                 elif isinstance(effect, Deliver):
                     self._links.on_frames(self.key, effect.frames)
-                elif isinstance(effect, Connect):
-                    self._connect(effect.address)
-                elif isinstance(effect, Disconnect):
-                    self._disconnect()
-                elif isinstance(effect, OpenProbe):
-                    self._open_probe(effect.address)
-                elif isinstance(effect, AdoptProbe):
-                    probe, self._probe = self._probe, None
-                    self._disconnect()
-                    self._use_connection(probe)
-                elif isinstance(effect, CloseProbe):
-                    self._close_probe()
-                elif isinstance(effect, Up):
-                    self._links.on_up(self.key)
-                elif isinstance(effect, Down):
-                    self._links.counters["links_down" if effect.reached else "dials_failed"] += 1
-                    self._links.counters["messages_lost"] += effect.lost
-                    self._links.on_down(self.key, effect.reason, effect.reached)
-                elif isinstance(effect, Closed):
-                    self._links.on_closed(self.key)
+                else:
+                    self._perform_state_change(effect)
         finally:
             # A link that is up sets no deadline nearer than that of an acknowledgement, so an earlier timer can stay.
             if not (self._is_timer_near and self.dialer.state is UP):
                 self._arm_soon()
+
+    def _perform_state_change(self, effect: DialerEffect) -> None:
+        if isinstance(effect, Connect):
+            self._connect(effect.address)
+        elif isinstance(effect, Disconnect):
+            self._disconnect()
+        elif isinstance(effect, OpenProbe):
+            self._open_probe(effect.address)
+        elif isinstance(effect, AdoptProbe):
+            probe, self._probe = self._probe, None
+            self._disconnect()
+            self._use_connection(probe)
+        elif isinstance(effect, CloseProbe):
+            self._close_probe()
+        elif isinstance(effect, Up):
+            self._links.on_up(self.key)
+        elif isinstance(effect, Down):
+            self._links.counters["links_down" if effect.reached else "dials_failed"] += 1
+            self._links.counters["messages_lost"] += effect.lost
+            self._links.on_down(self.key, effect.reason, effect.reached)
+        elif isinstance(effect, Closed):
+            self._links.on_closed(self.key)
 
     def set_peer(self, peer: Peer) -> None:
         """Change the peer's addresses."""

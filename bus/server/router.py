@@ -411,16 +411,23 @@ class Router:
                     count_malformed(self.counters, "huge")
             else:
                 self.counters["forged_source"] += 1
-        elif node is not None and header.kind is Kind.CONTROL and header.topic == SUBSCRIBED:
-            return self._handle_remote_confirmation(node, body)
-        elif node is not None and header.kind is Kind.CONTROL and header.topic == SUBSCRIBING:
-            return self._handle_remote_acceptance(node, body)
-        elif node is not None and header.kind is Kind.CONTROL and header.topic == TALLY:
-            self._handle_remote_tallies(node, body)
-        elif node is not None and header.kind is Kind.CONTROL and header.topic == INVITE:
-            return self.exchange.pools.handle_invitation(header.destination, node, Connection("link", key), now)
+        elif node is not None and header.kind is Kind.CONTROL:
+            return self._handle_link_control(key, node, header, body, now)
         elif node is not None and header.kind is Kind.ERROR and header.topic == SUBSCRIBE:
             return self._handle_remote_rejection(node, body)
+        else:
+            self.counters["unexpected"] += 1
+        return []
+
+    def _handle_link_control(self, key: LinkKey, node: int, header: Header, body: Any, now: float) -> list[Output]:
+        if header.topic == SUBSCRIBED:
+            return self._handle_remote_confirmation(node, body)
+        if header.topic == SUBSCRIBING:
+            return self._handle_remote_acceptance(node, body)
+        if header.topic == INVITE:
+            return self.exchange.pools.handle_invitation(header.destination, node, Connection("link", key), now)
+        if header.topic == TALLY:
+            self._handle_remote_tallies(node, body)
         else:
             self.counters["unexpected"] += 1
         return []
