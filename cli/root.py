@@ -227,6 +227,8 @@ def _to_covey_error(error: Exception) -> CoveyError:
         hint = f"see `{context.command_path} --help`" if context else "see `covey --help`"
         if isinstance(error, click.NoSuchOption) and error.option_name[1:2].isdigit():
             hint += "; put `--` before a value that starts with a dash"
+        if isinstance(error, click.NoSuchOption) and error.option_name == "--node":
+            error.possibilities = None  # click would suggest an unrelated option, such as --force.
         return UsageError(error.format_message(), hint)
     if isinstance(error, OSError):
         prefix = f"{error.filename}: " if error.filename else ""

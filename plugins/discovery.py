@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import site
 import sys
+import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -40,6 +41,8 @@ class Candidate:
     value: str
     problem: str = ""
     shadowed: str = ""
+    checksum: int = 0
+    """Covers the package's files as they were installed, and so distinguishes two builds of one version."""
 
     @property
     def shipped(self) -> bool:
@@ -121,7 +124,7 @@ def _cached_candidates(_: tuple[tuple[str, int], ...]) -> tuple[Candidate, ...]:
 def _read_candidates() -> Iterator[Candidate]:
     seen: set[str] = set()
     for distribution in distributions():
-        text = _entry_points_text(distribution)
+        text = _read_metadata_file(distribution, "entry_points.txt")
         if OWN_PACKAGE not in text:  # Skip unrelated packages before the expensive parsing of their metadata.
             continue
         package, version = _name_and_version(distribution)
@@ -140,10 +143,21 @@ def _read_candidates() -> Iterator[Candidate]:
                 problem=f"metadata: entry_points.txt of {package} cannot be read: {error}",
             )
             continue
-        yield from (_make_candidate(entry, package, version) for entry in entries)
+        checksum = 0 if package == OWN_PACKAGE else _read_checksum(distribution)  # covey itself is never reloaded.
+        yield from (_make_candidate(entry, package, version, checksum) for entry in entries)
 
 
-def _make_candidate(entry: EntryPoint, package: str, version: str) -> Candidate:
+def _read_checksum(distribution: Distribution) -> int:
+    """Return a checksum of the file hashes in a package's RECORD, or 0 if it has none.
+
+    Metadata and bytecode are left out, because they also depend on how the package was installed.
+    """
+    rows = _read_metadata_file(distribution, "RECORD").splitlines()
+    contents = sorted(row for row in rows if ".dist-info/" not in row and "__pycache__/" not in row)
+    return zlib.crc32("\n".join(contents).encode())
+
+
+def _make_candidate(entry: EntryPoint, package: str, version: str, checksum: int = 0) -> Candidate:
     problem = ""
     if not _NAME_PATTERN.fullmatch(entry.name):
         problem = f"name: {entry.name!r} is not a plugin name: letters, digits, '-' and '_', at most 64 of them"
@@ -156,6 +170,7 @@ def _make_candidate(entry: EntryPoint, package: str, version: str) -> Candidate:
         version=version,
         value=entry.value,
         problem=problem,
+        checksum=checksum,
     )
 
 
@@ -182,17 +197,17 @@ def _name_and_version(distribution: Distribution | None) -> tuple[str, str]:
         return "", ""
 
 
-def _entry_points_text(distribution: Distribution) -> str:
+def _read_metadata_file(distribution: Distribution, name: str) -> str:
     try:
-        return distribution.read_text("entry_points.txt") or ""
-    except Exception:  # The file is unreadable or not UTF-8, so whether it declares a plugin is unknown.
+        return distribution.read_text(name) or ""
+    except Exception:  # A file that is unreadable or not UTF-8 must not break the discovery of other packages.
         return ""
 
 
 def _is_first_on_path(package: str, text: str) -> bool:
     """Whether this distribution is the one of its name that an import would find: the first on sys.path."""
     try:
-        return _entry_points_text(Distribution.from_name(package)) == text
+        return _read_metadata_file(Distribution.from_name(package), "entry_points.txt") == text
     except Exception:
         return False
 

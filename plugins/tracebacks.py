@@ -13,7 +13,7 @@ from pathlib import Path
 from types import FrameType, TracebackType
 
 from ..config.utilities.known_secrets import scrub
-from ..errors import CoveyError
+from ..errors import CoveyError, InvalidFile
 
 _MAX_MESSAGE_LENGTH = 300
 _MAX_TRACEBACK_LINES = 40
@@ -105,7 +105,16 @@ def format_failure(step: str, error: BaseException, root: PluginRoot) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     location = locate_exception(error, root)
-    return f"{step}: {format_error(error)}" + (f" ({location})" if location else "")
+    return f"{step}: {format_error(error)}{_format_fix(error)}" + (f" ({location})" if location else "")
+
+
+def _format_fix(error: BaseException) -> str:
+    """Return the hint for the first finding in an invalid file, which the first line of its message lacks, or ""."""
+    if isinstance(error, InvalidFile):
+        match error.details.get("findings"):
+            case [{"hint": str(hint)}, *_] if hint:
+                return "".join(f" ({line[:_MAX_MESSAGE_LENGTH]})" for line in scrub(hint).splitlines())
+    return ""
 
 
 def format_traceback_tail(error: BaseException, root: PluginRoot) -> str:

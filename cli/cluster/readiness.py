@@ -13,8 +13,11 @@ from ...components.diagnostics.readiness import (
     only_failures,
 )
 from ...components.interfaces.health import ClusterStatus
-from ..core.session import Session
+from ..core.output import print_warning
+from ..core.session import TIMEOUT_HINT, Session
 from ..core.waiting import poll_until
+
+FAILED_PLUGIN_HINT = "a failed plugin may never become ready; see `covey plugin why NAME` on its node"
 
 
 class Readiness(NamedTuple):
@@ -34,10 +37,22 @@ async def poll_until_ready(
     """Return once all nodes are ready, or with `allow_failed`, once only failed plugins remain. Raises Timeout."""
     # A check names an unresponsive node only after its call has timed out, so that must happen within --timeout.
     call_timeout = min(CALL_TIMEOUT_SECONDS, max(round(session.timeout / 3, 2), 0.01))
+    has_warned = False
 
     async def fetch() -> Readiness:
         status = await session.dcm().cluster_status()
-        return Readiness(status, await find_obstacles(session.bus, status, timeout=call_timeout))
+        obstacles = await find_obstacles(session.bus, status, timeout=call_timeout)
+        if not allow_failed:
+            report_failures([obstacle for obstacle in obstacles if obstacle.failed])
+        return Readiness(status, obstacles)
+
+    def report_failures(failures: list[Obstacle]) -> None:
+        """Warn of the first failures at once. The wait goes on, because a plugin can recover."""
+        nonlocal has_warned
+        session.timeout_hint = FAILED_PLUGIN_HINT if failures else TIMEOUT_HINT
+        if failures and not has_warned:
+            has_warned = True
+            print_warning(f"{describe_obstacles(failures)}; waiting up to {session.timeout:g} s in case it recovers")
 
     def is_done(result: Readiness) -> bool:
         return only_failures(result.obstacles) if allow_failed else not result.obstacles

@@ -172,7 +172,10 @@ def print_error(error: CoveyError, *, as_json: bool) -> None:
     if as_json:
         write(to_json({"schema": "covey/error/1", "error": describe_error(error)}))
         return
-    print_note(f"error[{error.code}]: {error.message}" + (f"\n  hint: {error.hint}" if error.hint else ""), ERROR)
+    text = f"error[{error.code}]: {error.message}"
+    if error.hint:
+        text += "\n  hint: " + error.hint.replace("\n", "\n        ")
+    print_note(text, ERROR)
 
 
 def print_warning(text: str) -> None:

@@ -91,6 +91,7 @@ class Session:
         self.end = self._now() + timeout
         self.timer: Timer | None = None
         """Enforces the timeout, unless the command is a stream."""
+        self.timeout_hint = TIMEOUT_HINT
         self.timeout_message = f"no response within {timeout:g} s"
         """The error's message if the timer expires. A command that waits for a state replaces it."""
         self._follows_stops = False
@@ -317,7 +318,7 @@ def run_in_session(
                 async with asyncio.timeout(session.remaining_seconds) as session.timer:
                     return await work(session)
             except TimeoutError:
-                raise Timeout(session.timeout_message, TIMEOUT_HINT) from None
+                raise Timeout(session.timeout_message, session.timeout_hint) from None
             except Unreachable as error:
                 await session.raise_if_in_other_cluster(error)
                 raise

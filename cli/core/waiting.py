@@ -21,7 +21,7 @@ from ...errors import (
 )
 from .output import print_note
 from .polling import polling
-from .session import TIMEOUT_HINT, Session, run_in_session
+from .session import Session, run_in_session
 
 T = TypeVar("T")
 
@@ -83,7 +83,7 @@ async def poll_until(
             elif sys.stderr.isatty():
                 print_note(f"… {summary}")
         if session.remaining_seconds <= POLL_INTERVAL_SECONDS:
-            raise Timeout(session.timeout_message, TIMEOUT_HINT)
+            raise Timeout(session.timeout_message, session.timeout_hint)
         await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
 

@@ -305,7 +305,7 @@ class ReloadHandlers:
         states = await asyncio.gather(*map(self._controllers.wait_until_started, names))
         for name, (state, reason) in zip(names, states, strict=True):
             if state == "failed":
-                warnings.append(f"controller {name} failed: {reason}")
+                warnings.append(_describe_failure("controller", name, reason))
             elif state != "running":
                 warnings.append(f"controller {name} has not started yet; see `covey plugin why {name}`")
             else:
@@ -320,7 +320,7 @@ class ReloadHandlers:
         for name in components:
             report = self._plugins.hosted.get(name)
             if report is not None and report.state in ("failed", "incompatible"):
-                warnings.append(f"component {name} failed: {report.reason}")
+                warnings.append(_describe_failure("component", name, report.reason))
             elif self._host.machine.is_busy(name):
                 warnings.append(f"component {name} has not started yet; see `covey plugin why {name}`")
         return warnings
@@ -331,6 +331,11 @@ class ReloadHandlers:
         if component in daemon.machine.running:
             await daemon.runs.end(component, STOP_TIMEOUT_SECONDS, keep=True)
             await daemon.runs.begin(component, self._local_node.boot_id)
+
+
+def _describe_failure(kind: str, name: str, reason: str) -> str:
+    advice = f"`covey plugin why {name}` has details, and `covey plugin restart {name}` tries again"
+    return f"{kind} {name} failed: {reason}; {advice}"
 
 
 def _plugin_differences(before: Iterable[Candidate], after: Iterable[Candidate]) -> dict[tuple[str, str], str]:

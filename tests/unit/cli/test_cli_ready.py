@@ -106,3 +106,16 @@ def test_a_daemon_that_is_still_starting_is_awaited(covey, bus, monkeypatch, ref
 
     monkeypatch.setattr(client, "connect", connect)
     assert covey("cluster", "wait-for", "ready", "--timeout", timeout).exit_code == exit_code
+
+
+def test_a_failed_plugin_is_reported_once_while_the_wait_goes_on(covey, bus, monkeypatch) -> None:
+    failed = [{"reason": "controller a failed: b", "failed": True}]
+    responses = iter([failed] * 6)
+    bus.responses.update(READY | {("dcm", "readiness"): lambda: next(responses, [])})
+    monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 0.0)
+    result = covey("cluster", "wait-for", "ready")
+    assert (result.exit_code, result.stderr.count("warning: n1: controller a failed: b")) == (0, 1)
+
+    bus.responses["dcm", "readiness"] = failed
+    monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 3600.0)
+    assert "covey plugin why" in covey("cluster", "wait-for", "ready").stderr
