@@ -44,7 +44,12 @@ def read_outline(text: str, file: str, sections: Collection[str], skip: str = ""
 
     def collect(values: Any, _: Mapping[str, Any]) -> Iterator[Problem]:
         present[:] = [name for name in sections if isinstance(values, Mapping) and name in values]
-        return iter(())
+        if not isinstance(values, Mapping) or "covey" in values:
+            return
+        if node_keys := [name for name in ("cluster", "node") if name in values and name not in sections]:
+            message = f"this is not a cluster file: '{node_keys[0]}' is a section of a node file"
+            hint = "a node reads it with `covey node start FILE`, and again with `covey reload`"
+            yield Problem((node_keys[0],), "unknown_key", message, hint, at_key=True, wrong_file=True)
 
     fields: dict[str, Any] = {"covey": (Literal[1], Field(examples=[1]))}
     fields["owner"] = (Annotated[Name, WrapValidator(read_owner)], Field(default=None, examples=["web"]))

@@ -18,6 +18,9 @@ _ADVICE = {
     ),
     ("node join", "cluster join"): "Use a `cluster:` section in the node file, or `covey node define`.",
     ("node leave", "cluster leave"): "Use `covey node offline`, or `covey node undefine` to leave for good.",
+    ("cluster rollout cancel", "cluster rollout abort", "cluster rollout stop", "cluster rollout undo"): (
+        "Apply a correction, or go back with `covey cluster rollback VERSION`; see `covey cluster history`."
+    ),
     ("plugin install", "plugin add"): "Install its package with pip into covey's environment, and run `covey reload`.",
 }
 """By the words after `covey`, the advice for tasks that are done elsewhere."""

@@ -56,7 +56,8 @@ class Table:
     """A table; `empty` is printed instead if there are no rows.
 
     Headings are upper-cased unless `literal` is set. A narrow terminal may omit the columns indexed by `fit` (most
-    important first; `more` explains how to show them) or, with `cut`, truncate the last column.
+    important first; `more` explains how to show them) or, with `cut`, truncate the last column. With `has_details`,
+    it shows the whole last column below each row instead.
     """
 
     columns: Sequence[str]
@@ -66,6 +67,7 @@ class Table:
     fit: Sequence[int] = ()
     more: str = ""
     cut: bool = False
+    has_details: bool = False
 
     @property
     def headings(self) -> list[str]:
@@ -281,7 +283,10 @@ def print_table(table: Table) -> None:
     fitted, hidden = fit_table(table, console.width)
     if table.cut:
         fitted = _truncate_last_column(fitted, console.width)
-    if len(fitted.columns) > 4 and max(map(len, align_table(fitted))) > 2 * console.width:
+    needed_width = max(map(len, align_table(fitted)))
+    if table.has_details and needed_width > console.width:
+        _print_with_details(fitted, console.width)
+    elif len(fitted.columns) > 4 and needed_width > 2 * console.width:
         _print_records(fitted)  # The table is too wide to wrap legibly.
     else:
         console.print(to_rich_table(fitted))
@@ -298,7 +303,8 @@ def to_rich_table(table: Table) -> RichTable:
 
     rich_table = RichTable(box=None, pad_edge=False, header_style="bold")
     for heading in table.headings:
-        rich_table.add_column(Text(heading), overflow="fold")
+        is_timestamp = heading == "AT"
+        rich_table.add_column(Text(heading), overflow="fold", no_wrap=is_timestamp)
     for row in table.rows:
         rich_table.add_row(*(Text(format_cell(value), style=STYLES.get(str(value), "")) for value in row))
     return rich_table
@@ -335,6 +341,20 @@ def _truncate_last_column(table: Table, width: int) -> Table:
 def truncate(text: str, length: int) -> str:
     """Limit text to `length` characters, ending in an ellipsis if it was longer."""
     return text if len(text) <= length else text[: length - 1] + "…"
+
+
+def _print_with_details(table: Table, width: int) -> None:
+    """Print the last column below each row, and break lines only between words."""
+    from textwrap import TextWrapper
+
+    indent = " " * 4
+    wrapper = TextWrapper(width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+    heading, *lines = align_table(replace(table, columns=table.columns[:-1], rows=[row[:-1] for row in table.rows]))
+    write(wrapper.fill(heading))
+    for line, row in zip(lines, table.rows, strict=True):
+        write(wrapper.fill(line))
+        if row[-1]:
+            write(wrapper.fill(indent + format_cell(row[-1])))
 
 
 def _print_records(table: Table) -> None:

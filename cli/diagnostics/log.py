@@ -129,7 +129,8 @@ def _render_audit(data: list[AuditEntry]) -> list[Block]:
         )
         for entry in data
     ]
-    return [Table(("at", "node", "who", "uid", "what", "outcome", "with"), rows, "no entries", cut=True)]
+    columns = ("at", "node", "who", "uid", "what", "outcome", "with")
+    return [Table(columns, rows, "no entries", has_details=True)]
 
 
 @command.subcommand(

@@ -249,6 +249,8 @@ class ClusterFileHandlers:
             audited = self._rpc.audited(request, "cluster_rollback", version=file.rollback_to)
             command = f"{ROLLBACK_COMMAND} {file.rollback_to}{_owner_option(file.owner)}"
         async with audited as record:
+            if removals := [f"{cls} {key} on {node}" for cls, key, node in file.undefine]:
+                record.update(undefine=removals[:MAX_AUDITED_CHANGES], undefine_count=len(removals))
             planners = await self._planners.find(sections, file.text)
             async with self._apply_lock:
                 planned, result = await self._commit(request, file, planners, record, command, conditions)

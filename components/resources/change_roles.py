@@ -25,5 +25,5 @@ def require_role(change: ChangeRequest, description: ClassDescription) -> None:
         action = description.action(change.action)
         is_restricted = action is not None and action.role != "operator"
     if is_restricted and change.role is not None and change.role < Role.ADMIN:
-        hint = "nothing was changed; run it as an admin, and not through a node of an older release"
-        raise Denied(f"{change.action or change.what} of a {change.cls} requires the role admin", hint)
+        hint = "nothing was changed; run it as an admin, or if you are one, upgrade the node that you are connected to"
+        raise Denied(f"{change.action or change.what} of {change.cls} requires the role admin", hint)

@@ -58,7 +58,7 @@ run 'cat covey-spool/covey_spool/__init__.py'
 say "Running nodes load it through its package's entry point"
 run 'grep -A1 entry-points covey-spool/pyproject.toml'
 run 'pip install --quiet --target plugins ./covey-spool   # plugins/ is on PYTHONPATH'
-run 'for node in ash elm oak; do covey --state $node reload; done'
+run 'for node in ash elm oak; do echo $node:; covey --state $node reload; done'
 await covey cluster wait-for ready
 
 say "Every node now has a Spool, and any node can read them all"

@@ -160,3 +160,9 @@ def test_an_operator_cancels_only_the_actions_that_an_operator_may_run(node):
     node.call("resources", "action_cancel", run=rekey)
     for run in (rekey, verify):
         assert node.call("resources", "action_wait", run=run)["state"] == "cancelled"
+
+
+def test_the_audit_log_names_the_resource_that_an_apply_removes(node):
+    begin_removal(node, "Vault")
+    assert last_audited(node, "cluster_apply")["undefine"] == ["Vault a on n1"]
+    assert last_audited(node, "declared_undefine") == {"class": "Vault", "declarations": ["old"], "keys": ["a"]}

@@ -449,7 +449,7 @@ async def test_a_change_is_forwarded_to_the_node_of_the_resource_and_audited_the
         assert (first.disks.models, second.disks.models) == ({}, {0: "B"})
         who, uid, *observed = second.dcm.audited.pop()
         assert (who, uid) == (f"{first.bus.name}@1", os.getuid()), "the caller is recorded, not the forwarding node"
-        assert observed == ["resource_set", "done", {"class": "Disk", "id": row["id"], "names": ["Model"]}]
+        assert observed == ["resource_set", "done", {"class": "Disk", "id": row["id"], "key": "0", "names": ["Model"]}]
 
         with pytest.raises(errors.Failed, match="it does not fit") as failed:
             await call("resources", "set", cls="Disk", key="0", of_node=2, values={"Model": "bad"})
@@ -469,6 +469,8 @@ async def test_a_change_is_forwarded_to_the_node_of_the_resource_and_audited_the
         with pytest.raises(errors.ResourceNotFound, match="has been gone since"):
             await second.bus.call("resources", "undefine", cls="Disk", key="7")
         assert [line[2] for line in first.dcm.audited] == ["resource_define", "resource_run", "resource_undefine"]
+        assert [line[4]["key"] for line in first.dcm.audited] == ["7"] * 3
+        assert first.dcm.audited[1][4]["run"]
         assert 7 not in first.disks.slots
         roles = {method["verb"]: method["role"] for method in await call("resources", "describe")}
         assert {roles[name] for name in ("set", "define", "undefine", "run")} == {"operator"}

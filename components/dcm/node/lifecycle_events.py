@@ -19,11 +19,11 @@ State = Literal["new", "undefined", "offline", "checking", "starting", "configur
 
 MOVE_STEPS = {
     "m1": "the target passed the checks",
-    "m2": "the target pointer is written",
+    "m2": "the target is saved, in case of a crash",
     "m3": "the node left the old cluster and its components are idle",
     "m4": "the components restarted and the target's registry was read",
     "m5": "online in the target",
-    "m6": "the current pointer is updated",
+    "m6": "the target is saved as the current cluster",
 }
 """What is complete at each step of a move between clusters."""
 

@@ -101,12 +101,13 @@ class ChangeSender:
         that the caller plans again after a delay.
         """
         outcomes = await asyncio.gather(*(self._send(change, observation, journal_problem) for change in batch))
-        names_by_result: dict[tuple[str, str], list[str]] = {}
+        changes_by_result: dict[tuple[str, str], list[PlannedChange]] = {}
         for change, outcome in zip(batch, outcomes, strict=True):
             if outcome and outcome != _POSTPONED:
-                names_by_result.setdefault((change.assessment.action, outcome), []).append(source_name(change.name))
-        for (action, outcome), names in names_by_result.items():
-            await self._audit(f"declared_{action}", outcome, names)
+                changes_by_result.setdefault((change.assessment.action, outcome), []).append(change)
+        for (action, outcome), changes in changes_by_result.items():
+            names = [change.name for change in changes]
+            await self._audit(f"declared_{action}", outcome, names, keys=[change.entry.key for change in changes])
         if _POSTPONED in outcomes:
             raise Busy("their controller is stopping, or has asked for a pause")
 
@@ -246,8 +247,8 @@ class ChangeSender:
             log.warning("resources/%s: %s", record.name, record.describe_failure())
             await self._audit("declared_return", failure.code if failure else "done", [record.name])
 
-    async def _audit(self, action: str, outcome: str, names: list[str]) -> None:
+    async def _audit(self, action: str, outcome: str, names: list[str], **more: object) -> None:
         """Add a record about some declarations to the audit log."""
-        details = {"class": self._cls, "declarations": names}
+        details = {"class": self._cls, "declarations": [source_name(name) for name in names], **more}
         unknown_uid = -1  # The Resource Manager makes the change, and no user.
         await audit(self._surroundings.bus, SERVICE, unknown_uid, action, outcome, details)

@@ -25,6 +25,7 @@ from ....bus.rpc.driver import Background
 from ....bus.rpc.interface import OneWay
 from ....bus.rpc.service import Request
 from ....controllers.runtime.interface import call_controller
+from ....controllers.schema.key_notation import key_text
 from ....controllers.schema.queries import Row
 from ....errors import BadAttribute, CoveyError, Denied, NoVerb, Overloaded, ResourceManaged, Unsupported
 from ...interfaces.dcm import call_dcm
@@ -62,6 +63,8 @@ class _Pending:
     uid: int
     detached: bool
     watch: asyncio.Task[None] | None = None
+    key: str | None = None
+    """The resource's key, once the change has been accepted."""
 
 
 class ChangeRouter:
@@ -209,6 +212,7 @@ class ChangeRouter:
 
     def _on_change_state(self, state: ChangeState) -> None:
         pending = self._pending[state.run]
+        pending.key = key_text(state.key)
         if pending.change.what == "run":
             if state.run not in self.history.runs:
                 self.history.runs[state.run] = Run(self._node, pending.change, pending.caller, pending.uid, state)
@@ -241,7 +245,7 @@ class ChangeRouter:
         if not isinstance(outcome, Row):
             self.history.end(change.run, outcome)
         code, resource_id = (outcome.code, None) if isinstance(outcome, CoveyError) else ("done", outcome.id)
-        details = _audit_details(change, change.id or resource_id)
+        details = _audit_details(change, change.id or resource_id, pending.key)
         await audit(self._bus, pending.caller, pending.uid, f"resource_{change.what}", code, details)
         return outcome
 
@@ -262,10 +266,13 @@ async def _unwrap(outcome: Awaitable[Outcome | CoveyError]) -> Outcome:
     return result
 
 
-def _audit_details(change: ChangeRequest, resource_id: str | None) -> dict[str, Any]:
+def _audit_details(change: ChangeRequest, resource_id: str | None, key: str | None = None) -> dict[str, Any]:
     details: dict[str, Any] = {"class": change.cls, "id": resource_id, "names": sorted(change.values)}
+    if key:
+        details["key"] = key
     if change.action:
         details["action"] = change.action
+        details["run"] = change.run
     if change.force:
         details["force"] = True
     return details
@@ -277,7 +284,7 @@ def _new_id() -> str:
 
 async def audit_cancellation(bus: Client, run: ActionRun, caller: str, uid: int, outcome: str) -> None:
     """Record an attempt to cancel an action."""
-    details = {"class": run.cls, "id": run.id, "action": run.action, "run": run.run}
+    details = {"class": run.cls, "id": run.id, "key": key_text(run.key), "action": run.action, "run": run.run}
     await audit(bus, caller, uid, "resource_cancel", outcome, details)
 
 

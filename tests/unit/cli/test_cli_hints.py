@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from covey.config.cluster_file import read_outline
 from covey.errors import NoService, Unreachable
 from support.bus.samples import broker_status, party
 
@@ -18,6 +19,7 @@ from support.bus.samples import broker_status, party
         ("cluster help apply", "`covey cluster apply --help`"),
         ("node rm n2", "Did you mean undefine?"),
         ("registry rm /a", "Did you mean delete?"),
+        ("cluster rollout cancel", "covey cluster rollback VERSION"),
         ("node status", "Did you mean show?"),
         ("cluster stop", "Did you mean offline?"),
         ("call shop.order", "`covey call shop order`"),
@@ -58,3 +60,8 @@ def test_a_missing_service_is_looked_for_on_the_reachable_nodes(
 
 def test_a_call_with_the_taps_spelling_of_a_node_is_told_the_option(covey: Any, bus: Any) -> None:
     assert "`covey call stock reserve --node n2`" in covey("call", "stock@n2", "reserve").stderr
+
+
+def test_a_node_file_in_place_of_a_cluster_file_gets_one_finding() -> None:
+    (finding,) = read_outline("cluster: {name: a}\nnode: {name: n1}\n", "n1.yaml", ["resources"]).findings
+    assert "covey node start" in finding.hint

@@ -167,6 +167,19 @@ def test_narrow_terminal_hides_low_priority_columns(
     assert error == "columns hidden to fit the terminal: Three (--columns shows it)\n"
 
 
+@pytest.mark.parametrize("has_details", [False, True])
+def test_a_narrow_terminal_keeps_timestamps_and_details_whole(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, has_details: bool
+) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "40")
+    row = ("2026-01-02T03:04:05.678Z", "apply", "a=1 " * 12 + "z=2")
+    print_blocks([Table(("at", "what", "with"), [row], has_details=has_details)])
+    output = capsys.readouterr().out
+    assert {row[0], "apply", "z=2"} <= set(output.split())
+    assert ("\n    a=1" in output) == has_details
+
+
 def test_a_pipe_gets_every_column() -> None:
     assert align_table(Table(("key", "One"), [("x", "a" * 200)], literal=True, fit=(1,)))[0] == "key  One"
 

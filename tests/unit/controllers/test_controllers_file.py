@@ -498,7 +498,7 @@ def test_a_diff_shows_an_edit(host: Host) -> None:
 def test_only_an_admin_can_see_a_diff() -> None:
     [description] = load_description(Path(changes.__file__).with_name("file.yaml")).classes
     require_role(ChangeRequest("run", "File", "id", {}, action="Diff", role=covey.Role.ADMIN), description)
-    with pytest.raises(covey.Denied, match="Diff of a File requires the role admin"):
+    with pytest.raises(covey.Denied, match="Diff of File requires the role admin"):
         require_role(ChangeRequest("run", "File", "id", {}, action="Diff", role=covey.Role.OPERATOR), description)
     assert description.actions[0].result[0].sensitive, "so that taps and the action history omit it"
 
