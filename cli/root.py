@@ -228,7 +228,7 @@ def _to_covey_error(error: Exception) -> CoveyError:
         if isinstance(error, click.NoSuchOption) and error.option_name[1:2].isdigit():
             hint += "; put `--` before a value that starts with a dash"
         if isinstance(error, click.NoSuchOption) and error.option_name == "--node":
-            error.possibilities = None  # click would suggest an unrelated option, such as --force.
+            return UsageError(error.message, hint)  # click would suggest an unrelated option, such as --force.
         return UsageError(error.format_message(), hint)
     if isinstance(error, OSError):
         prefix = f"{error.filename}: " if error.filename else ""
