@@ -234,7 +234,8 @@ class Unreachable(CoveyError):
 
 
 class UnknownNode(Unreachable):
-    """The local node knows no cluster member with this number. `covey node ls` lists the nodes."""
+    """The local node knows no cluster member with this name or number. `covey node ls` lists the nodes. A node that has
+    just started knows none for a moment."""
 
     code = "bus.unknown_node"
     exit_code = 4

@@ -16,7 +16,11 @@ from ..annotations import evaluate_annotation
 
 def describe_arguments(arguments_type: type[msgspec.Struct]) -> dict[str, Any]:
     """Return the `properties` and `required` of an argument struct, and the `$defs` to which they refer."""
-    schema = _make_schema(arguments_type)
+    try:
+        schema = _make_schema(arguments_type)
+    except TypeError:  # msgspec cannot write a default such as a path or a sentinel.
+        fields = map(_describable_field, msgspec.structs.fields(arguments_type))
+        schema = _make_schema(msgspec.defstruct(arguments_type.__name__, list(fields), kw_only=True))
     definitions = schema["$defs"]
     name = schema["$ref"].removeprefix("#/$defs/")
     arguments = {key: value for key, value in definitions[name].items() if key in ("properties", "required")}
@@ -36,6 +40,22 @@ def describe_result(handler: Callable[..., Any], handles_batches: bool) -> dict[
         return _make_schema(_awaited_type(evaluate_annotation(handler, "return")))
     except Exception:  # Serving never evaluates this annotation, so it can be any expression.
         return {}
+
+
+def _describable_field(field: msgspec.structs.FieldInfo) -> tuple[str, Any, Any]:
+    """Return a field's definition without a default that JSON lacks, and without a type that contains one."""
+    annotation = field.type
+    try:
+        _make_schema(annotation)
+    except TypeError:
+        annotation = Any
+    default = field.default
+    if not field.required:
+        try:
+            msgspec.to_builtins(default)
+        except TypeError:
+            default = msgspec.UNSET
+    return field.name, annotation, msgspec.field(default=default, name=field.encode_name)
 
 
 def _awaited_type(annotation: Any) -> Any:

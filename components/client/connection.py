@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from ...bus.rpc.binding import ClusterBinding
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client, opened
 from ...bus.rpc.local_endpoint import find_endpoint
-from ...errors import ConnectionLost, CoveyError, UsageError
+from ...errors import ConnectionLost, CoveyError, ServiceDied, Timeout, UsageError
 from ..groups.client import Group, GroupEvents
 from ..registry.api import Registry
 from ..registry.locks.client import Lease, Lock, Renewal, describe_contender, read_holders
@@ -77,6 +77,8 @@ class Connection(Client):
         try:
             return await call_all(self, service, verb, arguments, nodes=nodes, timeout=timeout, **keywords)
         except CoveyError as error:
+            if isinstance(error, ConnectionLost | ServiceDied | Timeout):  # Their hints warn of an effect.
+                error.hint = "no node was called; try again"
             error.may_have_run = False
             raise
 

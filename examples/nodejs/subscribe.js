@@ -1,4 +1,5 @@
 // Prints the events of a node, also after either node has restarted.
+// A local node before 0.7.0 rejects the subscription while it starts, which ends this program.
 // Usage: node subscribe.js STATE_DIR TOPIC [NODE]
 
 import { decode } from "@msgpack/msgpack";

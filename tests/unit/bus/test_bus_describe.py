@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -55,6 +56,25 @@ def test_the_schemas_validate_nested_types(name: str, handler: Any) -> None:
         order = {"lines": [{"count": count}]}
         assert Draft202012Validator(method["arguments"]).is_valid({"order": order}) == is_valid
         assert Draft202012Validator(method["result"]).is_valid(order) == is_valid
+
+
+@dataclass
+class Target:
+    path: Path = Path("/srv")
+
+
+def test_a_default_that_json_lacks_is_left_out() -> None:
+    def export(line: Line, target: Target, path: Path = Path("/srv"), clock=print, copies: int = 2) -> None: ...
+
+    arguments = describe("export", export)["arguments"]
+    assert arguments["required"] == ["line", "target"]
+    assert arguments["properties"] == {
+        "line": {"$ref": "#/$defs/Line"},
+        "target": {},
+        "path": {"type": "string"},
+        "clock": {},
+        "copies": {"type": "integer", "default": 2},
+    }
 
 
 @pytest.mark.parametrize("annotation", ["Any", "Undefined", "Line | Order", "not a type", "asyncio.Future"])
