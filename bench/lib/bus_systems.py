@@ -334,7 +334,9 @@ def measure_requests(
 def measure_events(system: RunningSystem, seconds: float) -> dict[str, float]:
     """Measure the event rate once."""
     with ExitStack() as stack:
-        SharedProgress(system.options_for("subscriber")["shared"])
+        shared = Path(system.options_for("subscriber")["shared"])
+        shared.unlink(missing_ok=True)  # An earlier measurement has set its stop flag.
+        SharedProgress(shared)
         subscriber = start_worker(stack, system.module, "subscriber", system.options_for("subscriber"))
         publisher = start_worker(stack, system.module, "publisher", system.options_for("publisher"))
         meter = start_cost_meter()
