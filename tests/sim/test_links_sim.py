@@ -15,7 +15,7 @@ from support.bus.links_world import run_random_faults
 pytestmark = pytest.mark.slow
 
 SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "12"))
-RARE = (12, 17, 24)
+RARE = (0, 12, 17, 24)
 """Seeds that together reach the rare code paths. One test runs them all."""
 
 
