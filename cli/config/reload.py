@@ -86,7 +86,9 @@ async def _read_new_labels(session: Session) -> dict[str, str] | None:
     """Return the labels that a reload would give the node, or None if it would keep the present ones."""
     try:
         labels = (await session.dcm().reload(plan=True)).labels
-    except (Denied, InvalidFile, Refused):  # The reload fails in the same way, and also logs the reason.
+    except Denied:  # A second request would be audited as a second denial.
+        raise
+    except (InvalidFile, Refused):  # The reload fails in the same way, and also logs the reason.
         return None
     return labels if isinstance(labels, dict) else None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from covey.errors import NoService
+from covey.errors import Denied, NoService
 from support.status import cluster_status, node_status, registry_keys
 
 SETTING = {"setting": "controllers.gpu.options.limit", "at_once": True}
@@ -67,3 +67,9 @@ def test_purge_names_the_nodes_that_it_skipped(covey, bus) -> None:
         "conditions": [],
     }
     assert "unreachable nodes: web" in covey("plugin", "purge", "gpu", "--skip-offline", "--yes").stdout
+
+
+def test_a_denied_reload_is_requested_and_therefore_audited_once(covey, bus) -> None:
+    bus.responses["dcm", "reload"] = Denied("dcm.reload needs the role admin")
+    assert covey("reload").exit_code == Denied.exit_code
+    assert len(bus.calls) == 1
