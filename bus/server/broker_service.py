@@ -254,10 +254,12 @@ class BrokerService:
         announcement = {"by": request.source, "uid": request.uid, "filter": filter, "payload": payload, "last": last}
         self._broker.publish(TAPPED_TOPIC, announcement)
         self._broker.announce_taps()
-        if replay is not None and (reach := self._broker.recorder.reach()) < last:
-            periods = self._broker.recorder.periods(last)
+        if replay is None:
+            return TapAttached(tap=tap, node=number, at=time.time())
+        periods = self._broker.recorder.periods(last)
+        if (reach := self._broker.recorder.reach()) < last:
             return TapAttached(tap=tap, node=number, at=time.time(), reach=reach, periods=periods)
-        return TapAttached(tap=tap, node=number, at=time.time())
+        return TapAttached(tap=tap, node=number, at=time.time(), periods=periods)
 
     @verb()
     async def tap_next(self, request: Request, *, tap: int, wait: float = 1.0) -> TapBatch:

@@ -136,8 +136,9 @@ class LatencyHistogram(Result, frozen=True):
 class TapAttached(Result, frozen=True):
     """A new tap's id, and its node's number and time.
 
-    If messages of the `last` seconds were evicted, `reach` is the seconds that are complete, and `periods` has them for
-    each kind of message. Up to 0.6.0, a broker evicts all kinds alike and sends no `periods`.
+    If messages of the `last` seconds were evicted, `reach` is the seconds that are complete. With `last`, `periods`
+    has the recorded seconds for each kind of message, which the broker's start also limits.
+    Up to 0.6.0, a broker evicts all kinds alike and sends no `periods`.
     """
 
     tap: int

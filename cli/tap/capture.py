@@ -158,6 +158,8 @@ class Capture:
 
         nodes = await self.session.dcm().node_ls()
         self.view.node_names.update({node.number: node.name for node in nodes})
+        if offline := [node.name for node in nodes if node.state == "offline"]:
+            self.view.warn(f"warning: these nodes are left out, since they are offline: {', '.join(offline)}")
         taps = [self._new_tap(node.number) for node in nodes if node.state != "offline"]
         await asyncio.gather(*map(attach, taps))
         if errors and len(errors) == len(taps):
@@ -190,6 +192,8 @@ class Capture:
         if reach := attached.reach:
             periods = attached.periods or RecordedPeriods(reach, reach, reach)  # Up to 0.6.0, they are the same.
             self.view.report_short_history(self._label(tap), periods)
+        elif attached.periods and attached.periods.users < self.arguments["last"]:
+            self.view.note_recent_start(self._label(tap), attached.periods)
         return attached
 
     async def _call_all(self, method: Callable[[BrokerMethods], Awaitable[T]]) -> dict[int, T]:
@@ -327,6 +331,8 @@ class Capture:
             self.view.summary.dropped += tap.lost + left_over
             self.view.close(tap.node, tap.counters, tap.lost - tap.reported_lost, left_over)
         self.view.report_unreadable_bodies(sum(tap.bodies.unreadable for tap in self.taps))
+        if not self.view.summary.matched:
+            self.view.report_recent_starts()
         self.view.end()
 
     async def _close(self, tap: BrokerTap) -> None:

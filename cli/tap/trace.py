@@ -81,6 +81,9 @@ class TraceView(PairView):
         """Wait for the end: a trace asks for more than any recorder holds, so only its own age matters."""
         self._histories[node] = (time.time(), periods)
 
+    def note_recent_start(self, node: str, periods: RecordedPeriods) -> None:
+        self.report_short_history(node, periods)
+
     def take(self, record: Record) -> None:
         self.report_missed(record.lost)
         self._records.append(record)

@@ -115,6 +115,7 @@ class View:
         self.skews: dict[int, float] = {}
         """The clock offset in milliseconds by which each node's timestamps were corrected."""
         self.lines = 0
+        self._uptimes: dict[str, float] = {}  # Seconds, by node.
         self.hides_routine = False
         self.processes = Processes()
         self.output_failed = False
@@ -194,6 +195,15 @@ class View:
             f"errors, {format_duration(periods.routine)} of routine traffic "
             f"and {format_duration(periods.routine_faults)} of its faults"
         )
+
+    def note_recent_start(self, node: str, periods: RecordedPeriods) -> None:
+        """Note that a broker has started within the time that was asked for."""
+        self._uptimes[node] = periods.users
+
+    def report_recent_starts(self) -> None:
+        """Name the brokers that may have lost the wanted messages in a restart."""
+        for node, seconds in self._uptimes.items():
+            self.warn(f"the flight recorder of {node} started {format_duration(seconds)} ago, and has nothing older")
 
     def until(self, at: float) -> None:
         """Note that all messages up to `at` have been processed."""

@@ -178,3 +178,10 @@ def test_last_says_what_period_it_has_of_each_kind(covey: Any, bus: Any, fields:
     tap = FakeTap(OTHERS).put_on(bus)
     bus.responses["bus", "tap_attach"] = tap.attach() | {"reach": 360, **fields}
     assert re.search(text, covey("tap", "--last", "1h").stderr)
+
+
+@pytest.mark.parametrize(("last", "is_reported"), [("1h", True), ("15s", False)])
+def test_an_empty_result_names_a_recorder_that_has_started_since(covey, bus, last: str, is_reported: bool) -> None:
+    tap = FakeTap([]).put_on(bus)
+    bus.responses["bus", "tap_attach"] = tap.attach() | {"periods": {"users": 15, "routine": 15, "routine_faults": 15}}
+    assert ("started 15s ago" in covey("tap", "--last", last).stderr) == is_reported

@@ -176,7 +176,7 @@ def test_table_output_shows_header_body_and_summary(covey, bus) -> None:
 def test_node_option_selects_online_brokers(covey, bus) -> None:
     FakeTap([record(1)], [record(2, node=3)]).put_on(bus)
     bus.responses["dcm", "node_ls"] = [node_row(1), node_row(2, "offline"), node_row(3)]
-    covey("tap", "--node", "all", "--count", "2")
+    assert "offline: n3" in covey("tap", "--node", "all", "--count", "2").stderr
     attached = [
         options["node"] for (_, verb, _), options in zip(bus.calls, bus.options, strict=True) if "attach" in verb
     ]
