@@ -13,7 +13,7 @@ from ...errors import CoveyError, Failed, NoQuorum, NoVerb, Timeout
 from ..core.command_types import CommandGroup
 from ..core.options import settings
 from ..core.output import Block, Table, one_line, print_blocks, print_note, print_warning
-from ..core.session import Session, run_query
+from ..core.session import TIMEOUT_HINT, Session, run_query
 from ..core.waiting import poll_until
 
 if TYPE_CHECKING:
@@ -292,7 +292,9 @@ async def wait_until_converged(session: Session) -> ClusterStatus:
         if not cluster.quorate:
             raise NoQuorum("this node has no quorum")
         if await fetch_hold(session, cluster):
+            session.timeout_hint = "waiting longer does not help until somebody resumes the cluster"
             return cluster, [HELD]
+        session.timeout_hint = TIMEOUT_HINT
         with suppress(NoVerb):
             rollout = await _fetch_status(session)
             if not _has_reached_online_nodes(rollout):

@@ -102,7 +102,8 @@ def backup(file: str, check: bool, consistency: Consistency) -> int:
 
     if check:
         loaded, size = _read_backup(file)
-        return print_local_result(_backup_summary(file, size, loaded.header), _render_backup)
+        summary = _backup_summary(file, size, loaded.header)
+        return print_local_result(summary, lambda data: [*_render_backup(data), "the backup is intact"])
     if file == "-":
         return _backup_to_standard_output(consistency)
     path = Path(file)

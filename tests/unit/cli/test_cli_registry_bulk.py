@@ -404,6 +404,7 @@ def test_backup_file_passes_check_and_is_not_overwritten(covey, bus, tmp_path) -
     checked = covey("registry", "backup", "--check", str(file))
     assert (checked.exit_code, len(bus.calls)) == (0, calls)
     assert "lab (c-1)" in checked.stdout
+    assert checked.stdout.endswith("the backup is intact\n")
     assert covey("registry", "backup", str(file)).exit_code == 5
     assert len(bus.calls) == calls
     file.write_bytes(file.read_bytes()[:-1])
