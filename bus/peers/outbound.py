@@ -88,6 +88,7 @@ class Link:
         elif isinstance(effect, Down):
             self._links.counters["links_down" if effect.reached else "dials_failed"] += 1
             self._links.counters["messages_lost"] += effect.lost
+            self._links.on_unacknowledged(effect.headers, effect.reason, effect.reached)
             self._links.on_down(self.key, effect.reason, effect.reached)
         elif isinstance(effect, Closed):
             self._links.on_closed(self.key)
@@ -98,7 +99,9 @@ class Link:
         self.perform(self.dialer.set_addresses(self._loop.time(), peer.addresses))
 
     def close(self) -> None:
-        """End the session and close the connections, without callbacks."""
+        """End the session and close the connections, without reporting the link as down."""
+        if session := self.dialer.session:
+            self._links.on_unacknowledged(session.unacknowledged_headers(), "it was closed", True)
         self.perform(self.dialer.stop(self._loop.time(), END_SHUTDOWN))
         self._close_probe()
         self._disconnect()
@@ -253,6 +256,8 @@ class Links:
         self.on_frames = on_frames
         self.on_up = on_up
         self.on_down = on_down
+        self.on_unacknowledged: Callable[[Sequence[bytes], str, bool], None] = lambda headers, reason, reached: None
+        """Called when a session ends, with the fields of `Down`."""
         self.on_closed = on_closed
         self.counters: Counter[str] = Counter() if counters is None else counters
         self.on_drained = on_drained

@@ -32,6 +32,11 @@ def make_piece(number: int, frames: list[Any], offset: int, size: int) -> list[A
     return [prefix, memoryview(body)[offset : offset + size]]
 
 
+def header_in(piece: list[Any]) -> bytes:
+    """Return the encoded header of a message from its last piece. It is empty for a withdrawal."""
+    return bytes(piece[0][_PREFIX.size :])
+
+
 def make_withdrawal(number: int) -> list[Any]:
     """Return the piece that tells the receiver to discard an incomplete message."""
     return [_PREFIX.pack(number, 0), b""]

@@ -31,7 +31,7 @@ from ..transport.priorities import SMALL_BYTES, Priority
 from .backlog import Backlog
 from .endpoints import LinkKey
 from .pacing import Pacer
-from .pieces import MIN_PIECE_BYTES, Assembler, make_piece, make_withdrawal
+from .pieces import MIN_PIECE_BYTES, Assembler, header_in, make_piece, make_withdrawal
 from .waiting import Waiting
 
 VERSION = 1
@@ -134,12 +134,16 @@ class Up(msgspec.Struct, frozen=True):
 
 
 class Down(msgspec.Struct, frozen=True):
-    """The session failed with `lost` messages unacknowledged. If `reached`, the peer may have received them."""
+    """The session failed with `lost` messages unacknowledged. If `reached`, the peer may have received them.
+
+    A dialer adds their encoded `headers`.
+    """
 
     key: LinkKey | bytes
     reason: str
     reached: bool = True
     lost: int = 0
+    headers: tuple[bytes, ...] = ()
 
 
 class Closed(msgspec.Struct, frozen=True):
@@ -280,6 +284,12 @@ class Session:
             if self.ack_deadline is not None:
                 deadline = min(deadline, self.ack_deadline)
         return deadline
+
+    def unacknowledged_headers(self) -> tuple[bytes, ...]:
+        """Return the encoded headers of the messages that the peer is not known to have received."""
+        complete = [entry for entry in self._queue if entry.completes is not None]
+        sent = [entry.frames[0] if entry.type == DATA else header_in(entry.frames) for entry in complete]
+        return (*sent, *(message.frames[0] for message in self.backlog))
 
     def has_timed_out(self, now: float) -> bool:
         """Whether the peer has timed out."""

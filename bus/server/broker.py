@@ -151,6 +151,7 @@ class Broker:
             settings.keys,
             self.traffic,
         )
+        self.links.on_unacknowledged = self._log_unacknowledged_sends
         self.inbound = InboundLinks(
             self._on_inbound_message,
             self._on_inbound_down,
@@ -207,6 +208,9 @@ class Broker:
             self._sweeper.cancel()
             self._retained_files.close()
         self.links.close()
+        for job in self.router.exchange.pools.waiting_jobs():
+            if not job.header.ids:
+                self.router.exchange.record_lost_sends(1, job.role, job.header.topic, "the broker has stopped")
         self._lost_sends.close()
         if self.join_port:
             self.join_port.close()
@@ -571,6 +575,16 @@ class Broker:
         self._outputs += self.router.link_up(key)
         self._report_peer_state(key, "up", "")
         self._flush()
+
+    def _log_unacknowledged_sends(self, frames: Sequence[bytes], reason: str, reached: bool) -> None:
+        """Log users' one-way requests among a link's last messages. The link has counted them as `messages_lost`."""
+        outcome = "the link ended before confirming their arrival" if reached else "the node cannot be reached"
+        for frame in frames:
+            with suppress(Malformed):
+                header = codec.decode_header(frame)
+                count = header.ids.count(0) if header.ids else header.count
+                if count and header.kind is REQUEST and header.role != Role.COMPONENT:
+                    self._lost_sends.add(count, header.topic, f"{outcome}: {reason}")
 
     def _on_link_down(self, key: LinkKey, reason: str, reached: bool) -> None:
         self._outputs += self.router.link_down(key, reason, reached)

@@ -216,6 +216,9 @@ class Carrier(Protocol):
     def withdraw(self, key: JobKey) -> None:
         """Stop tracking a request that was sent but reached no handler."""
 
+    def record_lost_sends(self, count: int, role: int, topic: str, reason: str) -> None:
+        """Count and report one-way requests that were dropped."""
+
     def reject_job(self, job: Job, error: CoveyError) -> list[Output]:
         """Fail a request that was not sent."""
 
@@ -286,6 +289,10 @@ class Pools:
             node.is_draining = capacities.get(service) == 0
             if node.capacity != capacity:
                 node.capacity, node.busy_until = capacity, 0.0
+
+    def waiting_jobs(self) -> list[Job]:
+        """Return the requests that wait here for a worker."""
+        return [job for pool in self.by_service.values() for job in (*pool.local_queue, *pool.balanced_queue)]
 
     def capacities(self) -> dict[str, int]:
         """Return the capacity of each balanced service on this node, which is 0 while it drains."""
@@ -449,6 +456,9 @@ class Pools:
             if not reached and job.failed_sends < MAX_FAILED_SENDS and (pool.workers or pool.available_nodes):
                 job.failed_sends += 1
                 self._requeue(pool, key, job)
+            elif not job.header.ids:
+                reason = "the link to its worker's node failed before a receipt arrived"
+                self._carrier.record_lost_sends(1, job.role, job.header.topic, reason)
 
     def handle_withdrawal(self, key: JobKey) -> None:
         """Free the slot of a call that will never reach the node to which it was assigned."""

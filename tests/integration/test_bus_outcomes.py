@@ -100,6 +100,30 @@ async def test_the_broker_logs_lost_sends_in_two_lines(folder: Path, caplog: pyt
 
 
 @pytest.mark.slow
+async def test_sends_to_a_stopped_node_or_left_in_a_stopping_broker_are_logged(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def count_logged() -> int:
+        return sum(record.args[0] for record in caplog.records if "'shop.work'" in record.getMessage())
+
+    gate = asyncio.Event()
+    brokers = Brokers(folder)
+    for number in (1, 2):
+        await brokers.start(number)
+    await brokers.stop(2)
+    async with covey.connect(folder / "1") as bus:
+        await bus.send("shop", "work", node=2)
+        await wait_until(lambda: count_logged() == 1)
+        async with bus.serve("shop", {"work": gate.wait}, shared=True, concurrency=1):
+            for _ in range(5):
+                await bus.send("shop", "work")
+            await bus.call("shop", "ping")
+            await brokers.stop(1)
+            gate.set()
+            assert count_logged() == 1 + 4
+
+
+@pytest.mark.slow
 async def test_a_burst_of_sends_to_a_busy_service_runs_in_order(local: LocalBroker) -> None:  # noqa: F811
     gate = asyncio.Event()
     runs: list[int] = []

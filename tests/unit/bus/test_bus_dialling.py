@@ -204,7 +204,9 @@ def test_a_stopped_link_reports_the_reason_and_its_losses() -> None:
     dialer = connected_dialer()
     effects = dialer.stop(1.0, END_REJECTED, "it is no peer any more")
     assert frame_types(effects) == [END]
-    assert only([*effects], Down) == Down(2, "it is no peer any more", True, 2)
+    down = only([*effects], Down)
+    assert down == Down(2, "it is no peer any more", True, 2, down.headers)
+    assert len(down.headers) == 2
     assert dialer.deadline is None
 
 
