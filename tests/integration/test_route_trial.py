@@ -32,6 +32,7 @@ def test_no_command_leaves_the_nodes_with_only_a_failed_network(cluster, clock, 
     version = first.call("dcm", "cluster_history")[-1]["version"]
     first.call("dcm", "network_priority", name="good", priorities={"bulk": None})
     monkeypatch.setattr(Traffic, "allows_outbound", lambda _, host: host not in failed)
+    monkeypatch.setattr(Traffic, "is_cut", property(lambda _: True, lambda *_: None), raising=False)
 
     text = "covey: 1\nnetworks:\n  good: {priorities: {registry: 0}}\n"
     changes: list[tuple[str, dict[str, Any]]] = [
