@@ -172,6 +172,8 @@ FINDINGS: dict[str, str] = {
     "handed out. Stored jobs are kept. Run `covey plugin why covey-queue` on that node.",
     "doctor.quota": "The registry has used 80% of its quota or more. At the quota, writes that add data fail. Delete "
     "keys, or raise it with `covey registry quota SIZE` if the servers have the memory.",
+    "doctor.limit": "Something that accumulates has reached 80% of a fixed limit, at which covey refuses to add more. "
+    "The hint says how to make room.",
     "doctor.slow_disk": "A registry server's disk takes 100 ms or more to make a write durable. Writes that need this "
     "server take as long, and an election several times as long. Give the state directory a faster or less busy disk.",
     "doctor.server": "A registry server is offline, corrupt or far behind. Another failure may cause quorum loss.",
