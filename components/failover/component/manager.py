@@ -8,6 +8,7 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
+from typing import Literal
 
 import covey
 import msgspec
@@ -43,10 +44,10 @@ STOP_EXTENSION_SECONDS = 10.0
 """The time that a leaving node asks for, again and again, while a service is still stopping."""
 
 REJOIN_TIMEOUT_SECONDS = 4.0
-"""How long a stopping node waits to learn whether it will rejoin. Without a response, it hands its services over."""
+"""How long a stopping node waits for the DCM to say whether it will rejoin, before it consults the view."""
 
 VIEW_TIMEOUT_SECONDS = 0.5
-"""How long a stopping node waits to learn whether it was expelled. Without a response, it assumes that it was not."""
+"""How long a stopping node waits to learn whether it was expelled."""
 
 CONFIRM_STOP_SECONDS = 3.0
 """Seconds for recording a stop in the registry."""
@@ -112,7 +113,7 @@ class Manager:
 
         Once nothing is active, do not wait long for a registry that may be gone.
         """
-        self._shared.expelled = await self._is_expelled()
+        self._shared.expelled = await self._read_membership() == "expelled"
         self._shared.leaving = True
         self.changed()
         active_at = extended_at = now = covey.lease_clock()
@@ -126,20 +127,25 @@ class Manager:
                     await self._context.extend_stop(STOP_EXTENSION_SECONDS)
 
     async def _is_rejoining(self) -> bool:
-        try:
-            return await call_dcm(self._context.bus, timeout=REJOIN_TIMEOUT_SECONDS).is_rejoining()
-        except covey.CoveyError:  # The DCM has crashed, or is still that of release 0.6.0.
-            return False
+        """Ask until that is known. If the stop's time limit ends the wait, the guard keeps its deadlines."""
+        while True:
+            try:
+                return await call_dcm(self._context.bus, timeout=REJOIN_TIMEOUT_SECONDS).is_rejoining()
+            except covey.Timeout:
+                if await self._read_membership() == "member":
+                    return False
+            except covey.CoveyError:  # The DCM has crashed, or is still that of release 0.6.0.
+                return False
 
-    async def _is_expelled(self) -> bool:
-        """Whether the node is known to be outside the view. One that leaves on purpose stays in it until it is done."""
+    async def _read_membership(self) -> Literal["member", "expelled", "unknown"]:
+        """Return whether the node is in the view. One that leaves on purpose stays in it until it is done."""
         try:
             status = await call_liveness(self._context.bus, timeout=VIEW_TIMEOUT_SECONDS).status()
         except covey.Timeout:
-            return False
+            return "unknown"
         except covey.CoveyError:  # A node that has failed, such as a clone, stops all components at once.
-            return True
-        return status.state == "removed"
+            return "expelled"
+        return "expelled" if status.state == "removed" else "member"
 
     def _is_unfinished(self, name: str) -> bool:
         """Whether a service is still stopping, or its stop has failed and the registry can yet be told."""

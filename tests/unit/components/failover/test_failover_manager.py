@@ -1,4 +1,4 @@
-"""What a node reports while it cannot probe."""
+"""What a node reports while it cannot probe, and when it hands its services over."""
 
 from __future__ import annotations
 
@@ -49,3 +49,25 @@ def test_a_node_that_cannot_probe_does_not_hold_up_the_others(tmp_path: Path, mo
 
     with closing(Clock()) as clock:
         clock.run(scenario())
+
+
+SILENCE = covey.Timeout("no response")
+
+
+@pytest.mark.parametrize(
+    ("dcm", "liveness", "is_rejoining"),
+    [
+        ([SILENCE, SILENCE, True], [SILENCE, Mock(state="removed")], True),
+        ([SILENCE, False], [SILENCE], False),
+        ([SILENCE], [Mock(state="member")], False),
+        ([covey.errors.ServiceDied("it has crashed")], [], False),
+    ],
+)
+async def test_a_slow_dcm_is_awaited_unless_the_node_is_in_the_view(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, dcm: list, liveness: list, is_rejoining: bool
+) -> None:
+    services = Mock(is_rejoining=AsyncMock(side_effect=dcm), status=AsyncMock(side_effect=liveness))
+    monkeypatch.setattr(manager, "call_dcm", Mock(return_value=services))
+    monkeypatch.setattr(manager, "call_liveness", Mock(return_value=services))
+    context = Mock(local=Mock(state_dir=tmp_path))
+    assert await manager.Manager(context, Mirror(context.bus), Mock())._is_rejoining() == is_rejoining
