@@ -11,6 +11,7 @@ import logging
 import os
 import socket
 import threading
+import time
 from collections.abc import Callable
 from functools import cache
 
@@ -24,14 +25,41 @@ SCOPE = "covey"
 PROTOCOL = "http/protobuf"
 EXIT_TIMEOUT_SECONDS = 1.0
 
+REPEAT_LOG_SECONDS = 3600.0
+"""Minimum time between two log records of one kind about the fallback's export."""
+
+_EXPORT_LOGGERS = ("opentelemetry.exporter.otlp.proto.http.trace_exporter", "opentelemetry.sdk._shared_internal")
+"""While the collector is down, the first logs each failed attempt, and the second its full queue."""
+
 _program_tracer = trace.get_tracer(SCOPE, __version__)
 """It follows the global provider, even one that is set later."""
 
 
 def current_tracer() -> trace.Tracer:
     """Return a tracer of the program's provider, or else of the fallback."""
-    is_unset = isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
-    return _fallback_tracer(os.getpid()) if is_unset else _program_tracer
+    return _program_tracer if _has_program_provider() else _fallback_tracer(os.getpid())
+
+
+def _has_program_provider() -> bool:
+    return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+
+
+class _RepeatFilter(logging.Filter):
+    """Drops the repetitions of a log statement, unless the program has taken over the export."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._silent_until: dict[tuple[str, int], float] = {}
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if _has_program_provider():
+            return True
+        statement = (record.pathname, record.lineno)
+        now = time.monotonic()
+        if now < self._silent_until.get(statement, now):
+            return False
+        self._silent_until[statement] = now + REPEAT_LOG_SECONDS
+        return True
 
 
 @cache
@@ -45,6 +73,8 @@ def _fallback_tracer(pid: int) -> trace.Tracer:
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
+    for name in _EXPORT_LOGGERS:
+        logging.getLogger(name).addFilter(_RepeatFilter())
     defaults = Resource({"host.name": socket.gethostname(), "process.pid": pid})
     resource = defaults.merge(Resource.create())  # The variables take precedence.
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)

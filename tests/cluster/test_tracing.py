@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 import subprocess
 import sys
@@ -237,6 +238,23 @@ def test_a_hanging_collector_holds_up_neither_calls_nor_the_exit(shared: Cluster
         finally:
             released.set()
     assert len(collector.requests) == 1
+
+
+def test_failing_exports_are_logged_once(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    shutdowns = []
+    monkeypatch.setattr(export, "_shut_down_at_exit", lambda shut_down, pid: shutdowns.append(shut_down))
+    for name in export._EXPORT_LOGGERS:
+        monkeypatch.setattr(logging.getLogger(name), "filters", [])
+    monkeypatch.setenv("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "1")
+    with http_receiver() as collector:
+        collector.status = 404
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url)
+        tracer = export._fallback_tracer.__wrapped__(0)
+        for _ in range(5):
+            tracer.start_span("call").end()
+        shutdowns[0]()
+    assert len(collector.requests) == 5
+    assert caplog.text.count("Failed to export") == 1
 
 
 def test_a_controllers_span_names_the_action_but_not_its_arguments(spans: InMemorySpanExporter) -> None:
