@@ -51,7 +51,9 @@ def command(
     replicated service in that role, and otherwise 503. The header `Covey-Role` has the role, or `unknown`.
     """
     import asyncio
+    import signal
 
+    from ...config.utilities.hangup import sighup_reloads
     from .collectors import Selection, scrape
     from .roles import read_role
     from .server import MetricsServer, Role
@@ -79,6 +81,8 @@ def command(
         raise CoveyError(
             f"cannot listen on {listen}: {error.strerror or error}", "choose another address with --listen"
         ) from None
+    if sighup_reloads():
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # The exporter has nothing to reload.
     with server:
         print_note(f"serving metrics at http://{host}:{server.server_port}/metrics; press Ctrl-C to stop")
         server.serve_forever()

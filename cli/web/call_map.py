@@ -14,7 +14,7 @@ from ..tap.processes import ANONYMOUS, Processes, service_of
 from ..tap.routine import is_expected, is_routine
 
 MAX_EDGES = 200
-"""Pairs of caller and service. Calls between further pairs are counted as `unmapped`."""
+"""Pairs of caller and service. Calls between further pairs are counted as `unmapped`, until some are idle."""
 
 MAX_UNNAMED_EDGES = 1000
 """Edges of anonymous callers that are kept apart, because a later response may show them to be providers."""
@@ -125,7 +125,15 @@ class CallMap:
             rate = (edge.seconds.total() if self._window else edge.calls) / span
             counts = {"calls": edge.calls, "errors": edge.errors, "rate": round(rate, 2)}
             edges.append({"from": caller, "to": callee, **counts, "p50_ms": p50, "p99_ms": p99})
+        if self._window and len(self._pairs) >= MAX_EDGES:
+            self._forget_idle_edges()
         return {"edges": edges, "unmapped": self._unmapped}
+
+    def _forget_idle_edges(self) -> None:
+        """Make room by forgetting the edges without a call in the window."""
+        self._edges = {pair: edge for pair, edge in self._edges.items() if edge.seconds}
+        self._unnamed_edges = {pair: edge for pair, edge in self._unnamed_edges.items() if edge.seconds}
+        self._pairs = {*self._edges, *((ANONYMOUS, service) for _, service in self._unnamed_edges)}
 
     def _merge_into(self, merged: dict[Pair, _Edge], edges: dict[Pair, _Edge], name: Callable[[str], str]) -> None:
         """Add edges under the names of their processes, and forget the counts that have left the window."""

@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import secrets
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from ...config.utilities.install_hints import install_hint, requirements_of
-from ...errors import CoveyError, InvalidFile
+from ...errors import CoveyError
 from ..core.command_types import standalone_command
 from ..core.file_arguments import NamedPath
 from ..core.options import settings
 from ..core.output import Stream
 from .access import Access, Address, parse_address, read_token
-
-if TYPE_CHECKING:
-    import ssl
 
 _FILE = NamedPath(dir_okay=False, path_type=Path)
 
@@ -60,12 +56,18 @@ def command(
     /api/NOUN/VERB returns the JSON of read-only commands, and /healthz responds with 200 while the node is online and
     has quorum. With FILE, the console shows a `covey tap` recording and needs no running node.
 
+    A renewed certificate is used from the next connection on.
+
     Requires the library aiohttp.
     """
     import asyncio
 
+    from .certificate import Certificate
+
     address = parse_address(listen)
-    tls = _tls(tls_cert, tls_key)
+    if tls_key and not tls_cert:
+        raise click.UsageError("--tls-key requires --tls-cert")
+    tls = Certificate(tls_cert, tls_key) if tls_cert else None
     access = Access(address, read_token(token_file) if token_file else secrets.token_urlsafe(32), allow_host)
     try:
         from .server import serve
@@ -85,20 +87,3 @@ def command(
 
     asyncio.run(serve(settings(), access, tls, recording, ready))
     return 0
-
-
-def _tls(certificate: Path | None, key: Path | None) -> ssl.SSLContext | None:
-    import ssl
-
-    if certificate is None:
-        if key is not None:
-            raise click.UsageError("--tls-key requires --tls-cert")
-        return None
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    try:
-        context.load_cert_chain(certificate, key)
-    except OSError as error:
-        files = f"{certificate} and {key}" if key else str(certificate)
-        hint = "pass a PEM certificate with --tls-cert and its private key with --tls-key"
-        raise InvalidFile(f"cannot load {files}: {error.strerror}", hint) from None
-    return context

@@ -14,11 +14,13 @@ import click
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
+from ...config.utilities.hangup import sighup_reloads
 from ...errors import CoveyError, Denied, NotFound
 from ..core.options import Settings
 from ..core.output import print_warning
 from .access import Access, Address
 from .api import TRUSTED, LiveApi, RecordingApi
+from .certificate import Certificate
 from .connections import Connections
 from .responses import error_response
 from .traffic import Recording
@@ -44,13 +46,15 @@ _TYPES = {".css": "text/css", ".html": "text/html", ".js": "text/javascript", ".
 async def serve(
     settings: Settings,
     access: Access,
-    tls: ssl.SSLContext | None,
+    tls: Certificate | None,
     recording: Path | None,
     ready: Callable[[Address], None],
 ) -> None:
     """Serve until SIGINT or SIGTERM. It fails at once without a daemon, but outlives one that stops later."""
     root = click.get_current_context().find_root().command
     assert isinstance(root, click.Group)
+    if sighup_reloads():
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, tls.reload if tls else lambda: None)
     connections = Connections(settings)
     api = RecordingApi(Recording(recording)) if recording else LiveApi(connections, root)
     runner = web.AppRunner(application(access, api.routes()), access_log=None, shutdown_timeout=1.0)
@@ -58,7 +62,7 @@ async def serve(
     try:
         if recording is None:
             await connections.session(False, 10.0)
-        await _listen(runner, access.address, tls)
+        await _listen(runner, access.address, tls.context if tls else None)
         stop = asyncio.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, stop.set)

@@ -167,7 +167,9 @@ def events(response: http.client.HTTPResponse) -> Iterator[Any]:
 def running_console(*words: str, listen: str = "127.0.0.1:0") -> Iterator[Console]:
     """Run `covey web WORDS…`, and check that it stops cleanly."""
     command = [sys.executable, "-m", "covey.cli", "web", "--listen", listen, *words]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    ) as process:
         assert process.stdout is not None
         try:
             line = process.stdout.readline()

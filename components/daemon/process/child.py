@@ -66,14 +66,6 @@ STDERR_DESCRIPTOR = 2
 TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
-def sighup_reloads() -> bool:
-    """Return whether SIGHUP means reload. On a terminal it means hangup."""
-    try:
-        return not os.isatty(0)
-    except OSError:
-        return True
-
-
 def run_child(name: str, parent: int, work: Callable[[], None], reason_pipe: int, log_file: Path) -> int:
     """Set up a forked process, run `work` and return the exit code.
 

@@ -13,6 +13,7 @@ from ....bus.loop import run
 from ....bus.rpc.client import connect
 from ....bus.rpc.wakeups import wait_for_event
 from ....bus.server.broker_service import run_broker
+from ....config.utilities.hangup import sighup_reloads
 from ....errors import CoveyError
 from ....plugins.manager import PluginManager
 from ...dcm.node.spawner import Exit
@@ -30,7 +31,6 @@ from .child import (
     run_connected,
     run_dcm,
     set_up_logging,
-    sighup_reloads,
     summarize_failure,
 )
 from .component_thread import ComponentThreads

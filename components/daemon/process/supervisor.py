@@ -27,6 +27,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from ....bus.rpc.component_context import Local
+from ....config.utilities.hangup import sighup_reloads
 from ....controllers.commands.pidfd import pidfd_open
 from ....controllers.runtime.runner import preload
 from ....controllers.schema.classes import ClassDescription
@@ -41,7 +42,7 @@ from ...groups.messages import GroupsMessage
 from ...interfaces.priority import drop_priority
 from ...liveness.messages import LivenessMessage
 from . import child, new_interpreter, systemd_notify
-from .child import TERMINATION_SIGNALS, sighup_reloads
+from .child import TERMINATION_SIGNALS
 from .control_channel import read_lines, write_line
 from .signal_state import fork, ignore_signal, reset_inherited
 from .spare_tasks import has_spare_tasks

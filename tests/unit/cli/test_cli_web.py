@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime
 import ipaddress
+import signal
 import socket
 import ssl
 from collections.abc import Iterator
@@ -20,6 +21,7 @@ from covey.bus.capture.record import Record
 from covey.cli.root import root
 from covey.cli.web import call_map, responses
 from covey.cli.web.access import Access, Address, parse_address
+from covey.cli.web.certificate import Certificate
 from covey.cli.web.paging import Paging
 from covey.cli.web.queries import COMMANDS, prepare
 from covey.cli.web.server import application
@@ -110,22 +112,60 @@ def recording(tmp_path: Path) -> Path:
     return segments.paths[0]
 
 
-def test_recording_is_served_in_pages_over_tls(recording: Path, tmp_path: Path) -> None:
+def make_certificate() -> tuple[bytes, bytes]:
+    """Return a self-signed certificate and its key."""
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.UTC)
     name = x509.Name.from_rfc4514_string("CN=test")
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + datetime.timedelta(days=1))
     names = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
     pem = serialization.Encoding.PEM
     certificate = builder.add_extension(names, critical=False).sign(key, hashes.SHA256()).public_bytes(pem)
+    return certificate, key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+
+
+def trusting(certificate: bytes) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(cadata=certificate.decode())
+    return context
+
+
+async def test_a_renewed_certificate_is_served_once_the_pair_is_complete(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    old, old_key = make_certificate()
+    new, new_key = make_certificate()
+    chain_file = tmp_path / "web.crt"
+    key_file = tmp_path / "web.key"
+    chain_file.write_bytes(old)
+    key_file.write_bytes(old_key)
+    server = TestServer(web.Application())
+    await server.start_server(ssl=Certificate(chain_file, key_file).context)
+    async with TestClient(server) as client:
+        for file, content, served in (
+            (chain_file, new[:100], old),
+            (chain_file, new, old),
+            (key_file, None, old),
+            (key_file, new_key, new),
+            (chain_file, new + old[:100], new),
+        ):
+            file.unlink(missing_ok=True)
+            if content:
+                file.write_bytes(content)
+            for _ in range(2):
+                await client.head("/", ssl=trusting(served), headers={"Connection": "close"})
+    assert capsys.readouterr().err.count("the previous certificate stays in use") == 4
+
+
+def test_recording_is_served_in_pages_over_tls_after_a_renewal_and_sighup(recording: Path, tmp_path: Path) -> None:
     file = tmp_path / "web.pem"
-    file.write_bytes(
-        certificate + key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    )
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.load_verify_locations(cadata=certificate.decode())
+    file.write_bytes(b"".join(make_certificate()))
+    certificate, key = make_certificate()
+    tls = trusting(certificate)
     with running_console(str(recording), "--tls-cert", str(file)) as console:
         validator("covey/web/1").validate(console.ready)
         assert console.url.startswith("https://127.0.0.1:")
+        file.write_bytes(certificate + key)
+        console.process.send_signal(signal.SIGHUP)
         page = console.get("/api/recording", tls=tls, offset=MAX_BATCH_MESSAGES).json["data"]
     assert [message["id"] for message in page["messages"]] == list(
         range(MAX_BATCH_MESSAGES + 1, MAX_BATCH_MESSAGES + 6)
@@ -191,6 +231,16 @@ def test_a_call_is_mapped_once_although_two_brokers_see_it() -> None:
     assert calls.snapshot()["edges"] == [edge]
     calls.until(60.0)
     assert calls.snapshot()["edges"] == [edge | {"rate": 0.0}]
+
+
+def test_idle_edges_make_room_in_a_full_map() -> None:
+    calls = call_map.CallMap(window=30)
+    for number in range(call_map.MAX_EDGES):
+        calls.take(record(1.0, destination=f"job{number}"))
+    calls.take(record(60.0, destination="job0"))
+    calls.snapshot()
+    calls.take(record(61.0))
+    assert {edge["to"]: edge["calls"] for edge in calls.snapshot()["edges"]} == {"job0": 2, "shop": 1}
 
 
 def test_a_batch_is_bounded_and_counts_the_rest() -> None:
