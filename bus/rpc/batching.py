@@ -384,6 +384,7 @@ class Outbox:
     def _consume_sequence(self, batch: Batch) -> None:
         """Consume the batch's sequence numbers and retain its last event, whether or not it arrives."""
         if batch.sequence:
+            self._sequences.pop(batch.key, None)  # It returns at the end, so an active topic is not evicted.
             self._sequences[batch.key] = batch.run, batch.sequence + len(batch.items) - 1
             self._retain_last_event(batch)
 

@@ -10,7 +10,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from functools import cache, cached_property, partial
+from functools import cached_property, lru_cache, partial
 from types import FunctionType, MethodType
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 
@@ -24,6 +24,9 @@ from ..messages import MAX_CONCURRENT_REQUESTS, Envelope, Role, split_address
 from .header_context import NO_HEADERS, FrozenHeaders, context_without_headers
 from .method_schemas import describe_arguments, describe_result
 from .middleware import Middleware
+
+MAX_CACHED_METHODS = 1024
+"""Methods and classes whose analysis is cached. A program may define a new class for each job."""
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 Arguments = TypeVar("Arguments", bound=msgspec.Struct)
@@ -206,15 +209,15 @@ def _make_decoders(arguments_type: Any) -> tuple[msgspec.msgpack.Decoder[Any], m
         return decoder(arguments_type), decoder(list[arguments_type])
 
 
-@cache
+@lru_cache(MAX_CACHED_METHODS)
 def _analyze_method(name: str, method: FunctionType) -> Signature:
     """Return the signature of a method, cached because it is the same for all instances of its class."""
     # Binding it to a dummy object removes `self` from the signature.
     return _analyze_signature(name, MethodType(method, object()))
 
 
-_is_async = cache(inspect.iscoroutinefunction)
-"""Used only for methods, whose number is bounded by the program's classes."""
+_is_async = lru_cache(MAX_CACHED_METHODS)(inspect.iscoroutinefunction)
+"""Used only for methods, which all instances of a class share."""
 
 
 class Verb:
@@ -339,7 +342,7 @@ def check_concurrency(concurrency: int | None) -> None:
         raise UsageError(f"concurrency must be an integer from 1 to {MAX_CONCURRENT_REQUESTS}, not {concurrency!r}")
 
 
-@cache
+@lru_cache(MAX_CACHED_METHODS)
 def _marked_methods(cls: type) -> tuple[tuple[str, Role], ...]:
     """Return the name and the required role of each `@verb` method of a class."""
     roles = ((key, getattr(member, "__covey_role__", None)) for key, member in list_class_members(cls))

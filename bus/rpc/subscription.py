@@ -295,10 +295,10 @@ class Subscription:
         node = source.partition("@")[2]
         losses = self.losses[node]
         key = (source, envelope.topic)
-        position = self._positions.get(key)
+        position = self._positions.pop(key, None)  # It returns at the end, so an active source is not evicted.
         if position is None or position.run != envelope.run:
             position = self._positions_by_run.pop((envelope.topic, envelope.run), position)
-        if key not in self._positions and len(self._positions) >= MAX_SOURCES:
+        if len(self._positions) >= MAX_SOURCES:
             del self._positions[next(iter(self._positions))]
         missed = envelope.lost if position is None else position.gap_before(envelope)
         if missed is None:

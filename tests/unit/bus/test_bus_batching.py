@@ -318,3 +318,13 @@ async def test_an_idle_outbox_refuses_what_a_busy_one_does(
         outbox.add(Kind.REQUEST, "s", topic, encode(0), 1, cause)
     outbox.flush()
     assert not connection.sent
+
+
+async def test_new_topics_do_not_restart_the_numbering_of_an_active_one(
+    outbox: Outbox, connection: FakeConnection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("covey.bus.rpc.batching.MAX_TOPICS", 2)
+    for topic in "abacab":
+        outbox.add(Kind.EVENT, "", topic, encode(None))
+        await run_loop_once()
+    assert [envelope.sequence for envelope, _ in connection.sent] == [1, 1, 2, 1, 3, 1]

@@ -60,6 +60,14 @@ async def test_a_gap_is_reported_with_the_next_event(broker: FakeBroker) -> None
     ]
 
 
+async def test_new_topics_hide_no_gap_of_an_active_one(broker: FakeBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(subscription, "MAX_SOURCES", 2)
+    events = broker.open("app.*")
+    for topic, sequence in (("app.x", 1), ("app.job1", 1), ("app.x", 2), ("app.job2", 1), ("app.x", 5)):
+        broker.publish(topic, sequence, None)
+    assert (await read(events, 5))[-1] == (None, 5, 2, False)
+
+
 async def test_a_restarted_source_is_not_a_gap(broker: FakeBroker) -> None:
     events = broker.open("app.x")
     broker.publish("app.x", 500, "old")
