@@ -2,6 +2,11 @@
 
 import msgspec
 
+FORGOTTEN_SERVICES = "(forgotten)"
+"""The service that takes over the traffic of those that are no longer listed, so that a network's total never falls.
+
+Its growth is not new traffic."""
+
 
 class Counters(msgspec.Struct, kw_only=True):
     """A link's counters over all its sessions. `rtt` is the last heartbeat's round trip in seconds, or 0."""

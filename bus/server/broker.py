@@ -65,7 +65,7 @@ from ..timers import call_aligned
 from ..transport.inproc import listeners
 from ..transport.keys import Keys, is_key
 from ..transport.listener import Incoming
-from ..transport.traffic import Traffic, service_of
+from ..transport.traffic import BULK, Traffic, service_of
 from ..transport.trust import Refusal
 from .grants import Grant
 from .interface import Security
@@ -136,7 +136,7 @@ class Broker:
             self.authorizer = Authorizer(
                 settings.keys, settings.join_topics, self.router.counters, self._publish_refusal
             )
-        self.traffic = Traffic()
+        self.traffic = Traffic(self._is_provided)
         self.meter = LinkMeter("bus", time.monotonic(), self._list_connected)
         self.links = Links(
             settings.adapters,
@@ -655,6 +655,10 @@ class Broker:
         self._vouched = frozenset(nodes), time.monotonic() + seconds
         self.links.set_slow_nodes(self._vouched[0])
 
+    def _is_provided(self, service: str) -> bool:
+        """Whether a service is on this node. covey's own always are, because the class `Network` has their counters."""
+        return service == BULK or self.router.is_reserved_topic(service) or self.router.exchange.is_provided(service)
+
     def _save_retained(self) -> None:
         """Save the retained events for the next broker."""
         now = time.monotonic()
@@ -671,6 +675,7 @@ class Broker:
         self._flush()
         self._open_files.shortage(len(self.router.clients))  # This logs a shortage, even one caused by plain sockets.
         self.meter.sweep(now)
+        self.traffic.sweep(now)
         self.taps.sweep(now)
         self.recorder.compress_block()
         self.announce_taps()

@@ -126,11 +126,15 @@ class LinkBacklog(Result, frozen=True):
 
 
 class LatencyHistogram(Result, frozen=True):
-    """The responses to one method. `steps` are pairs of a bucket and its count."""
+    """The responses to one method. `steps` are pairs of a bucket and its count.
+
+    `recent_steps` has only the responses of the last 10 to 20 seconds. Up to 0.6.0, a broker does not send it.
+    """
 
     errors: int
     unanswered: int
     steps: list[tuple[int, int]]
+    recent_steps: Maybe[list[tuple[int, int]]] = UNSET
 
 
 class TapAttached(Result, frozen=True):

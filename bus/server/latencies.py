@@ -5,10 +5,11 @@ The histogram is log-linear, like HdrHistogram: 16 buckets (steps) per doubling 
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
+from ..transport.counted_names import CountedNames
 from ..transport.priorities import without_user_label
 from .interface import LatencyHistogram, Side
 
@@ -19,7 +20,10 @@ BUCKETS_PER_DOUBLING = 16
 """Buckets per doubling."""
 
 MAX_TOPICS = 1000
-"""Maximum number of topics. Further ones are counted under `OTHER`."""
+"""Maximum number of topics. While all are in use, further ones are counted under `OTHER`."""
+
+PERIOD_SECONDS = 10.0
+"""The responses of the current period and of the one before it are *recent*."""
 
 OTHER = "(other)"
 _BITS = BUCKETS_PER_DOUBLING.bit_length()
@@ -43,15 +47,23 @@ class Histogram:
 
 
 class Latencies:
-    """Latency histograms by route and topic."""
+    """Latency histograms by topic and route. `is_provided` tells whether a local client serves a topic.
 
-    def __init__(self) -> None:
-        self._routes: dict[Route, dict[str, Histogram]] = {route: {} for route in _ROUTES["both"]}
-        self._topics: set[str] = set()
+    A response only counts in a cached histogram. All other work is done on a cache miss, so the cache is cleared
+    whenever the next use of each topic has to be noticed.
+    """
+
+    def __init__(self, is_provided: Callable[[str], bool] = lambda topic: True) -> None:
+        self._topics: dict[str, dict[Route, Histogram]] = {}
+        self._cache: dict[Route, dict[str, Histogram]] = {route: {} for route in _ROUTES["both"]}
+        self._names = CountedNames(MAX_TOPICS, is_provided, self._forget)
+        self._period_ends_at = 0.0
+        self._baselines: deque[dict[Histogram, dict[int, int]]] = deque([{}], maxlen=2)
+        """For the previous and the current period, the buckets of each histogram before its first use in it."""
 
     def record_response(self, topic: str, seconds: float, count: int, error: bool, route: Route = "local") -> None:
         """Record `count` responses with the same latency."""
-        histogram = self._routes[route].get(topic) or self._add_topic(route, topic)
+        histogram = self._cache[route].get(topic) or self._find_histogram(route, topic)
         bucket = int(seconds * 1e6)
         # Small values get one bucket per microsecond. Larger ones keep only their leading `_BITS` bits, and each bit
         # that is dropped moves them up by one doubling's worth of buckets.
@@ -65,35 +77,80 @@ class Latencies:
 
     def record_unanswered(self, topic: str, count: int, route: Route = "local") -> None:
         """Count requests that got no response."""
-        (self._routes[route].get(topic) or self._add_topic(route, topic)).unanswered += count
+        (self._cache[route].get(topic) or self._find_histogram(route, topic)).unanswered += count
+
+    def sweep(self, now: float) -> None:
+        """Forget unused topics, and begin a new period if one is due."""
+        self._names.sweep(now)
+        if now >= self._period_ends_at:
+            self._period_ends_at = now + PERIOD_SECONDS
+            self._baselines.append({})
+            self._clear_cache()
 
     def state(self, side: Side = "both") -> dict[str, LatencyHistogram]:
         """Return the histograms by topic."""
         state = {}
-        for topic in sorted(self._topics):
-            if parts := [self._routes[route][topic] for route in _ROUTES[side] if topic in self._routes[route]]:
-                buckets: Counter[int] = Counter()
-                for part in parts:
-                    buckets.update(part.buckets)
+        for topic, by_route in sorted(self._topics.items()):
+            if parts := [by_route[route] for route in _ROUTES[side] if route in by_route]:
                 state[topic] = LatencyHistogram(
                     errors=sum(part.errors for part in parts),
                     unanswered=sum(part.unanswered for part in parts),
-                    steps=sorted(buckets.items()),
+                    steps=_sum_buckets(part.buckets for part in parts),
+                    recent_steps=_sum_buckets(map(self._recent_buckets, parts)),
                 )
         return state
 
-    def _add_topic(self, route: Route, topic: str) -> Histogram:
-        topic = without_user_label(topic)
-        if topic not in self._topics and len(self._topics) >= MAX_TOPICS:
-            topic = OTHER
-        self._topics.add(topic)
-        return self._routes[route].setdefault(topic, Histogram())
+    def _recent_buckets(self, histogram: Histogram) -> dict[int, int]:
+        for baselines in self._baselines:
+            if histogram in baselines:
+                return Counter(histogram.buckets) - Counter(baselines[histogram])
+        return {}
+
+    def _find_histogram(self, route: Route, topic: str) -> Histogram:
+        name = without_user_label(topic)
+        if not self._names.admit(name):
+            return self._open_histogram(route, OTHER)
+        histogram = self._open_histogram(route, name)
+        self._cache[route][topic] = histogram
+        return histogram
+
+    def _open_histogram(self, route: Route, topic: str) -> Histogram:
+        """Return a histogram that has a baseline in the current period."""
+        if topic not in self._topics:
+            self._topics[topic] = {}
+            self._clear_cache()  # Otherwise a busy topic would seem older than a burst of new ones.
+        histogram = self._topics[topic].setdefault(route, Histogram())
+        if histogram not in self._baselines[-1]:
+            self._baselines[-1][histogram] = dict(histogram.buckets)
+        return histogram
+
+    def _forget(self, topic: str) -> None:
+        for histogram in self._topics.pop(topic).values():
+            for baselines in self._baselines:
+                baselines.pop(histogram, None)
+        self._clear_cache()
+
+    def _clear_cache(self) -> None:
+        for histograms in self._cache.values():
+            histograms.clear()
+
+
+def _sum_buckets(parts: Iterable[dict[int, int]]) -> list[tuple[int, int]]:
+    buckets: Counter[int] = Counter()
+    for part in parts:
+        buckets.update(part)
+    return sorted(buckets.items())
 
 
 def bucket_upper_bound(bucket: int) -> float:
     """Return the upper bound of a bucket in seconds."""
     shift = max(bucket // BUCKETS_PER_DOUBLING - 1, 0)
     return ((bucket - shift * BUCKETS_PER_DOUBLING + 1) << shift) / 1e6
+
+
+def total_seconds(buckets: Iterable[tuple[int, int]]) -> float:
+    """Estimate the sum of all latencies from the middle of each bucket."""
+    return sum(count * (bucket_upper_bound(bucket - 1) + bucket_upper_bound(bucket)) / 2 for bucket, count in buckets)
 
 
 def percentile(buckets: Iterable[tuple[int, int]], quantile: float) -> float | None:

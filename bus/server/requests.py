@@ -126,7 +126,7 @@ class Exchange:
         self.pending: dict[str, dict[int, Pending]] = {}
         self.counters = counters
         self._error_codes: set[str] = set()  # The codes that have their own counter.
-        self.latencies = Latencies()
+        self.latencies = Latencies(self.is_provided)
         self.on_error: Callable[[Envelope, bytes], None] = lambda envelope, body: None
         """Called with each error response that the broker generates."""
         self.on_lost_sends: Callable[[int, str, str], None] = lambda count, topic, reason: None
@@ -265,6 +265,12 @@ class Exchange:
         outputs = self.fail(self._select(lambda pending: pending.target == connection), make_error)
         return outputs + self.pools.dispatch_all(self.clock())
 
+    def is_provided(self, topic: str) -> bool:
+        """Whether a local client provides the service of a topic. Services and methods may have dots in their names."""
+        while topic and topic not in self.services:
+            topic = topic.rpartition(".")[0]
+        return bool(topic)
+
     def is_read_only(self, source: str) -> bool:
         """Whether a local client has given up the permissions of its user."""
         return source in self._local_sources and self._local_sources[source].read_only
@@ -291,6 +297,7 @@ class Exchange:
         for job in self.pools.expire(now):
             self.counters["expired"] += 1
             self.latencies.record_unanswered(job.envelope.topic, 1, job.origin.route)
+        self.latencies.sweep(now)
         outputs = self.locator.sweep(now)
         if any(pool.balanced_queue for pool in self.pools.by_service.values()):
             outputs += self.locator.survey(now)

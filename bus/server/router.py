@@ -78,6 +78,9 @@ TRAFFIC_COUNTERS = frozenset({"requests", "replies", "events", "events_delivered
 
 NO_SUBSCRIBER = "no subscriber"
 
+MAX_OWN_TOPICS = 10_000
+"""Topics whose events the broker numbers, mostly replayed ones. The least recently used one begins a new run."""
+
 MAX_BACKLOGS_BYTES = 2 * MAX_SUBSCRIPTIONS * MAX_NAME_LENGTH
 
 REQUEST, REPLY, ERROR, EVENT, CONTROL = Kind  # Looking up an enum member costs as much as a function call.
@@ -478,8 +481,10 @@ class Router:
 
     def next_event_envelope(self, name: str, topic: str, cause: str = "") -> Envelope:
         """Return the envelope of the next event that the broker publishes under `name`."""
-        run, last = self._sequences.get((name, topic)) or (int(time.time() * 1e6), 0)
+        run, last = self._sequences.pop((name, topic), None) or (int(time.time() * 1e6), 0)
         self._sequences[name, topic] = run, last + 1
+        if len(self._sequences) > MAX_OWN_TOPICS:
+            del self._sequences[next(iter(self._sequences))]
         self.counters["events"] += 1
         source, causes = f"{name}@{self.node.number}", (cause,) if cause else ()
         at = self.fanout.tallies.stamp()

@@ -7,11 +7,12 @@ count again.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
 
-from ..counters import TrafficCounters
+from ..counters import FORGOTTEN_SERVICES, TrafficCounters
 from ..messages import SubnetRoute
+from .counted_names import CountedNames
 from .prefix_table import Prefixes
 
 BUS_SERVICE = "bus"
@@ -25,14 +26,20 @@ UNKNOWN_NETWORK = ""
 MAX_CACHED_HOSTS = 20_000
 """Pairs of an address and a service whose counters are remembered."""
 
+CACHE_SECONDS = 60.0
+"""How long they are remembered. The use of a service is noticed only when its counters are looked up again."""
+
 MAX_COUNTERS = 1000
-"""Distinct networks and services. Further ones count as `other`."""
+"""Distinct networks and services. While all are in use, further ones count as `other`."""
 
 
 class Traffic:
     """The traffic counters, and the network and local source address of each remote address."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_provided: Callable[[str], bool] = lambda service: True) -> None:
+        """`is_provided` tells whether a service is on this node."""
+        self._names = CountedNames[tuple[str, str]](MAX_COUNTERS, lambda key: is_provided(key[1]), self._forget)
+        self._cache_expires_at = 0.0
         self._counts: dict[tuple[str, str], list[int]] = {}  # Messages and bytes sent, then received.
         self._routes: Prefixes[SubnetRoute] = Prefixes({})
         self._counts_by_host: dict[tuple[str, str], list[int]] = {}
@@ -79,16 +86,32 @@ class Traffic:
         """Return the counters by network and service."""
         return [TrafficCounters(*key, *counts) for key, counts in sorted(self._counts.items())]
 
+    def sweep(self, now: float) -> None:
+        """Forget unused services."""
+        self._names.sweep(now)
+        if now >= self._cache_expires_at:
+            self._cache_expires_at = now + CACHE_SECONDS
+            self._counts_by_host.clear()
+
+    def _forget(self, key: tuple[str, str]) -> None:
+        network, _ = key
+        counts = self._counts.pop(key)
+        totals = self._counts.setdefault((network, FORGOTTEN_SERVICES), [0, 0, 0, 0])
+        for index, count in enumerate(counts):
+            totals[index] += count
+        self._counts_by_host.clear()
+
     def _find_counts(self, host: str, service: str) -> list[int]:
         if len(self._counts_by_host) >= MAX_CACHED_HOSTS:
             self._counts_by_host.clear()
         network = self._find_network(host)
         key = (network, service or BUS_SERVICE)
-        counts = self._counts.get(key)
-        if counts is None:
-            if len(self._counts) >= MAX_COUNTERS:
-                key = (network, "other")
-            counts = self._counts.setdefault(key, [0, 0, 0, 0])
+        if not self._names.admit(key):
+            key = (network, "other")
+        if key not in self._counts:
+            self._counts[key] = [0, 0, 0, 0]
+            self._counts_by_host.clear()  # Otherwise a busy service would seem older than a burst of new ones.
+        counts = self._counts[key]
         self._counts_by_host[host, service] = counts
         return counts
 

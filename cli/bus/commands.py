@@ -65,8 +65,8 @@ def services(node: str, duration: float) -> int:
     """List the services in the cluster, with their providers, request rates, errors and latency.
 
     Requests are counted on the provider's node, since its broker started. A request is unanswered if its provider died
-    or its caller timed out; errors/s includes those. Latency leaves out covey's long polls. The JSON output has the
-    figures of each node, and the process ids.
+    or its caller timed out; errors/s includes those. Latency leaves out covey's long polls. The recent p99 covers the
+    last 10 to 20 s. The JSON output has the figures of each node, and the process ids.
     """
     if duration <= 0:
         raise click.UsageError("--for must be longer than 0 s")

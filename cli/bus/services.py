@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...config.utilities.routine import is_long_poll
@@ -91,6 +91,7 @@ def _figures(shares: list[_Share]) -> dict[str, Any]:
     total = _merge(histogram for share in shares for histogram in share.requests.total.values())
     recent = [(_merge(share.requests.recent.values()), share.requests.seconds) for share in shares]
     prompt = _merge(part for share in shares for topic, part in share.requests.total.items() if not is_long_poll(topic))
+    latest = _merge(part for share in shares for part in _recent_histograms(share.requests))
     return {
         "rate": round(sum((row["count"] + row["unanswered"]) / seconds for row, seconds in recent), 2),
         "error_rate": round(sum((row["errors"] + row["unanswered"]) / seconds for row, seconds in recent), 2),
@@ -100,7 +101,22 @@ def _figures(shares: list[_Share]) -> dict[str, Any]:
         "queued": sum(share.pool.queued for share in shares if share.pool),
         "p50_ms": prompt["p50_ms"],
         "p99_ms": prompt["p99_ms"],
+        "recent_p50_ms": latest["p50_ms"],
+        "recent_p99_ms": latest["p99_ms"],
     }
+
+
+def _recent_histograms(requests: Measurement) -> Iterator[LatencyHistogram]:
+    """Yield the recent latencies of each method that is not a long poll."""
+    from msgspec import UNSET, structs
+
+    for topic, histogram in requests.total.items():
+        if is_long_poll(topic):
+            continue
+        if histogram.recent_steps is UNSET:  # Up to 0.6.0, only those during the measurement are known.
+            yield requests.recent[topic]
+        else:
+            yield structs.replace(histogram, steps=histogram.recent_steps)
 
 
 def _merge(histograms: Iterable[LatencyHistogram]) -> dict[str, Any]:
@@ -111,8 +127,8 @@ def _merge(histograms: Iterable[LatencyHistogram]) -> dict[str, Any]:
 
 def render_services(rows: list[dict[str, Any]]) -> list[Block]:
     """Render one table for programs, and one for covey's own components."""
-    figures = ("rate", "error_rate", "requests", "errors", "unanswered", "queued", "p50_ms", "p99_ms")
-    headings = ("providers", "req/s", "errors/s", "requests", "errors", "unanswered", "queued", "p50 ms", "p99 ms")
+    figures = ("rate", "error_rate", "requests", "errors", "unanswered", "queued", "p50_ms", "p99_ms", "recent_p99_ms")
+    headings = ("req/s", "errors/s", "requests", "errors", "unanswered", "queued", "p50 ms", "p99 ms", "recent p99")
 
     def table(title: str, builtin: bool) -> Table:
         lines = [
@@ -120,8 +136,8 @@ def render_services(rows: list[dict[str, Any]]) -> list[Block]:
             for row in rows
             if row["builtin"] == builtin
         ]
-        columns = (title, *headings)
-        return Table(columns, lines, "no program provides a service", fit=(9, 8, 3, 6, 7), more="use -o json")
+        columns = (title, "providers", *headings)
+        return Table(columns, lines, "no program provides a service", fit=(10, 9, 8, 3, 6, 7), more="use -o json")
 
     return [table("service", False), "", table("built-in service", True)]
 

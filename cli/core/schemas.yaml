@@ -267,7 +267,8 @@ answers:
   log.show: [&line {node~: int, node_name~: text, at: time, component: text, level: text, message: text, logger: text,
     (cause): text, (trace): text}]
   bus.services: [{<<: &served {requests: int, errors: int, unanswered: int, rate: number, error_rate: number,
-      p50_ms~: number, p99_ms~: number}, service: text, builtin: bool, shared~: node|cluster, queued: int,
+      p50_ms~: number, p99_ms~: number, recent_p50_ms~: number, recent_p99_ms~: number},
+      service: text, builtin: bool, shared~: node|cluster, queued: int,
     nodes: [{<<: *served, node: int, name: text, queued: int, providers: [{client: text, pid~: int}]}]}]
   bus.subscriptions: [{name: text, node: int, node_name: text, client: text, services: [text], pid: int, builtin: bool,
     pattern: text, scope: text, nodes: [int], all_nodes: bool, unreachable: [int], backlog~: int, lost: int,

@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeVar
 
 from msgspec import UNSET
 
-from ...bus.counters import LinkLoad
+from ...bus.counters import FORGOTTEN_SERVICES, LinkLoad
 from ...components.backups import SCHEDULES_PREFIX
 from ...components.backups.interface import call_backups
 from ...components.client.queue_start import are_queues_unused
@@ -24,9 +24,9 @@ from ...components.interfaces.rollouts import ROLLOUT_STATES
 from ...errors import CoveyError, NoService, NoVerb
 from ..core.options import Settings
 from ..core.session import Session, open_session
-from ..tap.latency import latency_rows
 from .naming import derive_metrics
 from .queue_samples import add_queues
+from .request_samples import add_requests
 from .resource_samples import add_resources
 from .series import Samples
 
@@ -162,13 +162,7 @@ class _Scrape:
 
     async def _collect_bus(self, samples: Samples) -> None:
         broker = self._session.broker(timeout=self._timeout)
-        for row in latency_rows([await broker.latencies()]):
-            samples.add("covey_requests", row["count"], row["topic"])
-            samples.add("covey_request_errors", row["errors"], row["topic"])
-            samples.add("covey_requests_unanswered", row["unanswered"], row["topic"])
-            for field, quantile in (("p50_ms", "0.5"), ("p99_ms", "0.99")):
-                samples.add("covey_request_seconds", row[field] and row[field] / 1000, row["topic"], quantile)
-            samples.add_count("covey_request_seconds", row["count"], row["topic"])
+        add_requests(samples, await broker.latencies())
         for kind, count in (await broker.status()).losses.items():
             samples.add("covey_bus_lost", count, kind)
         names = self._status.node_names()
@@ -177,6 +171,8 @@ class _Scrape:
 
     async def _collect_network(self, samples: Samples) -> None:
         for row in await self._dcm.network_traffic():
+            if row.service == FORGOTTEN_SERVICES:  # A sum of rates would count their traffic a second time.
+                continue
             samples.add("covey_network_messages", row.messages_out, row.network, row.service, "out")
             samples.add("covey_network_messages", row.messages_in, row.network, row.service, "in")
             samples.add("covey_network_bytes", row.bytes_out, row.network, row.service, "out")

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
 from msgspec import UNSET
 
 from ...bus.rpc.results import Maybe
 
-Kind = Literal["gauge", "counter", "summary"]
+Kind = Literal["gauge", "counter", "summary", "histogram"]
 
 
 class Metric(NamedTuple):
@@ -48,6 +48,7 @@ NODE_METRICS = (
     _metric("request_errors", "verb", "Requests that returned an error.", "counter"),
     _metric("requests_unanswered", "verb", "Requests that received no response.", "counter"),
     _metric("request_seconds", "verb quantile", "Request latency in seconds, since the broker started.", "summary"),
+    _metric("request_duration_seconds", "verb le", "Histogram of request latency, accurate to about 6%.", "histogram"),
     _metric("bus_lost", "kind", "Messages dropped or rejected by the broker.", "counter"),
     _metric("network_messages", "network service direction", "Messages exchanged with other nodes.", "counter"),
     _metric("network_bytes", "network service direction", "Bytes exchanged with other nodes.", "counter"),
@@ -148,6 +149,15 @@ class Samples:
         """Add the number of observations to a summary that has one label besides the quantile."""
         metric = _FIXED_METRICS[name]
         self.add_formatted(metric, format_label(metric.labels[0], label_value), count, "_count")
+
+    def add_histogram(self, name: str, counts: Mapping[float, int], total: float, label_value: str) -> None:
+        """Add a histogram that has one label besides `le`. `counts` are cumulative, by upper bound."""
+        metric = _FIXED_METRICS[name]
+        label = format_label(metric.labels[0], label_value)
+        for bound, count in counts.items():
+            self.add_formatted(metric, f'le="{_format_value(bound)}",{label}', count, "_bucket")
+        self.add_formatted(metric, label, total, "_sum")
+        self.add_formatted(metric, label, counts[math.inf], "_count")
 
     def add_formatted(self, metric: Metric, labels: str, value: float, suffix: str = "") -> None:
         """Add a sample whose labels are already in the text format."""

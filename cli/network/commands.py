@@ -191,6 +191,7 @@ def traffic(node: str | None, watch: bool, count: int | None) -> int:
 
     Traffic is counted at the socket, under the network's name at that time. The service `bus` is broker overhead:
     handshakes, acknowledgements and heartbeats. Traffic from before the node joined has no network and is shown as `-`.
+    `(forgotten)` is the sum of the services that are no longer in use.
     """
 
     async def fetch_counters(session: Session) -> list[TrafficCounters]:
@@ -206,6 +207,8 @@ def traffic(node: str | None, watch: bool, count: int | None) -> int:
     async def follow(session: Session) -> int:
         import asyncio
 
+        from ...bus.counters import FORGOTTEN_SERVICES
+
         before = _by_network_and_service(await fetch_counters(session))
         stream.print_status("traffic per second; press Ctrl-C to stop")
         remaining = count
@@ -215,7 +218,9 @@ def traffic(node: str | None, watch: bool, count: int | None) -> int:
             current = _by_network_and_service(await fetch_counters(session))
             for key, counts in current.items():
                 added = [now - then for now, then in zip(counts, before.get(key, (0, 0, 0, 0)), strict=True)]
-                if any(added):
+                if min(added) < 0:  # The counters have started again.
+                    added = list(counts)
+                if any(added) and key[1] != FORGOTTEN_SERVICES:
                     line = dict(zip(_TRAFFIC_COLUMNS, (*key, *added), strict=True))
                     stream.line(line, "  ".join(f"{name} {value}" for name, value in line.items()))
             before = current

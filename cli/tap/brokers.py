@@ -141,15 +141,14 @@ class Brokers:
 
 
 def subtract_histograms(after: Histograms, before: Histograms) -> Histograms:
-    """Return what a broker has counted between two readings. If it has restarted, that is all of `after`."""
+    """Return what a broker has counted between two readings."""
     from ...bus.server.interface import LatencyHistogram
 
     gained = {}
-    for topic in after.keys() | before.keys():
+    for topic in after:
         new, old = (_counts(histograms.get(topic)) for histograms in (after, before))
-        if not old <= new:
-            return after
-        new -= old
+        if old <= new:  # Otherwise the broker has restarted or has forgotten the topic, and all of it is new.
+            new -= old
         steps = [(step, count) for step, count in new.items() if isinstance(step, int)]
         gained[topic] = LatencyHistogram(errors=new["errors"], unanswered=new["unanswered"], steps=steps)
     return gained

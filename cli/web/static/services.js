@@ -16,7 +16,7 @@ export function services({ node, topic }) {
   return [
     heading("Services", {
       beside: filters(choice("node", node, "Node", [["", "All nodes"], ...nodeOptions()])),
-      below: "Rates are measured for one second. Totals and latency cover the time since each provider's broker started.",
+      below: "Rates are measured for one second, and latency for the last 10 to 20. Totals and the overall p99 cover the time since each provider's broker started.",
     }),
     failover.data?.some(isSelected) && panel("Failover services", loaded(failover, (all) => failoverTable(all.filter(isSelected)))),
     panel("Programs", loaded(found, part(false, "No program provides a service")), h("a", { href: href("bus", { view: "map", node: "all" }) }, "Call map")),
@@ -71,8 +71,9 @@ export function serviceTable(found, rows, nothing) {
     ["Providers", providers, "wrap"],
     ["Rate", (row) => [sparkline(rates.get(row.service), `Recent rate of ${row.service}`), `${number(row.rate)}/s`], "number"],
     ["Failing", (row) => h("span", { class: row.error_rate && "loss" }, `${number(row.error_rate)}/s`), "number"],
-    ["Median", (row) => ms(row.p50_ms), "number"],
-    ["p99", (row) => ms(row.p99_ms), "number"],
+    ["Median", (row) => ms(row.recent_p50_ms), "number"],
+    ["p99", (row) => ms(row.recent_p99_ms), "number"],
+    ["Overall p99", (row) => ms(row.p99_ms), "number"],
     ["Queued", (row) => (row.shared ? count(row.queued) : null), "number"],
     ["Requests", (row) => count(row.requests), "number"],
     ["Errors", (row) => (row.errors ? errors(row) : 0), "number"],

@@ -44,3 +44,16 @@ def test_topics_beyond_the_limit_are_counted_together(monkeypatch: pytest.Monkey
     state = histograms.state()
     assert set(state) == {"t0", "t1", "t2", OTHER}
     assert state[OTHER].steps[0][1] == 7
+
+
+def test_recent_latencies_cover_two_periods() -> None:
+    histograms = Latencies()
+    histograms.record_response("t", 0.001, 10_000, False)
+    histograms.sweep(0.0)
+    histograms.record_response("t", 1.0, 20, False)
+    assert histograms.state()["t"].recent_steps == histograms.state()["t"].steps
+    histograms.sweep(latencies.PERIOD_SECONDS)
+    assert percentile(histograms.state()["t"].recent_steps or [], 0.5) == pytest.approx(1.0, rel=0.06)
+    histograms.sweep(2 * latencies.PERIOD_SECONDS)
+    assert histograms.state()["t"].recent_steps == []
+    assert latencies.total_seconds(histograms.state()["t"].steps) == pytest.approx(30.0, rel=0.03)

@@ -62,6 +62,20 @@ def test_services_have_the_figures_of_all_nodes_even_if_a_broker_restarts(covey:
     assert registry["builtin"] and registry["requests"] == 6 and registry["p99_ms"] < 1
 
 
+def test_recent_latency_ignores_earlier_calls_also_on_an_older_broker(covey: Any, readings: Scripts) -> None:
+    slowed = histogram(0) | {"steps": [(40, 10_000), (270, 20)]}
+    readings[1] = [{"shop.buy": slowed | {"recent_steps": [(270, 20)]}}] * 2
+    readings[2] = [{"shop.buy": histogram(10_000)}, {"shop.buy": slowed}]
+    shop = run(covey, "bus", "services", "--for", "1ms")["data"][0]
+    assert shop["p99_ms"] < 1
+    assert [round(row["recent_p99_ms"] / 1000) for row in (shop, *shop["nodes"])] == [1, 1, 1]
+
+
+def test_a_forgotten_method_is_not_taken_for_a_restart(covey: Any, readings: Scripts) -> None:
+    readings[1] = [{"shop.buy": histogram(10), "job.get": histogram(1)}, {"shop.buy": histogram(12)}]
+    assert [row["count"] for row in run(covey, "tap", "hist", "--for", "1ms")["data"]] == [2]
+
+
 def test_a_silent_node_is_left_out_with_a_warning(covey: Any, readings: Scripts) -> None:
     readings |= {1: [{}, {}], 2: [{}, Unreachable("no link")]}
     result = run(covey, "bus", "services", "--for", "1ms")

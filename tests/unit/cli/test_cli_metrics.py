@@ -107,6 +107,17 @@ def test_once_prints_the_metrics_of_the_node(node: Any, covey: Any) -> None:
     assert samples["covey_network_bytes_total", "bulk", "fast", "in"] == 40
 
 
+def test_the_histogram_shows_a_few_slow_calls_among_many(node: Any, covey: Any) -> None:
+    steps = [(40, 10_000), (270, 20)]  # They took 49 microseconds, and about a second.
+    node.responses["bus", "latencies"] = {"app.get": {"errors": 0, "unanswered": 0, "steps": steps}}
+    samples = parse_samples(covey("metrics", "--once").stdout)
+    name = "covey_request_duration_seconds"
+    counts = [samples[f"{name}_bucket", bound, "app.get"] for bound in ("0.001", "0.5", "2.5", "+Inf")]
+    assert counts == [10_000, 10_000, 10_020, 10_020]
+    assert samples[f"{name}_count", "app.get"] == 10_020
+    assert samples[f"{name}_sum", "app.get"] == pytest.approx(20.5, rel=0.03)
+
+
 def test_the_cluster_is_exported(node: Any, covey: Any) -> None:
     samples = parse_samples(covey("metrics", "--once").stdout)
     assert [samples["covey_node_online", name] for name in ("n1", "n3")] == [1, 0]
@@ -137,7 +148,8 @@ def test_every_listed_metric_is_exported_and_promtool_accepts_it(node: Any, cove
     node.responses["dcm", "cluster_status"] = STATUS | {"nodes": [*STATUS["nodes"], visitor]}
     printed = covey("metrics", "--once").stdout
     assert 'covey_request_seconds{quantile="0.5",verb="app.get"}' in printed
-    assert {key[0] for key in parse_samples(printed)} >= {each.exposed_name for each in NODE_METRICS + CLUSTER_METRICS}
+    names = {key[0].removesuffix("_bucket") for key in parse_samples(printed)}
+    assert names >= {each.exposed_name for each in NODE_METRICS + CLUSTER_METRICS}
     assert_promtool_accepts(printed)
 
 
@@ -218,9 +230,10 @@ def test_bad_listen_address_is_rejected_and_missing_daemon_is_down(covey: Any, t
 @pytest.mark.slow
 def test_metrics_are_served_until_interrupted(tmp_path: Path) -> None:
     words = [sys.executable, "-P", "-m", "covey.cli", "--state", str(tmp_path), "metrics", "--listen", "127.0.0.1:0"]
-    with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(words, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
         address = process.stderr.readline().split()[3].rstrip(";")
+        process.send_signal(signal.SIGHUP)
         with urllib.request.urlopen(address, timeout=20) as response:
             assert parse_samples(response.read().decode()) == {("covey_up",): 0}
         request = urllib.request.Request(address, headers={"Accept-Encoding": "gzip"})
