@@ -16,7 +16,7 @@ import msgspec
 from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
 from ....controllers.schema.catalog import Versions
-from ....errors import CoveyError
+from ....errors import CoveyError, Frozen
 from ...interfaces.groups import GroupMember, PolledEvent, call_groups
 from ..messages import GROUP, MembersChanged, VersionsBroadcast
 
@@ -71,7 +71,7 @@ class VersionExchange:
                     since = await self._poll_events(since)
                     retry.reset()
             except CoveyError as error:
-                log.info("group %s: %s", GROUP, error)
+                log.log(_log_level(error), "group %s: %s", GROUP, error)
             await retry.wait()
 
     async def broadcast(self) -> None:
@@ -86,7 +86,7 @@ class VersionExchange:
                 await call_groups(self._bus, timeout=CALL_TIMEOUT_SECONDS).broadcast(group=GROUP, body=body)
                 retry.reset()
             except CoveyError as error:
-                log.info("cannot broadcast class versions: %s", error)
+                log.log(_log_level(error), "cannot broadcast class versions: %s", error)
                 self._changed.set()
                 await retry.wait()
 
@@ -136,6 +136,11 @@ class VersionExchange:
     def _report_members(self, *, missed: bool = False) -> None:
         self._feed(MembersChanged(tuple(sorted({node for node, _, _ in self._members})), missed))
         self._on_members(self._members)
+
+
+def _log_level(error: CoveyError) -> int:
+    """Groups also freeze whenever the node leaves. A real loss of quorum is logged by the alert `quorum-lost`."""
+    return logging.DEBUG if isinstance(error, Frozen) else logging.INFO
 
 
 def _member_key(member: GroupMember) -> Member:
