@@ -64,6 +64,11 @@ def test_bus_benchmark_measures_covey_and_the_baselines(run: Bench, forked: None
 
 
 @pytest.mark.cluster
+def test_idle_writes_benchmark_reports_each_node(run: Bench) -> None:
+    assert set(run("idle_writes.py", "--settle", "0", "--seconds", "0.2")) == {"n1", "n2", "n3"}
+
+
+@pytest.mark.cluster
 def test_headers_benchmark_measures_each_kind_of_header(run: Bench) -> None:
     report = run("headers.py", *SMALL)
     assert all(report["cpu"][f"covey, {kind} header"]["median"] > 0 for kind in ("no", "same", "distinct"))
