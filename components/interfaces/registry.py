@@ -265,6 +265,7 @@ class RegistrySummary(Result, frozen=True, kw_only=True):
     quota_bytes: Maybe[int | None] = UNSET
     tolerates_now: Maybe[int | None] = UNSET
     primary_name: Maybe[str | None] = UNSET
+    leases: Maybe[int] = UNSET
 
 
 class RegistryStatus(RegistrySummary, frozen=True, kw_only=True):

@@ -20,6 +20,7 @@ MAX_TRANSACTION_BYTES = 4 * MIB  # A larger entry could stall the log.
 MIN_TTL_SECONDS = 1.0
 MAX_TTL_SECONDS = 365 * 86_400.0
 MAX_KEYS_PER_LEASE = 4_096  # They are deleted in one revision.
+MAX_LEASES = 65_536
 RESERVED_LEASES = 4_096  # For components, so that failover works even if users hold `max_leases`.
 
 DEFAULT_QUOTA_BYTES = 1 * GIB
@@ -45,7 +46,7 @@ class Settings(msgspec.Struct, frozen=True):
     max_batch_bytes: int = 64 * KIB  # For the transactions that share one entry.
     max_proposal_bytes: int = 32 * MIB  # A slow disk writes this in about a second.
     max_watches: int = 4_096
-    max_leases: int = 65_536
+    max_leases: int = MAX_LEASES
     max_watch_seconds: float = 60.0  # For one long poll.
     watch_batch_bytes: int = 1 * MIB  # A batch may exceed this, because a revision is never split.
     max_list_bytes: int = 8 * MIB

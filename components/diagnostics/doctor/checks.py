@@ -21,8 +21,10 @@ from ...dcm.membership.preflight import (
 )
 from ...dcm.settings import FREE_SPACE_LIMITS_BYTES
 from ...interfaces.health import ClusterStatus, Finding, Health, ProbeResult, Severity
+from ...interfaces.limits import check_limit
 from ...interfaces.networks import Distance
 from ...interfaces.registry import find_slow_disks
+from ...registry.settings import MAX_LEASES
 from .link_checks import check_links, explains_failure
 
 DISK_USE_LIMITS = (0.9, 0.8)
@@ -261,6 +263,11 @@ def _check_quota(survey: Survey) -> Iterator[Finding]:
         yield Finding("doctor.quota", severity, None, message, hint)
 
 
+def _check_leases(survey: Survey) -> Iterator[Finding]:
+    hint = "each key with a time to live has one; see `covey lease ls`, then revoke some or let keys share a lease"
+    yield from check_limit("leases", survey.status.registry.leases or 0, MAX_LEASES, hint)
+
+
 def _recovery_hint(survey: Survey) -> str:
     """Return the remedy if too many replicas are corrupt for a majority to rebuild them, or ""."""
     registry = survey.status.registry
@@ -459,6 +466,7 @@ DOCTOR_CHECKS = (
     _check_single_cluster,
     _check_node_states,
     _check_disk_latency,
+    _check_leases,
     _check_reachability,
     _check_links,
     _check_networks,

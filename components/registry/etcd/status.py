@@ -51,6 +51,7 @@ def build_report(
         damaged=[],
         repaired=[],
         keys=UNSET if mirror is None else len(mirror),
+        leases=UNSET if mirror is None else len(mirror.leases),
         format=UNSET if mirror is None else mirror.format,
         etcd=etcd,
     )

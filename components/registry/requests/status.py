@@ -76,6 +76,7 @@ def build_report(
         revision=store.revision if is_intact else None,
         history_start=store.history_start,
         keys=len(store),
+        leases=len(store.leases),
         size_bytes=count_usage(store) if is_intact else None,
         quota_bytes=read_quota(store) if is_intact else None,
         format=store.format,

@@ -282,6 +282,13 @@ def test_a_server_that_is_far_behind_is_named() -> None:
     assert finding.message == "the registry server of n3 is far behind"
 
 
+@pytest.mark.parametrize(("leases", "codes"), [(52_000, []), (53_000, ["doctor.limit"])])
+def test_the_limit_on_leases_is_reported_before_it_is_reached(leases: int, codes: list[str]) -> None:
+    status = registry(servers=[server_status(1, "primary"), server_status(2), server_status(3)], leases=leases)
+    findings = run_doctor(Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(),), {}, status))
+    assert [finding.code for finding in findings] == codes
+
+
 @pytest.mark.parametrize("quorate", [True, False])
 def test_a_slow_disk_is_named_and_the_network_is_not_blamed(quorate: bool) -> None:
     servers = [server_status(1, write_seconds=0.002), server_status(2, write_seconds=0.16), server_status(3)]
