@@ -16,7 +16,10 @@ Severity = Literal["error", "warning"]
 
 
 class Finding(Result, frozen=True):
-    """An error or warning. `node` is None if it concerns no single node. `doctor` fills in `node_name`."""
+    """An error or warning. `node` is None if it concerns no single node. `doctor` fills in `node_name`.
+
+    Findings with the same code and node share an alert, unless they differ in `subject`, such as a queue's name.
+    """
 
     code: str
     severity: Severity
@@ -24,6 +27,7 @@ class Finding(Result, frozen=True):
     message: str
     hint: str = ""
     node_name: Maybe[str] = UNSET
+    subject: Maybe[str] = UNSET
 
 
 class NodeStatus(Result, frozen=True):

@@ -1,44 +1,58 @@
 """What `covey doctor` and the built-in alerts say about queues.
 
-Users choose the names of queues, so each code has one finding for all of them, which names only the worst few.
+Each queue has findings of its own, so that an open alert about one does not hide another's trouble.
 """
 
 from __future__ import annotations
 
 import covey
 
+from ..interfaces.limits import check_limit
 from ..interfaces.queue import QueueStats, Stats
+from .machine import MAX_QUEUES, MAX_WORKERS
 
-MAX_NAMED_QUEUES = 5
+MAX_NAMED_QUEUES = 50
+"""Further queues share one finding, because users choose the names and could otherwise raise a thousand alerts."""
 
 MAX_UNATTENDED_SECONDS = 60.0
 """How long a job may be ready in a queue without workers before that is reported."""
 
 
 def check_queues(stats: Stats) -> list[covey.Finding]:
-    """Report failed jobs, and jobs that wait without a worker."""
-    findings = []
-    if failed := {queue.name: queue.failed for queue in stats.queues if queue.failed}:
-        message = f"jobs have failed: {_describe_counts(failed)}"
-        hint = "see `covey queue ls QUEUE --failed`, then retry or remove them"
-        findings.append(covey.Finding("doctor.jobs_failed", "warning", None, message, hint))
+    """Report limits that are nearly reached, failed jobs, and jobs that wait without a worker."""
+    findings = _check_limits(stats)
+    failed = {queue.name: queue.failed for queue in stats.queues if queue.failed}
+    hint = "see `covey queue ls {queue} --failed`, then retry or remove them"
+    findings += _report_jobs("doctor.jobs_failed", "jobs have failed", failed, hint)
     if stats.held:  # A worker would get no job, and the hold has a finding of its own.
         return findings
-    if waiting := {queue.name: queue.ready for queue in stats.queues if _is_unattended(queue)}:
-        message = f"jobs wait without a worker: {_describe_counts(waiting)}"
-        hint = "start a worker, or remove the jobs; see `covey queue ls`"
-        findings.append(covey.Finding("doctor.jobs_waiting", "warning", None, message, hint))
-    return findings
+    waiting = {queue.name: queue.ready for queue in stats.queues if _is_unattended(queue)}
+    hint = "start a worker, or remove the jobs; see `covey queue ls {queue}`"
+    return findings + _report_jobs("doctor.jobs_waiting", "jobs wait without a worker", waiting, hint)
+
+
+def _check_limits(stats: Stats) -> list[covey.Finding]:
+    hint = "see `covey queue ls`, then start workers or remove jobs"
+    workers = sum(queue.workers for queue in stats.queues)
+    return [
+        *check_limit("jobs", stats.bytes, stats.limit_bytes, hint, in_bytes=True),
+        *check_limit("queues", len(stats.queues), MAX_QUEUES, hint),
+        *check_limit("the workers of queues", workers, MAX_WORKERS, "run fewer workers, with a higher `concurrency`"),
+    ]
 
 
 def _is_unattended(queue: QueueStats) -> bool:
     return queue.workers == 0 and queue.oldest_seconds > MAX_UNATTENDED_SECONDS
 
 
-def _describe_counts(counts: dict[str, int]) -> str:
-    """List the numbers of jobs by queue, largest first."""
-    names = sorted(counts, key=lambda name: (-counts[name], name))
-    parts = [f"{counts[name]} in {name}" for name in names[:MAX_NAMED_QUEUES]]
+def _report_jobs(code: str, problem: str, counts: dict[str, int], hint: str) -> list[covey.Finding]:
+    """Return a finding for each queue in `counts`. Its name replaces `{queue}` in the hint."""
+    names = sorted(counts)  # An order by count would keep changing which queues have alerts of their own.
+    findings = []
+    for name in names[:MAX_NAMED_QUEUES]:
+        message = f"{problem}: {counts[name]} in {name}"
+        findings.append(covey.Finding(code, "warning", None, message, hint.format(queue=name), subject=name))
     if rest := sum(counts[name] for name in names[MAX_NAMED_QUEUES:]):
-        parts.append(f"and {rest} elsewhere")
-    return ", ".join(parts)
+        message = f"{problem}: {rest} in other queues"
+        findings.append(covey.Finding(code, "warning", None, message, hint.format(queue="QUEUE")))
+    return findings

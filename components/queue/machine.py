@@ -62,7 +62,7 @@ STAGGER_SECONDS = 1.0
 KEEP_SECONDS = 3600.0
 CROWDED_KEEP_SECONDS = 300.0
 CROWDED_FRACTION = 0.75
-"""Beyond this part of the limit, done jobs expire sooner, so that they do not keep new ones out."""
+"""Beyond this part of the limit on bytes or queues, done jobs expire sooner, so that they do not keep new ones out."""
 
 Admission = Literal["created", "exists", "too_many_bytes", "too_many_queues"]
 
@@ -87,6 +87,11 @@ class Queue:
     by_state: dict[State, Ranking] = field(default_factory=lambda: {state: Ranking() for state in STATES})
     workers: dict[str, Worker] = field(default_factory=dict)
     bytes: int = 0
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether only done jobs keep the queue in existence."""
+        return not self.workers and not any(jobs for state, jobs in self.by_state.items() if state != "done")
 
 
 class QueueMachine:
@@ -227,14 +232,16 @@ class QueueMachine:
     def tick(self, seconds: float) -> None:
         """Add to the uptime, and end the leases, attempts, delays and results whose time has come."""
         self._uptime += seconds
-        is_crowded = self._bytes > self._limit_bytes * CROWDED_FRACTION
-        keep_seconds = CROWDED_KEEP_SECONDS if is_crowded else KEEP_SECONDS
+        lacks_bytes = self._bytes > self._limit_bytes * CROWDED_FRACTION
+        lacks_names = len(self._queues) > MAX_QUEUES * CROWDED_FRACTION
         count = MAX_CHANGES_PER_TICK // max(len(self._queues), 1)
         for name, queue in list(self._queues.items()):
             for worker in list(queue.workers):
                 self._check_worker(name, worker)
             for job_id in queue.by_state["delayed"].first(count, self.now):
                 self._move((name, job_id), self._jobs[name, job_id], "ready")
+            must_make_room = lacks_bytes or (lacks_names and queue.is_finished)
+            keep_seconds = CROWDED_KEEP_SECONDS if must_make_room else KEEP_SECONDS
             for job_id in queue.by_state["done"].first(count, self.now - keep_seconds):
                 self._delete((name, job_id))
             if not queue.bytes and not queue.workers:

@@ -133,6 +133,7 @@ def test_the_alerts_of_queues_fire_and_end_by_themselves(node: HostedNode) -> No
     node.call(SERVICE, "exchange", queue="mail", worker="dies", sequence=1, take=1)
     node.clock.advance("55s")
     assert firing(node) == {"jobs-failed"}
+    assert [finding["subject"] for finding in node.call("dcm", "doctor") if "subject" in finding] == ["mail"]
     node.call(SERVICE, "remove", queue="mail", state="failed")
     node.clock.advance("35s")
     assert not firing(node)

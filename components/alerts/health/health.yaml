@@ -45,10 +45,10 @@ classes:
     poll: {every: 10s}
   Finding:
     version: 1
-    summary: The findings of `covey doctor` that share a code and a node.
+    summary: The findings of `covey doctor` that share a code, a node and a subject.
     key: [Name]
     attributes:
-      Name:     {type: string, kind: persistent, summary: 'CODE:NODE, or CODE if it concerns no single node.'}
+      Name:     {type: string, kind: persistent, summary: 'CODE:NODE, or CODE if it concerns no single node. /SUBJECT follows if it has one, such as a queue.'}
       Code:     {type: string, kind: dynamic, summary: 'A code for `covey explain`, such as doctor.disk.'}
       Node:     {type: string, kind: dynamic, summary: 'The name of the node that it concerns, or an empty string.'}
       Severity: {type: string, kind: dynamic, enum: [error, warning], summary: The highest severity.}

@@ -12,6 +12,7 @@ from ...interfaces.registry import RegistrySummary, ServerStatus, failures_toler
 MAX_TEXT_LENGTH = 1000
 """Maximum length of a reason, message or hint."""
 
+_NOT_ONLINE_CODES = ("doctor.offline", "doctor.pending")
 _DOWN_BY_SERVICE_STATE = {"running": False, "starting": None, "stopping": None, "paused": None}
 
 
@@ -118,6 +119,15 @@ def service_listing(
     return Listing(rows)
 
 
+def _name_finding(finding: Finding) -> str:
+    name = finding.code
+    if finding.node_name:
+        name += f":{finding.node_name}"
+    if finding.subject:
+        name += f"/{finding.subject}"
+    return name
+
+
 def finding_listing(
     findings: Collection[Finding],
     unchecked: Mapping[str, Collection[str]],
@@ -128,30 +138,30 @@ def finding_listing(
     `unchecked` has the codes of each component that gave no findings. One that declares none may own any code.
     `unchecked_declarations` has the nodes on which the state of a declared resource is unknown.
     """
-    groups: dict[tuple[str, str], list[Finding]] = {}
+    groups: dict[str, list[Finding]] = {}
     for finding in findings:
-        groups.setdefault((finding.code, finding.node_name or ""), []).append(finding)
+        groups.setdefault(_name_finding(finding), []).append(finding)
     rows = []
-    for (code, node), group in groups.items():
+    for name, group in groups.items():
+        first = group[0]
         values = {
-            "Code": code,
-            "Node": node,
+            "Code": first.code,
+            "Node": first.node_name or "",
             "Severity": "error" if any(finding.severity == "error" for finding in group) else "warning",
             "Message": "; ".join(finding.message for finding in group)[:MAX_TEXT_LENGTH],
             "Hint": "; ".join(dict.fromkeys(finding.hint for finding in group))[:MAX_TEXT_LENGTH],
         }
-        if node:
-            rows.append(Row(f"{code}:{node}", group[0].node, values))
-        else:
-            rows.append(Row(code, None, values))
+        rows.append(Row(name, first.node if first.node_name else None, values))
+    reported = {(finding.code, finding.node_name or "") for finding in findings}
 
     def why_unknown(name: str) -> str:
-        code, _, node = name.partition(":")
-        if ("doctor.no_quorum", "") in groups:
+        without_subject = name.partition("/")[0]
+        code, _, node = without_subject.partition(":")
+        if ("doctor.no_quorum", "") in reported:
             return "this node lost quorum during the checks"
-        if ("doctor.silent", node) in groups:
+        if ("doctor.silent", node) in reported:
             return f"{node} does not respond"
-        if code == "doctor.plugin" and any((state, node) in groups for state in ("doctor.offline", "doctor.pending")):
+        if code == "doctor.plugin" and any((state, node) in reported for state in _NOT_ONLINE_CODES):
             return f"{node} is not online"
         if code == "doctor.declaration" and node in unchecked_declarations:
             return f"the declared resources of {node} could not be checked"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from covey.components.alerts.health.listings import finding_listing
 from covey.components.interfaces.queue import QueueStats, Stats
 from covey.components.queue.findings import check_queues
 
@@ -25,8 +26,18 @@ def test_a_hold_excuses_waiting_jobs_but_not_failed_ones() -> None:
     assert messages(queue(ready=2, oldest_seconds=61, failed=1), held=True) == ["jobs have failed: 1 in mail"]
 
 
-def test_many_queues_give_one_short_finding() -> None:
-    queues = [queue(f"q{number:03}", failed=1) for number in range(999)]
-    assert messages(*queues, queue("zip", failed=7)) == [
-        "jobs have failed: 7 in zip, 1 in q000, 1 in q001, 1 in q002, 1 in q003, and 995 elsewhere"
-    ]
+def test_each_queue_has_its_own_alert_which_a_silent_component_does_not_end() -> None:
+    findings = check_queues(Stats([queue("a", failed=1), queue("b", failed=1)], 0, 1, False))
+    assert [row.name for row in finding_listing(findings, {}).rows] == ["doctor.jobs_failed/a", "doctor.jobs_failed/b"]
+    assert finding_listing([], {"covey-queue": ["doctor.jobs_failed"]}).why_unknown("doctor.jobs_failed/a")
+
+
+def test_queues_beyond_the_fiftieth_share_a_finding() -> None:
+    queues = [queue(f"q{number:03}", failed=1) for number in range(700)]
+    assert messages(*queues)[49:] == ["jobs have failed: 1 in q049", "jobs have failed: 650 in other queues"]
+
+
+def test_each_limit_is_reported_before_it_is_reached() -> None:
+    queues = [queue(f"q{number}", workers=4) for number in range(800)]
+    assert [finding.code for finding in check_queues(Stats(queues, 80, 100, False))] == 3 * ["doctor.limit"]
+    assert not check_queues(Stats(queues[1:], 79, 100, False))

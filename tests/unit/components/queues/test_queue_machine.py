@@ -166,6 +166,21 @@ def test_an_emptied_queue_leaves_nothing_and_frees_its_place(monkeypatch):
     assert put(machine, queue="other") == "created"
 
 
+def test_only_finished_queues_expire_sooner_when_names_run_out(monkeypatch):
+    monkeypatch.setattr(rules, "MAX_QUEUES", 3)
+    machine = QueueMachine()
+    for queue in ("finished", "has_job", "has_worker"):
+        put(machine, queue=queue)
+        machine.exchange(queue, "w", 1, take=1)
+        machine.exchange(queue, "w", 2, outcomes=[Outcome("a", 1)])
+    machine.tick(LEASE_SECONDS)
+    put(machine, "b", queue="has_job")
+    machine.exchange("has_worker", "w", 3)
+    machine.now = rules.CROWDED_KEEP_SECONDS
+    machine.tick(0)
+    assert {queue.name: queue.done for queue in machine.stats().queues} == {"has_job": 1, "has_worker": 1}
+
+
 FORMAT_1 = {"state": "ready", "number": 1, "data": "gaRib2R5Bw==", "attempts": 5, "created": 1, "since": 1}
 
 
