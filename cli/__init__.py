@@ -18,6 +18,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run `covey ARGUMENTS` (default: `sys.argv`) and exit with the command's exit code."""
     if reason := unsupported_system():
         raise SystemExit(reason)
+    if os.getpid() == 1:  # The kernel discards a signal to a container's first process unless that handles it.
+        import signal
+
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     if sys.stdin is None:  # The caller closed standard input, so treat it as empty.
         sys.stdin = Path(os.devnull).open(encoding="utf-8")  # noqa: SIM115 (it stays open)
     try:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from ..errors import KeyExists, SecretFileError, WeakSecret
 from .utilities.atomic_files import write_atomic
-from .utilities.file_modes import is_exposed, read_obstacle
+from .utilities.file_modes import is_exposed, read_obstacle, read_only_mount_hint
 from .utilities.known_secrets import remember_secret
 
 MIN_SECRET_LENGTH = 32
@@ -79,7 +79,7 @@ def _read_file(path: Path) -> str:
             raise SecretFileError(f"{path} is not a file")
         if is_exposed(status):
             message = f"{path} has mode {stat.S_IMODE(status.st_mode):04o}, so others can read or change the secret"
-            raise SecretFileError(message, f"chmod 600 {quoted}")
+            raise SecretFileError(message, read_only_mount_hint(path) or f"chmod 600 {quoted}")
         if obstacle := read_obstacle(path, status):
             raise SecretFileError(*obstacle)
         with path.open("rb") as file:
@@ -92,7 +92,8 @@ def _read_file(path: Path) -> str:
         raise SecretFileError(f"there is no secret file {path}", hint) from None
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "it is not UTF-8 text"
-        raise SecretFileError(f"{path} cannot be read: {reason}") from None
+        hint = read_only_mount_hint(path) if isinstance(error, PermissionError) else ""
+        raise SecretFileError(f"{path} cannot be read: {reason}", hint) from None
 
 
 def _write_file(path: Path, lines: Sequence[str], *, replace: bool) -> None:

@@ -24,7 +24,7 @@ from pydantic import (
     model_validator,
 )
 
-from ..errors import CoveyError, KeyMissing
+from ..errors import CoveyError, KeyMissing, KeyMode
 from .cluster import (
     DEFAULT_PORT,
     DEFAULT_STATE_DIR,
@@ -54,8 +54,9 @@ from .loading.findings import Finding, quoted, sort_findings
 from .loading.fixes import DROP, Repair
 from .loading.loader import load, read
 from .loading.verbatim import KeepText
+from .log import LogSection
 from .registry import RegistrySection, registry_problems
-from .utilities.file_modes import source_of
+from .utilities.file_modes import is_repairable_key, source_of
 from .utilities.suggestions import closest_match
 
 HostCheck = Callable[[Any, Mapping[str, Any]], Iterable[Problem]]
@@ -130,8 +131,8 @@ class NodeSection(Settings):
     ] = Field(
         default=as_written("machine-id"),
         description="Source of the host id: machine-id, dmi, generated, {file: PATH}, {command: [program, argument]}, "
-        "{value: TEXT}, or a plugin source. Default machine-id, which exists on every Linux system and changes on "
-        "reinstall.",
+        "{value: TEXT}, or a plugin source. Default machine-id, which changes on reinstall. A container needs "
+        "generated.",
         examples=["machine-id"],
     )
     adapters: Annotated[Literal["auto"] | Annotated[tuple[Adapter, ...], Field(min_length=1)], PUBLIC] = Field(
@@ -282,6 +283,7 @@ class NodeConfig(Settings, ConditionalDefaults):
     )
     registry: RegistrySection = Field(default_factory=RegistrySection, description="The registry's engine.")
     liveness: Annotated[Liveness, PUBLIC] = Field(default_factory=Liveness, description="Failure detection.")
+    log: Annotated[LogSection, PUBLIC] = Field(default_factory=LogSection, description="The log's level and format.")
     controllers: dict[str, ControllerSettings] = Field(
         default_factory=dict,
         description="Resource controller settings, by name. They override those of the cluster file, key by key. "
@@ -404,11 +406,7 @@ def cross_field_problems(data: Any, context: Mapping[str, Any]) -> Iterator[Prob
     elif context.get("check_key") is not None:
         key = _get_nested(data, "security", "key", "file")
         generated = _get_nested(data, "cluster") is not None and key == generated_key_path(data)
-        yield from (
-            problem
-            for problem in _key_file_problems(key, context)
-            if not (generated and problem.code == KeyMissing.code)
-        )
+        yield from _key_file_problems(key, context, is_generated=generated)
     yield from cluster_problems(data, context)
     yield from registry_problems(_get_nested(data, "registry"), context)
     yield from _unknown_users(_get_nested(data, "security", "roles"))
@@ -452,13 +450,19 @@ def _non_loopback_addresses(adapters: Any, setting: str) -> Iterator[Problem]:
             yield Problem(("node", "adapters", index), "not_loopback", message, hint, repair=Repair(replacement))
 
 
-def _key_file_problems(value: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
+def _key_file_problems(value: Any, context: Mapping[str, Any], *, is_generated: bool) -> Iterator[Problem]:
     if not isinstance(value, str) or not value or "\0" in value:
         return  # The model reports an invalid path.
-    with source_of(resolve_path(value, context.get("folder", Path.cwd()))) as source:
+    file = resolve_path(value, context.get("folder", Path.cwd()))
+    with source_of(file) as source:
         problem = context["check_key"](source) if source else None
-    if problem is not None:
-        yield Problem(("security", "key", "file"), problem.code, problem.message, problem.hint)
+    if problem is None or (is_generated and isinstance(problem, KeyMissing)):
+        return
+    path = ("security", "key", "file")
+    if isinstance(problem, KeyMode) and is_repairable_key(file, is_generated=is_generated):
+        yield Problem(path, problem.code, problem.message, "the node repairs the mode when it starts", "warning")
+    else:
+        yield Problem(path, problem.code, problem.message, problem.hint)
 
 
 def _unknown_users(roles: Any) -> Iterator[Problem]:

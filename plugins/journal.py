@@ -15,10 +15,10 @@ _LINE_END = re.compile("[\n\0]")
 """The characters at which the journal starts a new record."""
 
 
-def is_connected() -> bool:
+def is_connected(descriptor: int = 2) -> bool:
     """Return whether standard error leads to the journal. The variable alone is inherited despite a redirection."""
     try:
-        status = os.fstat(2)
+        status = os.fstat(descriptor)
     except OSError:
         return False
     return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"

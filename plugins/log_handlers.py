@@ -19,16 +19,35 @@ TRACEBACK = "covey_traceback"
 
 Level = Literal["debug", "info", "warning", "error", "default"]
 
+_node_level = "info"
 _installed: list[logging.Handler] = []
 _overrides: dict[str, tuple[int, int]] = {}  # By logger: the level that an operator has set, and the one before.
 
 
 def install(*handlers: logging.Handler) -> None:
-    """Make these the root logger's handlers, at the level `info`."""
+    """Make these the root logger's handlers, at the node's level."""
     logging.basicConfig(handlers=handlers, force=True)
-    for logger in map(logging.getLogger, (None, *OWN_LOGGERS)):
-        _set_level(logger, logging.INFO)
     _installed[:] = handlers
+    set_node_level(_node_level)
+
+
+def node_level() -> str:
+    """Return the node file's `log.level`, as this process knows it."""
+    return _node_level
+
+
+def set_node_level(level: str) -> None:
+    """Apply the node file's `log.level`. A level that an operator has set for a plugin stays in force."""
+    global _node_level
+    _node_level = level
+    if not _installed:  # Logging is not set up yet, or belongs to a test that hosts the node.
+        return
+    number = logging.getLevelNamesMapping()[level.upper()]
+    for name in ("", *OWN_LOGGERS):
+        if override := _overrides.get(name):
+            _overrides[name] = override[0], number
+        else:
+            _set_level(logging.getLogger(name), number)
 
 
 def override_level(loggers: Iterable[str], level: Level) -> None:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...config.utilities.atomic_files import write_atomic
-from ...config.utilities.file_modes import daemon_user, is_exposed, shared_with_own_group
+from ...config.utilities.file_modes import daemon_user, is_exposed, read_only_mount_hint, shared_with_own_group
 from ...errors import (
     CoveyError,
     KeyExists,
@@ -106,8 +106,12 @@ def _read_key_file(name: str) -> str:
         raise KeyMissing(f"there is no key file {name}", hint) from None
     except OSError as error:
         if Path(name).is_symlink():
-            raise KeySymlink(f"{name} is a symbolic link", "use the path of its target") from None
-        hint = "start as the user who owns it" if isinstance(error, PermissionError) else ""
+            # Only one link is followed, because the final path of a Kubernetes secret differs in each pod.
+            target = Path(name).parent / Path(name).readlink()
+            raise KeySymlink(f"{name} is a symbolic link", f"use the path of its target, {target}") from None
+        hint = ""
+        if isinstance(error, PermissionError):
+            hint = read_only_mount_hint(name) or "start as the user who owns it"
         raise KeyUnreadable(f"{name} cannot be read: {error.strerror}", hint) from None
     try:
         status = os.fstat(descriptor)
@@ -116,11 +120,12 @@ def _read_key_file(name: str) -> str:
         if status.st_uid != (user := daemon_user()).uid and not shared_with_own_group(status):
             message = f"{name} belongs to user {status.st_uid}, the daemon runs as user {user.uid}"
             alternative = "" if user.uid else ", or run the daemon as its owner"
-            raise KeyOwner(message, f"chown {user.name} {shlex.quote(name)}{alternative}")
+            raise KeyOwner(message, read_only_mount_hint(name) or f"chown {user.name} {shlex.quote(name)}{alternative}")
         mode = stat.S_IMODE(status.st_mode)
         if mode & (stat.S_ISUID | stat.S_ISGID | stat.S_ISVTX | stat.S_IXUSR) or is_exposed(status):
             message = f"{name} has mode {mode:04o}; it must be 0600, or 0440 for the daemon's group"
-            raise KeyMode(message, f"chmod 600 {shlex.quote(name)}; if others could have read it, make a new key")
+            remedy = read_only_mount_hint(name) or f"chmod 600 {shlex.quote(name)}"
+            raise KeyMode(message, f"{remedy}; if others could have read it, make a new key")
         data = os.read(descriptor, MAX_KEY_FILE_BYTES + 1)
     except OSError as error:
         raise KeyUnreadable(f"{name} cannot be read: {error.strerror}") from None

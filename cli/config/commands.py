@@ -6,7 +6,7 @@ Controller names come from entry points. Plugins in the `covey` group are loaded
 from __future__ import annotations
 
 from logging import WARNING
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -14,6 +14,10 @@ from ..core.command_types import CommandGroup
 from ..core.file_arguments import input_name
 from ..core.output import Block, Fields, Table, print_note
 from ..core.session import print_local_result
+
+if TYPE_CHECKING:
+    from ...config.loading.findings import Finding
+    from ...config.node import NodeConfig
 
 command = CommandGroup(
     "config",
@@ -41,14 +45,19 @@ def installed_plugins() -> dict[str, Any]:
 def load_or_fail(file: str) -> Any:
     """Load a node configuration and print its warnings; raises InvalidFile with all findings."""
     from ...config.loading.findings import render_findings
+
+    config, warnings = load_with_warnings(file)
+    if warnings:
+        print_note(render_findings(warnings), WARNING)
+    return config
+
+
+def load_with_warnings(file: str) -> tuple[NodeConfig, list[Finding]]:
+    """Return a node configuration and its warnings; raises InvalidFile with all findings."""
     from ...config.node import check_node, load_node
 
     installed = installed_plugins()
-    settings = load_node(file, **installed)
-    warnings = check_node(file, **installed)
-    if warnings:
-        print_note(render_findings(warnings), WARNING)
-    return settings
+    return load_node(file, **installed), check_node(file, **installed)
 
 
 @command.subcommand("check", examples=["covey config check n1.yaml", "covey config check n1.yaml --fix"])

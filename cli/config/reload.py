@@ -37,7 +37,7 @@ def command(plan: bool, force: bool, if_safe: bool) -> int:
     Failover services that no longer select the node leave it. A warning comes first if one would have nowhere to run.
 
     Nothing is applied if the file is invalid (exit code 10), or if an action is still running or a change needs a
-    restart (exit code 5). All other settings need a restart.
+    restart (exit code 5). All other settings need a restart, except `log.level`.
 
     `systemctl reload` runs this command. SIGHUP also triggers a reload; see `covey log show` for the result.
     """

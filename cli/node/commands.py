@@ -143,14 +143,17 @@ def start(file: str) -> int:
 
     If FILE is invalid, reports all errors and exits with code 10. A defined node joins its cluster automatically unless
     an operator took it offline. SIGTERM or Ctrl-C shuts it down gracefully. To run it as a service, see `covey node
-    install`.
+    install`. As process 1 of a container, it needs no separate init.
     """
+    from ...components.daemon.process.init import fork_from_init
+
+    fork_from_init()
     with permanent_imports():
         from ...components.daemon.process import supervisor
-        from ..config.commands import load_or_fail
+        from .start import run_daemon
 
         supervisor.import_components()
-    return int(supervisor.run(load_or_fail(file)))
+    return run_daemon(file)
 
 
 @command.subcommand(

@@ -1,6 +1,6 @@
 """Reload, by RPC or on SIGHUP: apply a changed node file and changes in the installed plugins.
 
-A reload applies all changes or none. Only the settings of plugins, middleware, roles and labels are reloadable.
+A reload applies all changes or none. Only plugins, middleware, roles, labels and the log level are reloadable.
 
 `node/crash_points.py` defines the labels f1 to f5, which are logged steps and crash-injection points.
 """
@@ -44,7 +44,15 @@ LABELS_PREFIX = "node.labels."
 LABELS_WAIT_SECONDS = 5.0
 """How long a reload waits for changed labels to be stored."""
 
-RELOADABLE_PREFIXES = ("cluster", "components.", "controllers.", "middleware", LABELS_PREFIX, "security.roles.")
+RELOADABLE_PREFIXES = (
+    "cluster",
+    "components.",
+    "controllers.",
+    "log.level",
+    "middleware",
+    LABELS_PREFIX,
+    "security.roles.",
+)
 """Prefixes of reloadable settings."""
 
 POLLING_SUFFIXES = (".poll", ".discover")

@@ -19,7 +19,7 @@ from ..loading.error_messages import as_yaml, closest_repair, suggestion_hint, v
 from ..loading.findings import quoted
 from ..loading.fixes import DROP, Repair
 from ..loading.yaml_scalars import SHELL_VARIABLE, shell_variable_text
-from ..utilities.file_modes import is_exposed, read_obstacle, source_of
+from ..utilities.file_modes import is_exposed, read_obstacle, read_only_mount_hint, source_of
 from ..utilities.known_secrets import REDACTED, remember_secret
 from .names import MAX_SOCKET_PATH_BYTES, NAME_PATTERN, id_problem, name_problem, suggest_valid_name
 from .time_windows import InvalidTimeWindow, parse_days, parse_hours
@@ -128,13 +128,15 @@ def read_secret_file(path: Path) -> str:
             raise validation_error("bad_value", f"{name} is not a file", at=("file",))
         if is_exposed(status):
             message = f"{name} has mode {status.st_mode & 0o7777:04o}, so others can read or change the secret"
-            raise validation_error("bad_value", message, f"chmod 600 {path}", at=("file",))
+            hint = read_only_mount_hint(path) or f"chmod 600 {path}"
+            raise validation_error("bad_value", message, hint, at=("file",))
         if obstacle := read_obstacle(path, status):
             raise validation_error("bad_value", *obstacle, at=("file",))
         secret = path.read_text(encoding="utf-8-sig").rstrip("\r\n")
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "it is not UTF-8 text"
-        raise validation_error("bad_value", f"{name} cannot be read: {reason}", at=("file",)) from None
+        hint = read_only_mount_hint(path) if isinstance(error, PermissionError) else ""
+        raise validation_error("bad_value", f"{name} cannot be read: {reason}", hint, at=("file",)) from None
     if not secret:
         raise validation_error("bad_value", f"{name} is empty", at=("file",))
     remember_secret(secret, "option")

@@ -97,3 +97,38 @@ def is_exposed(status: os.stat_result) -> bool:
     """Whether others have any access, except that a group of the daemon may read."""
     allowed = stat.S_IRGRP if shared_with_own_group(status) else 0
     return bool(status.st_mode & (stat.S_IRWXG | stat.S_IRWXO) & ~allowed)
+
+
+def is_repairable_key(path: Path, *, is_generated: bool) -> bool:
+    """Whether a key is exposed, and a starting node makes it private instead of refusing it.
+
+    That holds for the key that the daemon has generated, and for any key of its user that `fsGroup` has exposed.
+    """
+    try:
+        status = path.lstat()
+        directory_mode = path.parent.stat().st_mode
+    except OSError:
+        return False
+    if not stat.S_ISREG(status.st_mode) or not is_exposed(status):
+        return False
+    if status.st_uid != daemon_user().uid or _is_mounted_read_only(path):
+        return False
+    is_fs_group = stat.S_IMODE(status.st_mode) == 0o660 and bool(directory_mode & stat.S_ISGID)
+    return is_generated or is_fs_group
+
+
+def read_only_mount_hint(path: str | Path) -> str:
+    """Return how to correct the owner and mode of a secret on a read-only mount, or "" if it is on none."""
+    if not _is_mounted_read_only(path):
+        return ""
+    return (
+        "it is mounted read-only: in Kubernetes, set `defaultMode: 0440` on the volume and `fsGroup` in the pod's "
+        f"securityContext; elsewhere, run `chown {daemon_user().uid}` and `chmod 600` on the original file"
+    )
+
+
+def _is_mounted_read_only(path: str | Path) -> bool:
+    try:
+        return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+    except OSError:
+        return False

@@ -13,7 +13,9 @@ import logging
 import os
 import signal
 import socket
+import stat
 import sys
+import threading
 import traceback
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -32,7 +34,7 @@ from ....bus.transport.keys import load_keys
 from ....config.host.host_addresses import usable_addresses
 from ....config.utilities.known_secrets import scrub
 from ....errors import CoveyError
-from ....plugins import journal, log_handlers
+from ....plugins import log_handlers
 from ....plugins.discovery import CORE, rescan
 from ....plugins.manager import PluginManager
 from ...client.connection import Connection
@@ -40,20 +42,22 @@ from ...dcm.join_token import TOKEN_PATTERN
 from ...dcm.lifecycle.component_runs import POLL_GRACE_SECONDS, POLL_SECONDS
 from ...dcm.node.config_file import roles_by_uid
 from ...dcm.settings import JOIN_TOPICS, STOP_TIMEOUT_SECONDS
-from ...dcm.storage.node_log import JournalFormatter, LogFile, ScrubbingFormatter
+from ...dcm.storage.node_log import LogFile
 from ...interfaces.dcm import call_dcm
+from ...interfaces.parent_death import die_with_parent
 from ...interfaces.thread_reserve import PoolWithReserve
 from ...liveness.messages import PROBE_KEY_TOPIC
 from ..hosting.middleware import attach_middleware, is_controller_work
 from ..hosting.runner import run_plugin
 from . import printed_output
-from .queued_log import QueuedLog, queue_to_descriptor
-from .signal_state import die_with_parent, ignore_signal, set_process_name
+from .console import ConsoleLog
+from .queued_log import QueuedLog
+from .signal_state import ignore_signal, set_process_name
 
 log = logging.getLogger(__name__)
 
 MAX_REASON_BYTES = 2000
-"""Maximum bytes of a failure reason; it must fit in a pipe buffer."""
+"""Maximum bytes of a failure reason; it must fit in a socket buffer."""
 
 TIME_CRITICAL = frozenset({"broker", "dcm", "liveness", "groups", "registry", "failover"})
 """The processes that heartbeats and renewals pass through. Only they keep the supervisor's priority."""
@@ -61,15 +65,14 @@ TIME_CRITICAL = frozenset({"broker", "dcm", "liveness", "groups", "registry", "f
 PLUGIN_LOG_WAIT_SECONDS = 0.05
 """Long enough to keep a plugin's last line before a crash in its code, and too short to cost it a lease."""
 
-STDERR_DESCRIPTOR = 2
-
 TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
-def run_child(name: str, parent: int, work: Callable[[], None], reason_pipe: int, log_file: Path) -> int:
+def run_child(name: str, parent: int, work: Callable[[], None], channel: int, log_file: Path) -> int:
     """Set up a forked process, run `work` and return the exit code.
 
-    A failure reason goes to the pipe `reason_pipe`, which works even when the disk is full.
+    `channel` is a socket to the supervisor. It brings new log levels, and takes a failure reason even when the disk is
+    full.
     """
     if not die_with_parent(parent):
         return 1
@@ -80,6 +83,8 @@ def run_child(name: str, parent: int, work: Callable[[], None], reason_pipe: int
     try:
         waits = is_plugin(name) and name not in TIME_CRITICAL
         set_up_logging(name, log_file, queued=True, wait_seconds=PLUGIN_LOG_WAIT_SECONDS if waits else 0.0)
+        if stat.S_ISSOCK(os.fstat(channel).st_mode):  # A supervisor of 0.6.0 or earlier passes a pipe.
+            threading.Thread(target=_follow_log_level, args=(channel,), name="log level", daemon=True).start()
         with printed_output.redirect_to_log():
             work()
     except Exception as error:
@@ -88,9 +93,15 @@ def run_child(name: str, parent: int, work: Callable[[], None], reason_pipe: int
         expected = all(isinstance(cause, CoveyError) for cause in flatten_exceptions(error))
         log.error("%s", reason, exc_info=None if expected else error)
         with contextlib.suppress(OSError):
-            os.write(reason_pipe, reason.encode()[:MAX_REASON_BYTES])
+            os.write(channel, reason.encode()[:MAX_REASON_BYTES])
         return 1
     return 0
+
+
+def _follow_log_level(channel: int) -> None:
+    with contextlib.suppress(OSError):  # The supervisor has exited.
+        while levels := os.read(channel, 65536).split():
+            log_handlers.set_node_level(levels[-1].decode())
 
 
 def begin_exit() -> None:
@@ -131,20 +142,17 @@ def set_up_logging(name: str, file: Path, *, queued: bool = False, wait_seconds:
 
     If `queued`, each of the two has a thread that writes to it. See `QueuedLog` for `wait_seconds`.
     """
-    line_format = f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s"
-    formatter = (JournalFormatter if journal.is_connected() else ScrubbingFormatter)(line_format)
+    console = ConsoleLog(name)
     log_file = LogFile(file, name)
     if queued:
         handlers = (
-            queue_to_descriptor(STDERR_DESCRIPTOR, formatter, wait_seconds),
+            QueuedLog(console.encode, console.write, wait_seconds),
             QueuedLog(log_file.encode, log_file.append, wait_seconds),
         )
         for handler in handlers:
             atexit.register(handler.drain)
         log_handlers.install(*handlers)
     else:
-        console = logging.StreamHandler()
-        console.setFormatter(formatter)
         log_handlers.install(console, log_file)
 
 

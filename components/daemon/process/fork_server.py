@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from ....controllers.commands.pidfd import pidfd_open
-from .signal_state import die_with_parent
+from ...interfaces.parent_death import die_with_parent
 
 _MAX_REQUEST_BYTES = 1 << 17  # for the command line and the environment
 

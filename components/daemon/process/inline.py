@@ -15,6 +15,7 @@ from ....bus.rpc.wakeups import wait_for_event
 from ....bus.server.broker_service import run_broker
 from ....config.utilities.hangup import sighup_reloads
 from ....errors import CoveyError
+from ....plugins import log_handlers
 from ....plugins.manager import PluginManager
 from ...dcm.node.spawner import Exit
 from ...dcm.storage.layout import Layout
@@ -76,7 +77,8 @@ class TaskSpawner:
         systemd_notify.extend_timeout(seconds)
 
     def configure(self, config: Any) -> None:
-        """Do nothing: tasks get their settings from the DCM."""
+        """Apply the log level. Tasks get their other settings from the DCM."""
+        log_handlers.set_node_level(config.log.level)
 
     async def exits(self) -> AsyncIterator[Exit]:
         """Yield every unexpected exit."""

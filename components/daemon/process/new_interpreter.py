@@ -12,9 +12,10 @@ import os
 import sys
 from pathlib import Path
 
+from ....plugins import log_handlers
 from ....plugins.manager import PluginManager
-from . import child
-from .signal_state import die_with_parent
+from ...interfaces.parent_death import die_with_parent
+from . import child, console
 
 
 def is_needed(name: str, plugins: PluginManager, has_middleware: bool) -> bool:
@@ -36,25 +37,31 @@ def is_needed(name: str, plugins: PluginManager, has_middleware: bool) -> bool:
     return bool(with_hooks)
 
 
-def replace_process(name: str, parent: int, endpoint: str, reason_pipe: int, log_file: Path) -> None:
+def replace_process(name: str, parent: int, endpoint: str, channel: int, log_file: Path) -> None:
     """Continue as the process `name` in a new interpreter. Does not return."""
     os.setpgid(0, 0)
-    os.set_inheritable(reason_pipe, True)
+    os.set_inheritable(channel, True)
+    os.set_inheritable(console.descriptor, True)
     if die_with_parent(parent):
-        arguments = json.dumps([parent, endpoint, reason_pipe, str(log_file), sys.path])
-        os.execv(sys.executable, [sys.executable, "-P", "-m", __name__, name, arguments])
+        arguments = json.dumps([parent, endpoint, channel, str(log_file), sys.path])
+        log_settings = json.dumps([log_handlers.node_level(), console.descriptor])
+        os.execv(sys.executable, [sys.executable, "-P", "-m", __name__, name, arguments, log_settings])
     sys.exit(1)
 
 
 def _main() -> int:
     name = sys.argv[1]
-    parent, endpoint, reason_pipe, log_file, inherited = json.loads(sys.argv[2])
+    parent, endpoint, channel, log_file, inherited = json.loads(sys.argv[2])
     # The parent's path lacks editable installs made since it started.
     sys.path[:] = dict.fromkeys([*inherited, *sys.path])
-    os.set_inheritable(reason_pipe, False)
+    os.set_inheritable(channel, False)
+    if len(sys.argv) > 3:  # A supervisor of 0.6.0 or earlier has no log settings.
+        level, console.descriptor = json.loads(sys.argv[3])
+        log_handlers.set_node_level(level)
+        os.set_inheritable(console.descriptor, not console.is_json())
     try:
         return child.run_child(
-            name, parent, lambda: child.component_main(endpoint, PluginManager(), name), reason_pipe, Path(log_file)
+            name, parent, lambda: child.component_main(endpoint, PluginManager(), name), channel, Path(log_file)
         )
     finally:
         child.begin_exit()

@@ -90,16 +90,3 @@ class QueuedLog(logging.Handler):
 
     def _encode_warning(self, message: str) -> bytes:
         return self._encode(logging.LogRecord(__name__, logging.WARNING, __file__, 0, message, None, None))
-
-
-def queue_to_descriptor(descriptor: int, formatter: logging.Formatter, wait_seconds: float) -> QueuedLog:
-    """Return a handler that writes to a descriptor. A blocked file object would hold a lock that the exit needs."""
-
-    def encode(record: logging.LogRecord) -> bytes:
-        return f"{formatter.format(record)}\n".encode(errors="backslashreplace")
-
-    def write(line: bytes) -> None:
-        while line:
-            line = line[os.write(descriptor, line) :]
-
-    return QueuedLog(encode, write, wait_seconds)

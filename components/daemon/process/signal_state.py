@@ -10,7 +10,6 @@ import ctypes
 import os
 import signal
 
-_PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 _prctl = ctypes.CDLL(None).prctl
 
@@ -24,13 +23,6 @@ _NOT_CAUGHT = (signal.SIGCHLD, signal.SIGTTIN, signal.SIGTTOU)
 def ignore_signal(number: int) -> None:
     """Make a signal have no effect on this process, without affecting the programs that it runs."""
     signal.signal(number, lambda *_: None)
-
-
-def die_with_parent(parent: int) -> bool:
-    """Have the kernel kill this process when its parent exits. Return whether the parent is still alive."""
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    # No signal comes if the parent exited before that call.
-    return os.getppid() == parent
 
 
 def set_process_name(name: str) -> None:

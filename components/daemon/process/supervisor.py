@@ -20,6 +20,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
@@ -31,13 +32,13 @@ from ....config.utilities.hangup import sighup_reloads
 from ....controllers.commands.pidfd import pidfd_open
 from ....controllers.runtime.runner import preload
 from ....controllers.schema.classes import ClassDescription
-from ....errors import AlreadyRunning, CoveyError
+from ....errors import CoveyError
+from ....plugins import log_handlers
 from ....plugins.manager import PluginManager
 from ...dcm.identity.node_key import ensure_key
 from ...dcm.node.config_file import reloadable_settings, with_reloaded_settings
 from ...dcm.node.scheduling import StarvationMonitor
 from ...dcm.storage.layout import Layout
-from ...dcm.storage.lock import StateLock
 from ...groups.messages import GroupsMessage
 from ...interfaces.priority import drop_priority
 from ...liveness.messages import LivenessMessage
@@ -46,6 +47,7 @@ from .child import TERMINATION_SIGNALS
 from .control_channel import read_lines, write_line
 from .signal_state import fork, ignore_signal, reset_inherited
 from .spare_tasks import has_spare_tasks
+from .state_directory import lock_state_directory, repair_modes
 
 log = logging.getLogger(__name__)
 
@@ -94,7 +96,7 @@ class Supervisor:
         self._plugins = PluginManager()
         self._selector = selectors.DefaultSelector()
         self._pids: dict[str, int] = {}
-        self._reason_pipes: dict[int, int] = {}  # by pid: the pipe that carries a failure reason
+        self._channels: dict[int, int] = {}  # by pid: the socket for log levels and a failure reason
         self._kill_deadlines: dict[str, float] = {}  # by process that was asked to stop: when it is killed
         self._crashes: dict[str, deque[float]] = {}
         self._scheduled: list[tuple[float, Callable[[], None]]] = []
@@ -106,7 +108,6 @@ class Supervisor:
 
     def run(self) -> int:
         """Start the broker and the DCM, supervise until shutdown and return the exit code."""
-        child.set_up_logging("node", self._log_file)
         preload_shared(self._plugins, reloadable_settings(self._config)["controllers"])
         wakeup, signalled = socket.socketpair()
         for sock in (wakeup, signalled):
@@ -179,25 +180,26 @@ class Supervisor:
     # --- processes ------------------------------------------------------------------------------------------
 
     def _fork(self, name: str, work: Callable[[], None]) -> None:
-        """Run `work` in a child process and watch for its exit. The child reports why it failed through a pipe."""
+        """Run `work` in a child process and watch for its exit."""
         parent = os.getpid()
         sys.stdout.flush()
         sys.stderr.flush()
-        reason_read, reason_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        parent_end, child_end = (end.detach() for end in socket.socketpair())
+        os.set_blocking(parent_end, False)
         try:
             pid = fork()
         except OSError:
-            os.close(reason_read)
-            os.close(reason_write)
+            os.close(parent_end)
+            os.close(child_end)
             raise
         if pid == 0:
             code = os.EX_SOFTWARE
             try:
-                pipes = (reason_read, *self._reason_pipes.values())
+                channels = (parent_end, *self._channels.values())
                 # The exit unwinds through run(), which must not kill the siblings.
-                self._pids, self._reason_pipes = {}, {}
-                for pipe in pipes:
-                    os.close(pipe)
+                self._pids, self._channels = {}, {}
+                for channel in channels:
+                    os.close(channel)
                 for key in list(self._selector.get_map().values()):
                     if isinstance(key.fileobj, socket.socket):
                         key.fileobj.close()
@@ -206,14 +208,14 @@ class Supervisor:
                     drop_priority()
                 if new_interpreter.is_needed(name, self._plugins, bool(getattr(self._config, "middleware", ()))):
                     new_interpreter.replace_process(
-                        name, parent, child.bus_endpoint_of(self._config), reason_write, self._log_file
+                        name, parent, child.bus_endpoint_of(self._config), child_end, self._log_file
                     )
-                code = child.run_child(name, parent, work, reason_write, self._log_file)
+                code = child.run_child(name, parent, work, child_end, self._log_file)
             finally:
                 child.begin_exit()
                 self._exit_child(code)
-        os.close(reason_write)
-        self._pids[name], self._reason_pipes[pid] = pid, reason_read
+        os.close(child_end)
+        self._pids[name], self._channels[pid] = pid, parent_end
         pidfd = pidfd_open(pid)
         self._selector.register(pidfd, selectors.EVENT_READ, lambda _: self._reap(name, pid, pidfd))
 
@@ -235,14 +237,14 @@ class Supervisor:
 
     def _read_failure_reason(self, pid: int) -> str:
         """Return the failure reason that an exited process sent, as ": REASON", or "" if it sent none."""
-        pipe = self._reason_pipes.pop(pid)
+        channel = self._channels.pop(pid)
         try:
-            reason = os.read(pipe, child.MAX_REASON_BYTES).decode(errors="replace")
-        except BlockingIOError:
-            # It sent nothing, and one of its own children still holds the pipe open.
+            reason = os.read(channel, child.MAX_REASON_BYTES).decode(errors="replace")
+        except (BlockingIOError, ConnectionResetError):
+            # It sent nothing, and has left a log level unread or a child that holds the channel open.
             reason = ""
         finally:
-            os.close(pipe)
+            os.close(channel)
         return f": {reason}" if reason else ""
 
     def _on_dcm_exit(self, status: int, reason: str, stop_requested: bool) -> None:
@@ -322,6 +324,7 @@ class Supervisor:
         for request in requests:
             if "settings" in request:
                 self._config = with_reloaded_settings(self._config, request["settings"])
+                self._set_log_level(self._config.log.level)
             elif "serving" in request:
                 self._report_ready()
             elif "extend" in request:
@@ -330,6 +333,15 @@ class Supervisor:
                 self._start_process(str(request["start"]))
             else:
                 self._stop_process(str(request["stop"]), float(request["deadline"]))
+
+    def _set_log_level(self, level: str) -> None:
+        """Send a changed level to the running processes. Later ones inherit it."""
+        if level == log_handlers.node_level():
+            return
+        log_handlers.set_node_level(level)
+        for channel in self._channels.values():
+            with suppress(OSError):  # The process is exiting.
+                os.write(channel, f"{level}\n".encode())
 
     def _start_process(self, name: str) -> None:
         """Fork a process. If the kernel refuses, the DCM sees a crash, and so tries again later."""
@@ -386,9 +398,9 @@ class Supervisor:
                     os.kill(pid, signal.SIGKILL)
                 time.sleep(0.005)
         self._pids.clear()
-        for pipe in self._reason_pipes.values():
-            os.close(pipe)
-        self._reason_pipes.clear()
+        for channel in self._channels.values():
+            os.close(channel)
+        self._channels.clear()
 
 
 def import_components() -> None:
@@ -418,18 +430,9 @@ def _describe_exit(status: int) -> str:
 
 def run(config: Any) -> int:
     """Run a node in the foreground; the caller must then exit with the returned code. Raises AlreadyRunning."""
-    directory = Path(config.node.state_dir)
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise CoveyError(
-            f"cannot create the state folder {directory}: {error.strerror or error}", "see state_dir in the node's file"
-        ) from None
-    with StateLock(Layout(directory).lock) as lock:
-        if lock.holder is not None:
-            raise AlreadyRunning(
-                f"process {lock.holder} is already running on {directory}", f"stop it first: kill {lock.holder}"
-            )
+    with lock_state_directory(Path(config.node.state_dir)):
+        child.set_up_logging("node", Layout(config.node.state_dir).node_log)
+        repair_modes(config)
         ensure_key(config)
         reset_inherited()
         if config.isolation == "inline":

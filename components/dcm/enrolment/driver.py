@@ -99,7 +99,7 @@ class Enroller:
             )
             for effect in self._machine.step(self._state.snapshot(section), input):
                 if isinstance(effect, machine.StepReached):
-                    reach_step(effect.step, self._local_node, logging.DEBUG)
+                    reach_step(effect.step, self._local_node)
                 elif isinstance(effect, machine.Report):
                     self._report(effect)
                 else:

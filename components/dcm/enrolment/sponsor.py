@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 
 import msgspec
 
@@ -60,7 +59,7 @@ class SponsorHandlers:
         if self._slots.locked():
             raise Busy("the server is admitting other nodes")
         async with self._slots:
-            reach_step("e4", self._local_node, logging.DEBUG)
+            reach_step("e4", self._local_node)
             try:
                 await self._admit(section, application, intent, token)
             # The applicant simply tries again, so this is not audited as a rejection.

@@ -20,6 +20,10 @@ COMMAND_TIMEOUT_SECONDS = 5.0
 _MACHINE_ID_PATHS = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
 _PRODUCT_UUID_PATH = Path("/sys/class/dmi/id/product_uuid")
 _HINT = "make the source readable, or choose another with `node: {identity: …}` in the node's YAML"
+_MACHINE_ID_HINT = (
+    "in a container, write `node: {identity: generated}` and keep the state directory on a volume; "
+    "on a host, run `systemd-machine-id-setup`"
+)
 
 
 @hookimpl
@@ -57,17 +61,17 @@ def read_original_id(setting: Any, state_dir: Path, sources: Mapping[str, Identi
     name, value = next(iter(setting.items())) if isinstance(setting, Mapping) else (setting, None)
     if name not in sources:
         raise InvalidFile(f"there is no identity source {name!r}", "available: " + ", ".join(sorted(sources)))
+    hint = _MACHINE_ID_HINT if name == "machine-id" else _HINT
     try:
         text = sources[name].read(value, state_dir).strip()
     except (OSError, UnicodeDecodeError, subprocess.SubprocessError, Failed) as error:
-        raise IdentityUnreadable(f"the identity source {name!r} cannot be read: {error}", _HINT) from error
+        raise IdentityUnreadable(f"the identity source {name!r} cannot be read: {error}", hint) from error
     if not text:
-        hint = "create one with `systemd-machine-id-setup`; or " if name == "machine-id" else ""
-        raise IdentityUnreadable(f"the identity source {name!r} is empty", hint + _HINT)
+        raise IdentityUnreadable(f"the identity source {name!r} is empty", hint)
     problem = id_problem(text)
     if problem:
         raise IdentityUnreadable(
-            f"the identity source {name!r} returned an invalid id: {problem[0]}", f"{problem[1]}; {_HINT}"
+            f"the identity source {name!r} returned an invalid id: {problem[0]}", f"{problem[1]}; {hint}"
         )
     return text
 

@@ -17,6 +17,7 @@ from ....config.cluster import ClusterSection
 from ....config.fields.quantities import AS_WRITTEN
 from ....config.host.local_users import uids_of
 from ....config.loading.findings import Finding, render_findings
+from ....config.log import LogSection
 from ....config.node import AnyOptions, ComponentSettings, ControllerSettings, Roles, check_node, load_node
 from ....controllers.runtime.options import check_referenced_files, known_options
 from ....errors import InvalidFile, PluginError
@@ -102,7 +103,7 @@ def flatten_settings(config: Any, section: str = "") -> dict[str, Any]:
 def reloadable_settings(config: Any) -> dict[str, Any]:
     """Return the reloadable settings as plain data."""
     data = config.model_dump(mode="json", context=AS_WRITTEN)
-    return {name: data[name] for name in ("cluster", "components", "middleware")} | {
+    return {name: data[name] for name in ("cluster", "components", "log", "middleware")} | {
         "controllers": own_entries(config),
         "labels": data["node"]["labels"],
         "roles": data["security"]["roles"],
@@ -122,6 +123,7 @@ def with_reloaded_settings(config: Any, settings: Mapping[str, Any]) -> Any:
             "cluster": cluster,
             "controllers": controllers,
             "components": components,
+            "log": LogSection(**settings["log"]),
             "middleware": settings["middleware"],
             "security": security,
         }

@@ -13,7 +13,7 @@ import signal
 from .lifecycle_events import MOVE_STEPS
 from .state import LocalNode
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("covey.components.dcm.steps")
 
 STEPS = {
     "d1": "define, member: request received",
@@ -70,9 +70,9 @@ STEPS = {
 """The description of each step."""
 
 
-def reach_step(step: str, local_node: LocalNode, level: int = logging.INFO) -> None:
+def reach_step(step: str, local_node: LocalNode) -> None:
     """Log a step, and kill the daemon if `COVEY_CRASH_AT` names it."""
-    log.log(level, "%s", STEPS[step])
+    log.debug("%s %s", step, STEPS[step])
     if os.environ.get("COVEY_CRASH_AT") != step:
         return
     if all(ipaddress.ip_interface(address).ip.is_loopback for address in local_node.host.addresses()):

@@ -21,6 +21,7 @@ from ....bus.threads import run_on_daemon_thread, thread_policy
 from ....errors import PluginError
 from ....plugins.manager import PluginManager
 from ...interfaces.cluster_file import Contributions
+from ...interfaces.parent_death import die_with_parent
 from ...interfaces.priority import drop_priority
 from ..settings import INSPECT_TIMEOUT_SECONDS
 from .declaration import COMPONENTS_GROUP, Inspection, contributions_of
@@ -53,8 +54,8 @@ async def call_in_new_process(function: Callable[[Request], T], request: Request
     # -B writes no bytecode, which would hide an edit made within the same second. -P keeps the working directory off
     # the import path.
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-B", "-P", "-m", __name__, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
-        limit=2**20,
+        sys.executable, "-B", "-P", "-m", __name__, str(os.getpid()),
+        stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, limit=2**20,
     )  # fmt: skip
     assert process.stdin is not None and process.stdout is not None
     try:
@@ -101,7 +102,10 @@ class ThreadInspector:
 def answer_request(moved_modules: Mapping[str, str]) -> None:
     """Call the function that the request on standard input names. An older DCM may name a module that has moved."""
     drop_priority()
-    # End this process even if the DCM dies meanwhile.
+    # A DCM of 0.6.0 or earlier does not pass its pid, so only the alarm helps if it has died already.
+    parent = int(sys.argv[1]) if len(sys.argv) > 1 else os.getppid()
+    if not die_with_parent(parent):
+        return
     signal.alarm(int(2 * INSPECT_TIMEOUT_SECONDS))
     sys.path[:], target, data = msgspec.json.decode(sys.stdin.buffer.read())
     module, _, name = target.partition(":")

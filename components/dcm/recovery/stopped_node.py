@@ -42,18 +42,26 @@ class StoppedNode:
         log.append("covey", os.getuid(), action, "done")
 
 
-@contextmanager
-def lock_stopped_node(state_dir: Path) -> Iterator[StoppedNode]:
-    """Lock a state directory. Raises AlreadyRunning if it is in use, or Refused if another user owns it."""
-    layout = Layout(state_dir)
-    # A restore may name a state directory that does not exist yet.
-    nearest = next(directory for directory in (layout.state_dir, *layout.state_dir.parents) if directory.exists())
-    owner = nearest.stat().st_uid
-    if layout.state_dir.exists() and owner != os.geteuid():
+def _require_daemon_user(layout: Layout) -> None:
+    """Raise Refused if the state belongs to another user."""
+    if not layout.state_dir.exists():  # A restore creates it.
+        return
+    owner = layout.state_dir.stat().st_uid
+    # With Kubernetes' `fsGroup`, a volume belongs to root, and only its contents to the daemon's user.
+    if owner == 0 and os.access(layout.state_dir, os.W_OK | os.X_OK):
+        owner = layout.dcm.stat().st_uid if layout.dcm.exists() else os.geteuid()
+    if owner != os.geteuid():
         raise Refused(
             f"{layout.state_dir} belongs to uid {owner}, but you are uid {os.geteuid()}",
             "run this as the daemon's user, so that it can read the new files",
         )
+
+
+@contextmanager
+def lock_stopped_node(state_dir: Path) -> Iterator[StoppedNode]:
+    """Lock a state directory. Raises AlreadyRunning if it is in use, or Refused if another user owns it."""
+    layout = Layout(state_dir)
+    _require_daemon_user(layout)
     with StateLock(layout.lock) as lock:
         if lock.holder == os.getpid():
             raise Busy(f"{layout.state_dir} is named twice", "name each state folder once")

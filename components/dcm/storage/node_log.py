@@ -22,7 +22,6 @@ import msgspec
 from ....bus.rpc.service import current_cause
 from ....config.utilities.known_secrets import scrub
 from ....config.utilities.timestamps import format_time
-from ....plugins import journal
 from ....plugins.log_handlers import TRACEBACK
 from ... import SERVICE_PACKAGES
 from .store import make_directory
@@ -58,12 +57,24 @@ class ScrubbingFormatter(logging.Formatter):
         return scrub(text)
 
 
-class JournalFormatter(ScrubbingFormatter):
-    """Also gives each line the priority of its record, for systemd's journal."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        """Format a record with its traceback."""
-        return journal.with_priority(super().format(record), record.levelno)
+def encode_record(record: logging.LogRecord, process: str) -> bytes:
+    """Return a record as a JSON object, with the cause of the caller's current request."""
+    entry = {
+        "at": format_time(record.created),
+        # The process "node" is the supervisor or a whole inline node, so only the logger tells the component.
+        "component": _component_name(record.name) if process == "node" else process,
+        "level": record.levelname.lower(),
+        "message": _sanitize(record.getMessage())[:MAX_TEXT_LENGTH],
+        "logger": record.name,
+    }
+    if cause := current_cause.get():
+        entry["cause"] = cause
+    trace = getattr(record, TRACEBACK, "")
+    if record.exc_info and record.exc_info[0]:
+        trace = "".join(traceback.format_exception(*record.exc_info))
+    if trace:
+        entry["trace"] = _sanitize(trace)[-MAX_TEXT_LENGTH:]
+    return msgspec.json.encode(entry)
 
 
 class LogFile(logging.Handler):
@@ -84,8 +95,8 @@ class LogFile(logging.Handler):
             self.append(self.encode(record))
 
     def encode(self, record: logging.LogRecord) -> bytes:
-        """Return the line for a record, with the cause of the caller's current request."""
-        return msgspec.json.encode(self._to_entry(record)) + b"\n"
+        """Return the line for a record."""
+        return encode_record(record, self._process) + b"\n"
 
     def append(self, line: bytes) -> None:
         """Write an encoded line. Blocks, and raises OSError."""
@@ -100,24 +111,6 @@ class LogFile(logging.Handler):
         finally:
             self.release()
         super().close()
-
-    def _to_entry(self, record: logging.LogRecord) -> dict[str, str]:
-        entry = {
-            "at": format_time(record.created),
-            # The process "node" is the supervisor or a whole inline node, so only the logger tells the component.
-            "component": _component_name(record.name) if self._process == "node" else self._process,
-            "level": record.levelname.lower(),
-            "message": _sanitize(record.getMessage())[:MAX_TEXT_LENGTH],
-            "logger": record.name,
-        }
-        if cause := current_cause.get():
-            entry["cause"] = cause
-        trace = getattr(record, TRACEBACK, "")
-        if record.exc_info and record.exc_info[0]:
-            trace = "".join(traceback.format_exception(*record.exc_info))
-        if trace:
-            entry["trace"] = _sanitize(trace)[-MAX_TEXT_LENGTH:]
-        return entry
 
     def _writable_fd(self) -> int:
         """Return a descriptor of the current log file, rotating it first if it is full."""

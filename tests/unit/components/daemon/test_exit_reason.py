@@ -32,7 +32,7 @@ def run_child(tmp_path: Path) -> Callable[[Callable[[], None]], dict[str, Any]]:
         supervisor._fork("registry", work)
         while supervisor._pids:
             supervisor._run_once()
-        assert not supervisor._reason_pipes
+        assert not supervisor._channels
         # There is no DCM yet, so the report is queued.
         return supervisor._unreported_crashes[0]
 

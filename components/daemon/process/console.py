@@ -1,0 +1,105 @@
+"""The *console*, the standard error that a node was started with, and the format of the lines on it.
+
+Subprocesses, C libraries and a failing interpreter write plain text to descriptor 2. With `log.format: json`, that
+descriptor is therefore a pipe to the *relay*, a process that wraps each line in JSON. Log records bypass the relay.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import signal
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from typing import NoReturn
+
+from ....plugins import journal, log_handlers
+from ...dcm.storage.node_log import MAX_TEXT_LENGTH, ScrubbingFormatter, encode_record
+from .signal_state import set_process_name
+
+STDERR_DESCRIPTOR = 2
+
+descriptor = STDERR_DESCRIPTOR
+"""The console's descriptor in this process."""
+
+
+def is_json() -> bool:
+    """Return whether the console takes JSON."""
+    return descriptor != STDERR_DESCRIPTOR
+
+
+class ConsoleLog(logging.Handler):
+    """Writes to the console's descriptor. A blocked file object would hold a lock that the exit needs."""
+
+    def __init__(self, process: str) -> None:
+        super().__init__()
+        self._process = process
+        self._text_formatter = ScrubbingFormatter(f"%(asctime)s {process} %(levelname)s %(name)s: %(message)s")
+        self._is_journal = journal.is_connected(descriptor)
+        # A full pipe takes a long line in pieces, and another process's line between them would make it invalid JSON.
+        self._needs_lock = is_json() and stat.S_IFMT(os.fstat(descriptor).st_mode) in (stat.S_IFIFO, stat.S_IFSOCK)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write a record."""
+        # The reader has gone, or the message does not match its arguments.
+        with suppress(OSError, ValueError, TypeError):
+            self.write(self.encode(record))
+
+    def encode(self, record: logging.LogRecord) -> bytes:
+        """Return a record in the console's format."""
+        text = encode_record(record, self._process).decode() if is_json() else self._text_formatter.format(record)
+        if self._is_journal:
+            text = journal.with_priority(text, record.levelno)
+        return f"{text}\n".encode(errors="backslashreplace")
+
+    def write(self, line: bytes) -> None:
+        """Write an encoded record. Blocks, and raises OSError."""
+        with _excluding_other_processes() if self._needs_lock else nullcontext():
+            while line:
+                line = line[os.write(descriptor, line) :]
+
+
+@contextmanager
+def _excluding_other_processes() -> Iterator[None]:
+    with suppress(OSError):  # Where a pipe cannot be locked, the line is still written.
+        fcntl.lockf(descriptor, fcntl.LOCK_EX)
+    try:
+        yield
+    finally:
+        fcntl.lockf(descriptor, fcntl.LOCK_UN)
+
+
+def switch_to_json() -> None:
+    """Start the relay and log JSON from now on. Call before the state lock is taken, which the relay would inherit."""
+    global descriptor
+    if is_json():
+        return
+    sys.stderr.flush()
+    descriptor = os.dup(STDERR_DESCRIPTOR)
+    log_handlers.install(ConsoleLog("node"))
+    read_end, write_end = os.pipe()
+    if os.fork() == 0:
+        os.close(write_end)
+        _run_relay(read_end)
+    os.dup2(write_end, STDERR_DESCRIPTOR)
+    os.close(read_end)
+    os.close(write_end)
+
+
+def _run_relay(pipe: int) -> NoReturn:
+    """Wrap the lines of a pipe until its last writer has gone, which may be a daemon that outlasts the node."""
+    try:
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(number, signal.SIG_IGN)
+        os.setpgid(0, 0)
+        set_process_name("covey:stderr")
+        output = ConsoleLog("node")
+        with os.fdopen(pipe, encoding="utf-8", errors="replace") as lines:
+            while line := lines.readline(MAX_TEXT_LENGTH):
+                if text := line.rstrip():
+                    output.emit(logging.LogRecord("stderr", logging.WARNING, "", 0, text, None, None))
+    finally:
+        os._exit(0)  # The atexit hooks are the node's.
