@@ -35,6 +35,15 @@ MAX_CONCURRENT_REQUESTS = 1000
 FIRST_RECEIPT_ID = 1 << 52
 """Ids from here on are chosen by brokers, to learn when a worker has finished a one-way request."""
 
+MAX_CLIENTS = 4000
+"""Maximum clients per node. Each needs a file descriptor."""
+
+MAX_SERVICES = 100
+"""Maximum services per client."""
+
+MAX_SUBSCRIPTIONS = 1000
+"""Subscriptions per client."""
+
 MAX_RETAINED_EVENTS = 10_000
 """Maximum number of retained events, one per source and topic, in a broker or a publisher."""
 

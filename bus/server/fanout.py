@@ -18,6 +18,7 @@ from ...errors import Overloaded, TooLarge, UsageError
 from .. import codec
 from ..messages import (
     MAX_NAME_LENGTH,
+    MAX_SUBSCRIPTIONS,
     SUBSCRIBING,
     TALLY,
     Envelope,
@@ -33,9 +34,6 @@ from ..transport.compression import compress
 from .retained import RetainedEvent, RetainedEvents
 from .retained_shares import Key
 from .tallies import Tallies
-
-MAX_SUBSCRIPTIONS = 1000
-"""Subscriptions per client."""
 
 MAX_PEER_SUBSCRIPTIONS = 10_000
 """Subscriptions per peer, for all its clients together."""

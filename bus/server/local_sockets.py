@@ -20,6 +20,7 @@ from typing import Any
 import zmq
 
 from ..codec import MAX_BODY_BYTES
+from ..messages import MAX_CLIENTS
 from ..transport.dispatcher import BROKER_SLICE_SECONDS, Channel, Dispatcher
 from ..transport.ipc import FEED_SOCKET, SYNC_ENVELOPE
 from ..transport.listener import Incoming, Listener
@@ -27,7 +28,6 @@ from ..transport.sockets import new_context
 from .admission import BATCH_CONNECTIONS, Admission
 from .json_gateway import JsonClient, is_request
 from .large_messages import LargeMessages
-from .names import MAX_CLIENTS
 from .open_files import LOW_LIMIT, file_limit
 from .publisher import SUBSCRIPTION_OPTIONS, Publisher
 

@@ -13,19 +13,13 @@ from pathlib import Path
 
 from ...config.utilities.atomic_files import write_atomic
 from ...errors import Denied, NameTaken, Overloaded, UsageError
-from ..messages import ROLE_SHARES, Hello, Role
+from ..messages import MAX_CLIENTS, MAX_SERVICES, ROLE_SHARES, Hello, Role
 from ..peers.endpoints import LocalClient
 from .grants import Grants
 
 SERVICE_NAME = re.compile(r"[a-z][a-z0-9_.:-]{0,62}\Z")
 
 RESERVED_PREFIXES = ("controller.", "dcm.section.", "client-", "join-")
-
-MAX_CLIENTS = 4000
-"""Maximum clients per node. Each needs a file descriptor."""
-
-MAX_SERVICES = 100
-"""Maximum services per client."""
 
 
 def check_names(

@@ -31,6 +31,7 @@ from ..messages import (
     HELLO_WANTED,
     INVITE,
     MAX_NAME_LENGTH,
+    MAX_SUBSCRIPTIONS,
     PASS,
     READ,
     RESOLVE,
@@ -67,7 +68,7 @@ from ..peers.endpoints import (
 from ..transport.traffic import service_of
 from . import suspension
 from .early_lookups import EarlyLookups
-from .fanout import MAX_PEER_SUBSCRIPTIONS, MAX_SUBSCRIPTIONS, Fanout, make_acceptance
+from .fanout import MAX_PEER_SUBSCRIPTIONS, Fanout, make_acceptance
 from .grants import Grants
 from .locator import SEARCH_SECONDS
 from .names import Names, check_names

@@ -1,12 +1,16 @@
-"""The check for programs that provide a service, but have stopped answering their broker."""
+"""The checks of a broker's clients: providers that have stopped answering, and limits that are nearly reached."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+from ....bus.messages import MAX_CLIENTS, MAX_SERVICES, MAX_SUBSCRIPTIONS, ROLE_SHARES, Role
 from ....bus.rpc.interface import Caller
-from ....bus.server.interface import call_broker
+from ....bus.server.interface import ClientStatus, call_broker
 from ....config.utilities.suggestions import format_some
 from ....errors import CoveyError
 from ...interfaces.health import Finding
+from ...interfaces.limits import check_limit
 
 TIMEOUT_SECONDS = 1.5
 
@@ -14,16 +18,29 @@ HINT = "it is stopped, or a handler blocks its event loop; it gets requests agai
 
 
 async def check_providers(caller: Caller, node: int | None, node_name: str) -> tuple[Finding, ...]:
-    """Return a finding for each unresponsive client of this node's broker."""
+    """Return the findings about the clients of this node's broker."""
     try:
         status = await call_broker(caller, timeout=TIMEOUT_SECONDS).status()
     except CoveyError:
         return ()  # Other checks report a broker that does not respond.
-    findings = []
-    for client in status.parties:
+    return tuple(check_clients(status.parties, node, node_name))
+
+
+def check_clients(clients: list[ClientStatus], node: int | None, node_name: str) -> Iterator[Finding]:
+    """Yield the findings about the clients of one node."""
+    lowest_limit = int(MAX_CLIENTS * ROLE_SHARES[Role.LOOK])
+    hint = "this is the limit for read-only users; `covey bus status` lists the clients"
+    yield from check_limit(f"the clients of {node_name}", len(clients), lowest_limit, hint, node=node)
+    for client in clients:
+        # A broker in a container cannot see the process ids of other containers.
+        name = f"{client.name} (process {client.pid})" if client.pid else client.name
+        program = f"{name} on {node_name}"
         if client.unresponsive:
-            # A broker in a container cannot see the process ids of other containers.
-            program = f"{client.name} (process {client.pid})" if client.pid else client.name
-            message = f"{program} on {node_name} serves {format_some(client.services)}, but has stopped answering"
-            findings.append(Finding("doctor.unresponsive", "warning", node, message, HINT))
-    return tuple(findings)
+            message = f"{program} serves {format_some(client.services)}, but has stopped answering"
+            yield Finding("doctor.unresponsive", "warning", node, message, HINT)
+        hint = "the program should end those that it no longer needs, or use several connections"
+        for kind, used, limit in (
+            ("services", len(client.services), MAX_SERVICES),
+            ("subscriptions", client.subscriptions, MAX_SUBSCRIPTIONS),
+        ):
+            yield from check_limit(f"the {kind} of {program}", used, limit, hint, node=node)
