@@ -4,6 +4,9 @@
 #     covey condition test disk-full          # evaluate against the current resources
 #
 # A condition fires once when `event` is true and re-arms when `rearm` is true (default: when `event` is false).
+#
+# An alert stays open when its resource disappears, so `select` skips the mounts and interfaces of containers.
+# An overlay mount only repeats the figures of the disk beneath it. In a container, `/` is the only view of that disk.
 covey: 1
 conditions:
   resource-unreadable:
@@ -15,7 +18,7 @@ conditions:
   disk-full:
     summary: A file system is nearly full.
     class: FileSystem
-    select: '!ReadOnly'
+    select: '!ReadOnly && (MountPoint == "/" || !(Type in ["overlay", "fuse.fuse-overlayfs"]))'
     event: 'PercentUsed > 90'
     rearm: 'PercentUsed < 85'
     severity: critical
@@ -23,12 +26,13 @@ conditions:
   disk-fills-fast:
     summary: File system usage rose by more than five percentage points between polls.
     class: FileSystem
-    select: '!ReadOnly'
+    select: '!ReadOnly && (MountPoint == "/" || !(Type in ["overlay", "fuse.fuse-overlayfs"]))'
     event: 'PercentUsed - PercentUsed@prev > 5'
     responses: [say]
   inodes-short:
     summary: A file system is running out of inodes.
     class: FileSystem
+    select: 'MountPoint == "/" || !(Type in ["overlay", "fuse.fuse-overlayfs"])'
     event: 'InodesPercentUsed > 90'
     rearm: 'InodesPercentUsed < 85'
     responses: [say]
@@ -68,6 +72,9 @@ conditions:
   adapter-down:
     summary: A network interface that was up has lost its carrier.
     class: Adapter
+    select: >-
+      !(Name =~ "veth*" || Name =~ "cali*" || Name =~ "lxc*" || Name =~ "cni*" || Name =~ "docker*"
+      || Name =~ "podman*" || Name =~ "br-[0-9a-f][0-9a-f][0-9a-f][0-9a-f]????????")
     event: 'Up@prev && !Up'
     rearm: 'Up'
     severity: critical
@@ -80,6 +87,9 @@ conditions:
   packets-dropped:
     summary: Incoming packets are being dropped.
     class: Adapter
+    select: >-
+      !(Name =~ "veth*" || Name =~ "cali*" || Name =~ "lxc*" || Name =~ "cni*" || Name =~ "docker*"
+      || Name =~ "podman*" || Name =~ "br-[0-9a-f][0-9a-f][0-9a-f][0-9a-f]????????")
     event: 'DropsIn - DropsIn@prev > 1000'
     responses: [say]
   process-gone:

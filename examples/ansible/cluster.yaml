@@ -6,6 +6,7 @@ subnets:
 conditions:
   disk-full:
     class: FileSystem
+    select: '!ReadOnly && (MountPoint == "/" || !(Type in ["overlay", "fuse.fuse-overlayfs"]))'
     event: PercentUsed > 90
     rearm: PercentUsed < 80
     for: 30s

@@ -33,6 +33,8 @@ def condition_findings(report: ConditionReport, names: NodeNames) -> Iterator[Fi
     if gone := [record for record in records if report.state(record) == "gone"]:
         message = f"the condition {name} had fired for resources that are now gone: {_format_resources(gone, names)}"
         hint = f"restore them, or acknowledge this with `covey condition clear {name}`"
+        if gone[0].cls in ("FileSystem", "Adapter"):
+            hint += "; to skip those of containers, copy the `select` from `covey condition examples`"
         yield _warning("doctor.gone", [record.node for record in gone], message, hint)
     if name == "resource-unreadable" and (fired := [record for record in records if report.state(record) == "fired"]):
         message = f"resources cannot be read: {_format_resources(fired, names)}"

@@ -7,11 +7,12 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+import yaml
 from covey import config
 from covey.config.conditions import classes_in, read_conditions
-from covey.config.expressions.predicate import FieldType
+from covey.config.expressions.predicate import FieldType, Predicate
 from covey.controllers.schema.description import load_builtin_description
-from covey.controllers.schema.selection import field_types
+from covey.controllers.schema.selection import compile_selection, field_types
 
 SHIPPED = Path(config.__file__).with_name("conditions.yaml")
 PAGE = Path(__file__).resolve().parents[3] / "docs/operate/conditions.md"
@@ -129,3 +130,23 @@ def test_a_webhook_is_stored_in_one_form_and_headers_keep_their_text() -> None:
         "a": {"webhook": {"url": "https://example.org/a"}},
         "b": {"webhook": {"url": "https://example.org/a", "headers": {"V": "1.10"}}},
     }
+
+
+def shipped_selections(controller: str, *names: str) -> list[Predicate]:
+    (cls,) = load_builtin_description(CONTROLLERS / controller / f"{controller}.yaml").classes
+    conditions = yaml.safe_load(SHIPPED.read_text())["conditions"]
+    return [compile_selection(cls, conditions[name]["select"]) for name in names]
+
+
+def test_bundled_conditions_skip_overlay_mounts_except_the_root() -> None:
+    types = {"/": "overlay", "/var/lib/docker": "ext4", "/a/merged": "overlay", "/b/merged": "fuse.fuse-overlayfs"}
+    for selects in shipped_selections("filesystem", "disk-full", "disk-fills-fast", "inodes-short"):
+        selected = [point for point in types if selects({"MountPoint": point, "Type": types[point], "ReadOnly": False})]
+        assert selected == ["/", "/var/lib/docker"]
+
+
+def test_bundled_conditions_skip_the_interfaces_of_containers() -> None:
+    of_host = ["eth0", "bond0", "br0", "br-lan", "br-provisioning"]
+    of_containers = ["veth3f2a9c1", "cali0a1b2c3d4e5", "docker0", "podman1", "cni0", "br-0a1b2c3d4e5f"]
+    for selects in shipped_selections("adapter", "adapter-down", "packets-dropped"):
+        assert [name for name in of_host + of_containers if selects({"Name": name})] == of_host
