@@ -128,7 +128,7 @@ class AlertStore:
         """Replace the definitions."""
         before, self._definitions = self._definitions, message
         self.conditions = dict(message.conditions)
-        self.recipients.set_definitions(now, message)
+        self.recipients.set_definitions(now, message, self._responses_in_use())
         self._deliveries.responses = self.recipients.responses
         for path, alert in list(self.alerts_by_path.items()):
             if alert.record.condition in message.undecodable:
@@ -316,6 +316,13 @@ class AlertStore:
         built_in = BUILT_IN_CONDITIONS.get(record.condition)
         if record.last[-1].extended_status or (built_in and built_in.rules_digest == condition.rules_digest):
             self._log_effects.append(Notify("log_transition", RecordedTransition(condition, record, record.last[-1])))
+
+    def _responses_in_use(self) -> set[str]:
+        names: set[str] = set()
+        for alert in self.alerts_by_path.values():
+            for record in filter(None, (alert.record, alert.record_after_write)):
+                names.update(record.open_responses, record.oldest_due())
+        return names
 
     def _writes_in_flight(self) -> list[PendingWrite]:
         pending_alerts = [self.alerts_by_path.get(path) for path in self._paths_by_write_id.values()]

@@ -130,11 +130,12 @@ class DeliveryQueue:
         if message.id not in self._running:
             return None
         path, name = self._running.pop(message.id)
-        self._slots_in_use[name] -= 1
+        self._slots_in_use -= Counter([name])  # This also drops a count of zero.
         lane = self._lanes[path][name]
         attempt, lane.attempt = lane.attempt, None
         assert attempt is not None
         if message.retry_after:
+            self._pauses = {other: (paused, end) for other, (paused, end) in self._pauses.items() if end > now}
             until = now + min(message.retry_after, MAX_RETRY_AFTER_SECONDS)
             self._pauses[name] = attempt.response, max(until, self._paused_until(name, attempt.response))
         is_final = not message.failed or attempt.is_last or message.is_permanent
@@ -234,7 +235,7 @@ class DeliveryQueue:
     def _close_lane(self, path: str, name: str) -> None:
         lane = self._lanes[path].pop(name)
         if lane.failures:
-            self._failing_lanes[name, lane.failing_severity] -= 1
+            self._failing_lanes -= Counter([(name, lane.failing_severity)])
         if not self._lanes[path]:
             del self._lanes[path]
         self._timers.pop((path, name), None)

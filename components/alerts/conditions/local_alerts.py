@@ -85,6 +85,9 @@ class _Machine:
         match input:
             case ConditionsChanged():
                 store.set_definitions(now, input)
+                self._observations = {
+                    path: each for path, each in self._observations.items() if each.record.condition in input.conditions
+                }
             case _Observation():
                 self._observations[input.path] = input
             case StoredItems():

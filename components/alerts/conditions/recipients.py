@@ -12,7 +12,7 @@ The receivers that track alerts are sent the state of each such alert once.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
 from typing import Any
 
@@ -32,6 +32,9 @@ DOUBT_SECONDS = 600.0
 CLOCK_CHECK_SECONDS = 60.0
 """The longest wait between two checks of the silences' expiry, in case the wall clock is stepped."""
 
+MAX_UNUSED_RESPONSES = 100
+"""Removed responses that are kept although no known alert needs them. A record that is read later still may."""
+
 RECOVERED_REASON = "the registry was restored or recovered"
 UNSAVED_REASON = "the node could not record its alerts before it restarted"
 
@@ -46,6 +49,7 @@ class Recipients:
         self.deadline: float | None = None
         """When `follow_clock` must run next."""
         self._format_time = format_time
+        self._removed: dict[str, Response] = {}  # In the order of their removal.
         self._silences: list[Silence] = []
         self._open_windows: set[str] = set()  # The responses with `days` or `hours` that may run now.
         self._doubt_until = -math.inf
@@ -53,14 +57,9 @@ class Recipients:
         self._knows_all_starts = False
         self._doubted_ids: Mapping[str, frozenset[str]] = {}
 
-    def set_definitions(self, now: float, message: ConditionsChanged) -> None:
-        """Replace the responses and silences."""
-        removed = {
-            name: replace(response, on="rearmed", retry_for=min(response.retry_seconds, COMMAND_RETRY_SECONDS))
-            for name, response in self.responses.items()
-            if response.runs_on("rearmed")
-        }
-        self.responses = removed | message.responses
+    def set_definitions(self, now: float, message: ConditionsChanged, in_use: Collection[str]) -> None:
+        """Replace the responses and silences. `in_use` has the responses that are open or due for some alert."""
+        self._replace_responses(message.responses, in_use)
         self._silences = list(message.silences)
         self.follow_clock(now)
         if message.recovered_at > self.recovered_at:
@@ -72,6 +71,17 @@ class Recipients:
             self._doubted_ids = message.doubted_ids
             if any(message.doubted_ids.values()):
                 self._doubt_until = now + DOUBT_SECONDS
+
+    def _replace_responses(self, defined: Mapping[str, Response], in_use: Collection[str]) -> None:
+        unused = [name for name in self._removed if name not in in_use]
+        forgotten = set(unused[:-MAX_UNUSED_RESPONSES])
+        self._removed = {
+            name: replace(response, on="rearmed", retry_for=min(response.retry_seconds, COMMAND_RETRY_SECONDS))
+            for name, response in self.responses.items()
+            if name not in defined and name not in forgotten
+            if response.runs_on("rearmed")
+        }
+        self.responses = {**self._removed, **defined}
 
     def follow_clock(self, now: float) -> bool:
         """Forget the silences that have ended, and note the time windows. Return whether any response may be due."""
@@ -133,7 +143,10 @@ class Recipients:
                 record, redefined = self._note_definitions(record, condition)
                 missing = tuple(dict.fromkeys(missing + redefined + self._postponed(now, record, condition)))
         else:
-            record, missing = replace(record, sent_with={}), record.open_responses
+            missing = record.open_responses
+            # A response with `on: fired` gets no end, whose delivery would take it off the list.
+            awaiting_end = tuple(name for name in record.sent if name in missing or name in record.oldest_due())
+            record = replace(record, sent_with={}, sent=awaiting_end)
         return record.with_added_responses(missing, self._format_time(now)) if missing else record
 
     def _postponed(self, now: float, record: Record, condition: Condition) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from typing import Any
+from weakref import WeakValueDictionary
 
 from ....bus import wall_clock
 from ....bus.rpc.client import Client
@@ -68,7 +69,8 @@ class Responder:
         self.node = node
         self._feed = feed
         self._note = note
-        self._executors: dict[str, Executor] = {}  # One for each response, because each limits its hung threads.
+        # Each response has an executor, which limits its hung threads. It lasts while a call or a thread refers to it.
+        self._executors: WeakValueDictionary[str, Executor] = WeakValueDictionary()
 
     def respond(self, attempt: Attempt) -> None:
         """Start an attempt, and feed its outcome to the state machine."""
@@ -178,9 +180,7 @@ class Responder:
         return next((node["name"] for node in nodes if node["number"] == record.node), record.node_name)
 
     def _executor(self, name: str) -> Executor:
-        if name not in self._executors:
-            self._executors[name] = Executor(f"response {name}", PluginRoot("covey"))
-        return self._executors[name]
+        return self._executors.setdefault(name, Executor(f"response {name}", PluginRoot("covey")))
 
 
 def _reason_to_skip(attempt: Attempt) -> str:

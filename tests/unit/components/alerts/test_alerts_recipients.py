@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from covey.components.alerts.conditions.delivery import Attempt
+from covey.components.alerts.conditions.recipients import MAX_UNUSED_RESPONSES, Recipients
 from covey.components.alerts.definitions import (
     CONDITIONS_PREFIX,
     RECORDS_PREFIX,
@@ -138,6 +139,37 @@ def test_a_response_that_is_removed_with_its_condition_still_gets_the_end(new_ri
     node.define(None)
     node.run(2)
     assert node.sent[-1].transition.status == "rearmed" and node.sent[-1].response.webhook
+
+
+def test_only_the_last_unused_responses_are_kept() -> None:
+    recipients = Recipients(str)
+    for number in range(MAX_UNUSED_RESPONSES + 10):
+        recipients.set_definitions(0, ConditionsChanged({}, {str(number): RESPONSES["pager"]}), in_use=["0"])
+    assert list(recipients.responses)[:2] == ["0", "8"]
+
+
+def test_a_removed_response_gets_its_end_however_many_are_removed_after_it(new_rig: Any) -> None:
+    node = Node(new_rig, "bad")
+    for number in range(MAX_UNUSED_RESPONSES + 10):
+        node.change(responses={str(number): RESPONSES["nag"]})
+    node.set_disks("good")
+    assert node.sent[-1].transition.status == "rearmed" and node.sent[-1].response.webhook
+
+
+def test_a_response_without_ends_does_not_count_as_sent_for_the_next_alert(new_rig: Any) -> None:
+    node = Node(new_rig, "good")
+    node.change(responses={"pager": Response(event="app.alarm")})
+    for model in ("bad", "good", "bad"):
+        node.set_disks(model)
+    assert [attempt.record.sent for attempt in node.sent] == [(), ()]
+
+
+def test_an_edit_ends_the_alerts_of_gone_resources(new_rig: Any) -> None:
+    node = Node(new_rig, "bad")
+    node.set_disks()
+    node.news()
+    node.define(replace(BAD, select="Slot > 0"))
+    assert node.news() == [("pager", 0, "rearmed", "the condition was changed")]
 
 
 def test_a_definition_of_a_newer_release_does_not_end_the_alerts(new_rig: Any) -> None:
