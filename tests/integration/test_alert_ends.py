@@ -12,6 +12,7 @@ from covey.bus import wall_clock
 from covey.components.alerts.conditions import definition_watch
 from covey.components.client import features
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
+from covey.components.resources.settings import Settings
 from covey.errors import NotFound, Refused, UsageError
 from covey.testing import clock, cluster
 from support.http_receiver import Receiver, http_receiver
@@ -68,6 +69,19 @@ def test_a_time_window_lets_through_only_the_end_of_an_alert_that_it_let_start(
     for name in ("early", "late"):
         node.call("resources", "condition_undefine", name=name)
     assert news(node, receiver) == [("early", "n1", "rearmed", "the condition was undefined")]
+
+
+def test_doctor_warns_before_silences_or_resources_are_refused(cluster: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("covey.components.alerts.rpc.silence_rpc.MAX_SILENCES", 1)
+    monkeypatch.setattr(
+        "covey.components.daemon.wiring.resources.settings_from_node_config", lambda *_: Settings(max_resources=1)
+    )
+    node = cluster(controllers={"host": {}})[1]
+    node.call("resources", "condition_silence", of_node=1, seconds=20, reason="new disks")
+    assert [finding["message"] for finding in node.call("resources", "findings")] == [
+        "the resources of the controller host on n1 are at 100% of their limit: 1 of 1",
+        "silences are at 100% of their limit: 1 of 1",
+    ]
 
 
 def test_what_still_fires_is_sent_when_a_silence_expires_or_is_ended(cluster: Start, receiver: Receiver) -> None:

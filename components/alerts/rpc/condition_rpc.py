@@ -89,7 +89,7 @@ from .findings import (
     webhook_findings,
 )
 from .health_queries import HealthQueries
-from .silence_rpc import SilenceHandlers
+from .silence_rpc import SilenceHandlers, silence_findings
 
 MAX_CLEARS_PER_TRANSACTION = 100
 
@@ -245,13 +245,18 @@ class ConditionHandlers(SilenceHandlers):
         orphans, table = self._cluster.orphans, self._cluster.variants.table
         definitions, responses = await self._status.definitions(), await self._read_responses()
         nodes = await defined_nodes(self._bus, table.names)
-        reports, plugins, unusable = await asyncio.gather(
-            self._status.reports(definitions), orphans.plugins(nodes), find_unusable_files(self._bus, responses.values)
+        reports, plugins, unusable, limit_findings = await asyncio.gather(
+            self._status.reports(definitions),
+            orphans.plugins(nodes),
+            find_unusable_files(self._bus, responses.values),
+            self._cluster.limit_findings(),
         )
         orphaned = await orphans.find(await orphans.stored_classes(), plugins)
         return [
             *(finding for report in reports for finding in condition_findings(report, table.names)),
             *webhook_findings(unusable),
+            *limit_findings,
+            *await silence_findings(self._bus),
             *hidden_class_findings(self._health.monitor.classes.available()),
             *await asyncio.to_thread(file_plugin_findings, table.rows(), table.names),
             *orphan_findings(

@@ -18,6 +18,8 @@ from ....config.utilities.timestamps import format_time
 from ....errors import NotFound, Refused, UsageError
 from ...client.features import require_feature
 from ...interfaces.conditions import Silence
+from ...interfaces.health import Finding
+from ...interfaces.limits import check_limit
 from ...interfaces.registry import Comparison, Operation
 from ...registry.client import NODES_PREFIX, read_prefix
 from ...resources.model.health_classes import FAILOVER_SERVICE
@@ -26,6 +28,8 @@ from ..silences import SILENCES_FEATURE, SILENCES_PREFIX, active_silences
 MAX_SILENCES = 200
 MAX_SILENCE_DAYS = 30
 MAX_TEXT_CHARACTERS = 200
+
+LIMIT_HINT = "end some with `covey condition unsilence`"
 
 
 class SilenceHandlers:
@@ -65,7 +69,7 @@ class SilenceHandlers:
         others = [item for item in await read_prefix(self._bus, SILENCES_PREFIX) if item.key != key]
         expired = [item for item in others if not active_silences([item.value], silence.since)]
         if len(others) - len(expired) >= MAX_SILENCES:
-            raise Refused(f"there are already {MAX_SILENCES} silences", "end some with `covey condition unsilence`")
+            raise Refused(f"there are already {MAX_SILENCES} silences", LIMIT_HINT)
         value = msgspec.to_builtins(silence)
         then = [Operation("put", key, value), *(Operation("delete", item.key) for item in expired)]
         compare = [Comparison(item.key, item.mod_revision) for item in expired]
@@ -95,6 +99,11 @@ class SilenceHandlers:
 async def read_silences(bus: Client) -> list[Silence]:
     """Return the silences that have not expired."""
     return active_silences([item.value for item in await read_prefix(bus, SILENCES_PREFIX)], current_timestamp())
+
+
+async def silence_findings(bus: Client) -> list[Finding]:
+    """Warn before further silences are refused."""
+    return check_limit("silences", len(await read_silences(bus)), MAX_SILENCES, LIMIT_HINT)
 
 
 def _silence_key(name: str | None, node: int | None, resource: str | None) -> str:

@@ -13,14 +13,17 @@ from contextlib import suppress
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.deadlines import clamp_wait
+from ....bus.rpc.fan_out import call_each, without_errors
 from ....config.expressions.predicate import Predicate
 from ....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, is_cluster_id
 from ....controllers.schema.queries import LocalSelection, Row, RowListing
 from ....controllers.schema.selection import compile_selection
 from ....errors import BadExpression, CoveyError, NoQuorum, NoVerb, ResourceNotFound, Unreachable, WrongCluster
 from ...interfaces.dcm import call_dcm
+from ...interfaces.health import Finding
+from ...interfaces.limits import check_limit
 from ...interfaces.registry import Comparison, Consistency, Operation, RegistryEntry, WatchEvent, call_registry
-from ...interfaces.resources import ClassListing, StoredEvent, StoredEvents
+from ...interfaces.resources import ClassListing, StoredEvent, StoredEvents, call_resources
 from ...registry.client import NODES_PREFIX, read_prefix
 from ..actors.directory import ActorDirectory
 from ..effects import EffectRunner
@@ -212,6 +215,20 @@ class ClusterQueries:
             then = tuple(Operation("delete", item.key) for item in batch)
             await call_registry(self._bus).txn(compare=compare, then=then)
         return len(stale)
+
+    async def limit_findings(self) -> list[Finding]:
+        """Warn of the controllers that have almost as many resources as they may."""
+        timeout = self._settings.peer_deadline
+        outcomes = await call_each(
+            self.variants.table.nodes, lambda node: call_resources(self._bus, node=node, timeout=timeout).controllers()
+        )
+        hint = "a discovery with more fails; have the controller report fewer, coarser resources"
+        findings = []
+        for node, controllers in without_errors(outcomes).items():
+            for controller in controllers:
+                subject = f"the resources of the controller {controller.name} on {self.names[node]}"
+                findings += check_limit(subject, controller.resources, self._settings.max_resources, hint, node=node)
+        return findings
 
     async def _fetch_deadline(self, node: int, cls: str, ids: tuple[str, ...], action: str = "") -> float:
         if node == self._node:
