@@ -72,7 +72,7 @@ class Settings(msgspec.Struct, frozen=True):
     """Maximum resources per controller. A discovery with more is a failure."""
 
     max_gone: int = 1000
-    """Gone resources kept in the registry per controller, not counting those with values that operators set."""
+    """Gone resources kept in the registry per controller. Those with values that operators set count separately."""
 
     watch_buffer_size: int = 10_000
     """Changes buffered for watchers, 1 to 1 000 000."""

@@ -12,7 +12,7 @@ from typing import Any
 
 from ...errors import PluginError
 from ..api import partial_discovery
-from ..api.base import Found, Resource, pause_seconds
+from ..api.base import MAX_RESOURCES, Found, Resource, pause_seconds
 from ..api.reporter import Report, TaskRun
 from ..schema.classes import ClassDescription
 from ..schema.code_values import attributes_for_code
@@ -112,8 +112,10 @@ class Inventory:
 
     def forget(self, resource: Resource) -> None:
         """Forget a resource that was undefined."""
-        self._known.pop((resource.class_name, resource.id), None)
-        self._set_values.pop((resource.class_name, resource.id), None)
+        resource_key = (resource.class_name, resource.id)
+        for table in (self._known, self._set_values, self._reporting_runs):
+            table.pop(resource_key, None)
+        self._changed_since_discovery.discard(resource_key)
 
     def forget_classes(self, classes: Collection[str]) -> None:
         """Forget all resources of some classes, because another node may change them from now on."""
@@ -181,7 +183,10 @@ class Inventory:
         return entry
 
     def end_discovery(self, seen: set[ResourceKey], failures: Collection[Mapping[str, Any]]) -> None:
-        """Forget the resources that the discovery did not find, except in its failed parts. Set values remain."""
+        """Forget the resources that the discovery did not find, except in its failed parts.
+
+        Set values remain, for as many absent resources as can disappear at once.
+        """
 
         def is_undiscovered(class_name: str, key: Mapping[str, Any]) -> bool:
             return any(
@@ -197,6 +202,9 @@ class Inventory:
             or is_undiscovered(resource_key[0], known.key)
         }
         self._reporting_runs = {key: runs for key, runs in self._reporting_runs.items() if key in self._known}
+        absent = [key for key in self._set_values if key not in self._known]
+        for key in absent[:-MAX_RESOURCES]:
+            del self._set_values[key]
 
     def record_report(self, report: Report, violations: list[Violation]) -> dict[str, Any] | None:
         """Record a report and return it as `{what, class, id, key, attributes}`, or None if it is invalid."""
@@ -207,6 +215,7 @@ class Inventory:
         resource_key = (cls.name, entry["id"])
         if report.what == "gone":
             self._known.pop(resource_key, None)
+            self._changed_since_discovery.discard(resource_key)
         elif report.what == "found":
             self._known[resource_key] = known
             self._changed_since_discovery.add(resource_key)

@@ -79,6 +79,8 @@ class ClassPublisher:
                 local = cls.description
                 own[local.name, local.fingerprint] = to_wire(local)
                 variants.setdefault(local.name, {}).setdefault((local.version, local.fingerprint), [self._node])
+        current = {(name, fingerprint) for name in variants for _, fingerprint in variants[name]}
+        self._peer_descriptions = {key: each for key, each in self._peer_descriptions.items() if key in current}
         descriptions = []
         for name, class_variants in sorted(variants.items()):
             for (version, fingerprint), nodes in class_variants.items():

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
 from collections.abc import Collection, Iterable, Mapping
+from datetime import datetime, timedelta
 from itertools import islice
 from typing import Any
 
 import msgspec
 
+from ....config.expressions.evaluators import parse_timestamp
 from ....controllers.schema.classes import is_cluster_id, resource_id, resource_path
 from ..messages import PREFIX
 
@@ -21,6 +23,10 @@ MAX_TRANSACTION_KEYS = 64
 
 MAX_TRANSACTION_BYTES = 512 * 1024
 """Size at which a transaction takes no further resource."""
+
+SET_VALUES_RETENTION = timedelta(days=30)
+"""A gone resource with set values is displaced only by one that disappears this much later. An outage can hide any
+number of resources at once, and they must return with their values."""
 
 
 class Resource(msgspec.Struct, frozen=True):
@@ -118,6 +124,8 @@ class StoredResources:
         self._items: dict[str, tuple[dict[str, Any], int]] = {}
         self._foreign_revisions: dict[str, int] = {}
         self._deletable_by_controller: defaultdict[str, OrderedDict[str, None]] = defaultdict(OrderedDict)
+        # When each gone resource with set values has disappeared, by controller and path, oldest first.
+        self._gone_with_values: defaultdict[str, OrderedDict[str, datetime]] = defaultdict(OrderedDict)
         self._cluster_values: dict[str, dict[str, Any]] = {}  # Those with set values, by the path that this node has.
         for key, value, revision in sorted(items, key=lambda item: item[2]):
             if isinstance(value, dict) and is_cluster_id(value.get("id", "")) and value.get("set"):
@@ -167,7 +175,14 @@ class StoredResources:
     def surplus(self, controller: str, max_gone: int) -> list[str]:
         """Return the oldest of a controller's gone resources beyond the limit, enough for one transaction."""
         paths = self._deletable_by_controller[controller]
-        return list(islice(paths, min(max(len(paths) - max_gone, 0), MAX_TRANSACTION_KEYS)))
+        return _oldest_beyond(paths, max_gone) + self._surplus_with_values(controller, max_gone)
+
+    def _surplus_with_values(self, controller: str, max_gone: int) -> list[str]:
+        gone_at = self._gone_with_values[controller]
+        if len(gone_at) <= max_gone:
+            return []
+        cutoff = next(reversed(gone_at.values())) - SET_VALUES_RETENTION
+        return [path for path in _oldest_beyond(gone_at, max_gone) if gone_at[path] < cutoff]
 
     def value(self, path: str) -> Mapping[str, Any]:
         """Return a resource's stored value, even if it is gone. Empty if it is unknown."""
@@ -201,11 +216,17 @@ class StoredResources:
     def _add(self, path: str, value: dict[str, Any], revision: int) -> None:
         self._items[path] = (value, revision)
         # Release 0.1.0 recorded neither the controller nor what was set, so any of its values may be an operator's.
-        if value.get("gone") and value.get("controller") and not value.get("set"):
+        if not value.get("gone") or not value.get("controller"):
+            return
+        if not value.get("set"):
             self._deletable_by_controller[value["controller"]][path] = None
+        elif gone_at := parse_timestamp(value.get("since", "")):
+            self._gone_with_values[value["controller"]][path] = gone_at
 
     def _remove(self, path: str) -> None:
-        self._deletable_by_controller[self.value(path).get("controller", "")].pop(path, None)
+        controller = self.value(path).get("controller", "")
+        self._deletable_by_controller[controller].pop(path, None)
+        self._gone_with_values[controller].pop(path, None)
         self._items.pop(path, None)
         self._foreign_revisions.pop(path, None)
 
@@ -217,3 +238,8 @@ class StoredResources:
         # If another node's value is under this node's key, it comes from a hash collision or an old store. Comparing
         # its revision lets this node overwrite it.
         return self._items[path][1] if path in self._items else self._foreign_revisions.get(path, 0)
+
+
+def _oldest_beyond(paths: Collection[str], limit: int) -> list[str]:
+    excess = max(len(paths) - limit, 0)
+    return list(islice(paths, min(excess, MAX_TRANSACTION_KEYS)))

@@ -113,7 +113,10 @@ class ClassVariants:
 
     async def fetch_variants(self, cls: str) -> list[Variant]:
         """Return the variants of a class that some node can describe, this node's first."""
-        groups = self.table.variants().get(cls, {})
+        classes = self.table.variants()
+        for removed in self._cache.keys() - classes.keys():
+            del self._cache[removed]
+        groups = classes.get(cls, {})
         cached = self._cache.get(cls, {})
         variants = {}
         for (_, fingerprint), nodes in sorted(groups.items(), key=lambda group: self._node not in group[1]):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import builtins
 import hashlib
 import json
 import threading
@@ -113,8 +112,8 @@ class Exec(Controller):
         self._listed: dict[str, ListedNames] = {}
         """The keys, as JSON, that `get` has found. They stay listed without a declaration, and can be undefined."""
         self._listed_lock = threading.Lock()
-        self._awaited: builtins.set[tuple[str, str]] = set()
-        """The classes and keys whose last change had not appeared by its deadline."""
+        self._awaited: dict[tuple[str, str], float] = {}
+        """The classes and keys whose last change had not appeared by its deadline, and when its `settle` ends."""
 
     def describe(self) -> Any:
         """Return the classes of the valid files. Raises PluginError if there are only invalid ones."""
@@ -198,11 +197,13 @@ class Exec(Controller):
             section, keys = file.sections[name], self._classes[name].key
             if self._classes[name].cluster_scoped and not self.node.is_actor:
                 continue
+            began_at = time.monotonic()
             try:
                 resources = self._get_resources(name) if section.get else self._list_resources(name)
             except (Failed, Retry) as error:
                 yield Undiscovered(name, f"discover: {name}: {error.message}", after=requested_pause(error))
                 continue
+            self._forget_settled(name, began_at)
             for resource in resources:
                 key = {part: value for part, value in resource.items() if part in keys}
                 found = Found(name, key=key, **{part: value for part, value in resource.items() if part not in keys})
@@ -315,7 +316,7 @@ class Exec(Controller):
         settled_at = time.monotonic() + (self._classes[name].settle or 0)
         last_look_at = ends_at - self._files[name].sections[name].timeout - REPLY_MARGIN_SECONDS
         pause = FIRST_SETTLE_PAUSE_SECONDS
-        self._awaited.discard(_identify(resource))
+        self._awaited.pop(_identify(resource), None)
         while (now := time.monotonic()) < settled_at:
             try:
                 self._verify(program, resource, wanted)
@@ -325,10 +326,16 @@ class Exec(Controller):
             except Retry as error:
                 pause = requested_pause(error)
             if time.monotonic() + pause > last_look_at or cancelled(wait=pause):
-                self._awaited.add(_identify(resource))
+                self._awaited[_identify(resource)] = settled_at
                 return
             pause *= 2
         self._verify(program, resource, wanted)
+
+    def _forget_settled(self, name: str, began_at: float) -> None:
+        """Stop awaiting the changes of a class whose `settle` time had passed when its last discovery began."""
+        for (class_name, key), settled_at in self._awaited.copy().items():
+            if class_name == name and settled_at <= began_at:
+                self._awaited.pop((class_name, key), None)
 
     def _is_awaited(self, resource: Resource) -> bool:
         return _identify(resource) in self._awaited

@@ -431,6 +431,11 @@ class File(Controller, Restorable, Previewable):
         for path in dropped:
             del self._entries[path]
             self._has_held_secret.pop(path, None)
+        if dropped:
+            try:
+                self._store.prune_histories(self._entries)
+            except OSError as error:
+                log.warning("cannot delete the saved copies of removed files: %s", error)
 
     def _note_management(self, path: str, entry: _Entry) -> None:
         """Record whether covey manages the content of a declared path, which decides whether it may remove it."""

@@ -5,8 +5,9 @@ from __future__ import annotations
 import hashlib
 import hmac
 import os
+import shutil
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal, TypeVar
@@ -25,6 +26,9 @@ MAX_COPIES = {"original": 1, "edited": 10, "previous": 3}
 
 MAX_SAVED_BYTES = 256 * 1024 * 1024
 """The size of all copies. Beyond it, the oldest are deleted, except for the originals."""
+
+MAX_UNLISTED_HISTORIES = 2000
+"""Paths that keep their history after they are no longer listed. That many can be removed, and rolled back, at once."""
 
 
 class _Copy(msgspec.Struct):
@@ -58,6 +62,11 @@ class History(msgspec.Struct):
     """The owner and the mode that were replaced when only the original ones were given back."""
     is_redeclared: bool = False
     """Whether covey has written the path for an earlier declaration. Format 3 lacks this."""
+
+    @property
+    def has_foreign_data(self) -> bool:
+        """Whether it holds a content or permissions that covey has found, and not written itself."""
+        return self.permissions is not None or any(copy.reason != "previous" for copy in self.copies)
 
 
 class Store:
@@ -201,6 +210,16 @@ class Store:
                     data = (self.copies_directory(path) / copy.name).read_bytes()
                     return msgspec.structs.replace(copy.metadata, data=data)
         raise Failed(f"{path}: this node has no saved copy of that content")
+
+    def prune_histories(self, listed: Iterable[str]) -> None:
+        """Delete the oldest histories of unlisted paths beyond the limit, if they hold only what covey has written."""
+        unlisted = set(self.directory.glob("saved/*")).difference(map(self.copies_directory, listed))
+        oldest_first = sorted(unlisted, key=lambda directory: directory.stat().st_mtime_ns)
+        for directory in oldest_first[:-MAX_UNLISTED_HISTORIES]:
+            if any(directory.glob("*.original")):  # A damaged history would not name it.
+                continue
+            if not self.load(directory / ".history.json", History, History()).has_foreign_data:
+                shutil.rmtree(directory)
 
     def _load_key(self) -> bytes:
         with self._key_lock:

@@ -140,6 +140,8 @@ class Service(Controller, Previewable):
             if unknown := self._declared.keys() - units.keys():
                 units |= systemctl.show(unknown)
             names += sorted((self._declared.keys() & units.keys()) - set(names))
+            for name in self._reported.copy().keys() - self._declared.keys():
+                del self._reported[name]
             units = systemctl.add_parts(units)
             self._units = {name: units[name] for name in names}
             members = {part.name: part for name in names for part in with_parts(units, name)}

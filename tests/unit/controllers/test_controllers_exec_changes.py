@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -103,6 +105,19 @@ def test_a_change_that_is_later_than_its_deadline_is_left_to_the_discoveries(tmp
     controller = start(tmp_path, COMMANDS | {"get": LATE_GET}, settle="5m", change_deadline="4s")
     controller.define(NOTE, {"Text": "x"})
     assert discovered(controller) == {"a": "x"}
+
+
+def test_a_resource_that_never_appears_is_not_looked_for_after_its_settle_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    controller = start(tmp_path, COMMANDS | {"get": ["touch", "asked"]}, settle="5m", change_deadline="4s")
+    controller.define(NOTE, {"Text": "x"})
+    later = time.monotonic() + 300
+    monkeypatch.setattr("covey.controllers.builtin.exec.time", SimpleNamespace(monotonic=lambda: later))
+    for is_asked in (True, False):
+        (tmp_path / "asked").unlink()
+        assert discovered(controller) == {}
+        assert (tmp_path / "asked").exists() == is_asked
 
 
 def test_define_can_print_another_key(tmp_path: Path) -> None:

@@ -290,6 +290,24 @@ def test_saved_copies_are_private_and_bounded(host: Host, monkeypatch: pytest.Mo
     assert host.saved() == [(".original", "first"), (".previous", "d")]
 
 
+def test_only_the_last_removed_files_and_the_originals_keep_their_copies(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "MAX_UNLISTED_HISTORIES", 1)
+    host.path.with_name("found").write_text("first")
+    saved = Path(host.node.state, "files", "saved")
+    for second, name in enumerate(("listed", "found", "old", "last")):
+        host.apply(host.path.with_name(name), Content=name)
+        host.node.declarations.clear()
+        if name != "listed":
+            host.controller.undefine(host.resource)
+        os.utime(next(saved.glob(f"{name}-*")), (second, second))
+    host.controller.discover()
+    assert sorted(each.name.partition("-")[0] for each in saved.iterdir()) == ["found", "last", "listed"]
+    host.controller.restore(host.resource, "removal")
+    assert host.path.with_name("last").read_text() == "last"
+
+
 def test_a_released_file_stays_until_it_is_undefined(host: Host) -> None:
     host.apply(Type="directory")
     directory = host.resource

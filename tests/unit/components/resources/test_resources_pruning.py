@@ -1,4 +1,4 @@
-"""The registry keeps a bounded number of gone resources, and all that hold an operator's value."""
+"""The registry keeps a bounded number of gone resources. Those with an operator's value stay longer."""
 
 from __future__ import annotations
 
@@ -49,12 +49,23 @@ def test_the_order_of_deletion_survives_a_restart(new_rig: Any) -> None:
     assert start(restarted, 8).stored() == {6: "gone", 7: "gone", 8: {"Keep": 7}}
 
 
-def test_a_gone_resource_with_a_set_value_is_never_deleted(rig: Any) -> None:
+def test_a_gone_resource_with_a_set_value_is_not_displaced_by_those_without(rig: Any) -> None:
     start(rig, 0)
     rig.finish_change(rig.change(1, "set", values={"Keep": 90}))
     for slot in (1, 2, 3, 4, 5, 0):
         rediscover(rig, slot)
     assert rig.stored() == {0: {"Keep": 90}, 4: "gone", 5: "gone"}
+
+
+def test_gone_resources_with_set_values_are_deleted_only_if_they_are_many_and_old(rig: Any) -> None:
+    start(rig, *range(5))
+    for slot in range(5):
+        rig.finish_change(rig.change(slot + 1, "set", slot, values={"Keep": 90}))
+    rediscover(rig, 4)
+    assert len(rig.stored()) == 5
+    rig.advance(300)
+    rig.finish_discovery(at="2026-04-01T12:00:00Z")
+    assert len(rig.stored()) == 2 and 4 in rig.stored()
 
 
 def test_a_value_that_was_set_under_the_first_release_is_kept(rig: Any) -> None:
