@@ -25,4 +25,5 @@ def covey_component() -> Component:
         main="covey.components.groups.service:main",
         offers={"groups": ("liveness", "registry.reads", "registry.log")},
         data=("dcm", "registry"),
+        features=("groups.forgetting",),
     )

@@ -258,6 +258,13 @@ class Group(GroupEvents):
             self._events.clear()  # The remaining events happened after this member's departure.
         return event
 
+    def _queue_events(self, response: PollResult) -> None:
+        """Queue a response's events, or this member's failure if the group was forgotten before it read its end."""
+        super()._queue_events(response)
+        is_forgotten = response.view == 0 and not response.missed
+        if is_forgotten and self._me is not None:
+            self._events.append(GroupEvent("failed", response.to, self.view, (self._me,), None, (), missed=1))
+
     # --- sending -------------------------------------------------------------------------------------------------
 
     async def broadcast(self, body: Any, *, fast: bool = False) -> int:

@@ -23,6 +23,7 @@ from .ballot import Ballot, audit_record
 from .decision_builder import Draft, QueuedProposal, draft_decision, required_vote_rules
 from .fast_sequencer import Sequencer, Transport
 from .fast_streams import Streams
+from .forgetting import Forgetter
 from .log_recovery import recover_log
 from .messages import (
     ENTRY_KIND,
@@ -31,6 +32,7 @@ from .messages import (
     VOTED_TOPIC,
     Announce,
     CallVote,
+    Census,
     Decision,
     Entry,
     Fast,
@@ -38,6 +40,7 @@ from .messages import (
     FastSend,
     Fetch,
     FetchResponse,
+    Forgotten,
     Frontier,
     Heartbeat,
     Member,
@@ -152,8 +155,9 @@ class Coordinator:
         apply_snapshot: Callable[[Snapshot], None],
         streams: Streams,
         apply_fast: Callable[[Fast], object],
+        apply_census: Callable[[Census], None],
     ) -> None:
-        """The three `apply_` callbacks apply results to the local replica."""
+        """The `apply_` callbacks apply results to the local replica."""
         self._node = node
         self._session = session
         self._settings = settings
@@ -163,6 +167,8 @@ class Coordinator:
         self._apply_snapshot = apply_snapshot
         self._streams = streams
         self._apply_fast = apply_fast
+        self._apply_census = apply_census
+        self.forgetter = Forgetter(settings, replica, streams, effects)
         self._sequencer = Sequencer(
             settings, replica, streams, Transport(self._send, self._send_heartbeat, self._announce_fast)
         )
@@ -267,6 +273,8 @@ class Coordinator:
         self, now: float, response: SystemAppended | SystemRefused | SystemRead, cause: str
     ) -> None:
         """Handle a response from the local registry, ignoring stale ones."""
+        if isinstance(response, SystemAppended):
+            self.forgetter.handle_appended(response.id)
         pending = self._appends.get(response.id)
         if pending is None and (self._takeover_request is None or self._takeover_request.id != response.id):
             return
@@ -295,8 +303,12 @@ class Coordinator:
                 self._session = max(self._session, recovered.latest.session + 1)
             self._take_over(now)
             return
+        bases = {name: entries[-1].state.base for name, entries in recovered.groups.items()}
+        self._apply_census(Census(recovered.uncleared.floor, bases))
         for _, entries in sorted(recovered.groups.items()):
             self._restore_group(entries)
+        sizes = ((slot, len(body)) for slot, _, _, body in read.entries)
+        self.forgetter.start(now, self.epoch, self.term, sizes, recovered.uncleared)
         self.state = "leading"
         self._takeover_request = None
         self.announcement_number = 0
@@ -309,7 +321,7 @@ class Coordinator:
     def _restore_group(self, entries: list[Entry]) -> None:
         """Bring a group's local replica up to the log: by decisions if none is missing, otherwise by a snapshot."""
         latest = entries[-1].state
-        local = self._replica.get(latest.name)
+        local = self._replica.get_or_new(latest.name, latest.base)
         local_version = local.version
         if (local_version, local.term) == (latest.version, latest.term):
             return
@@ -330,9 +342,12 @@ class Coordinator:
         """Queue a node's proposals once each and in order."""
         if self.state != "leading" or self._nodes.get(node) != message.boot_id:
             return
-        group = self._replica.get(message.group)
-        if group.version == 0 and len(self._replica.groups) >= self._settings.max_groups:
+        if self._predates_group(message):
+            self._send_heartbeat(node, cause)  # It reveals a gap if the node still lacks the floor.
             return
+        if not self.forgetter.admit(now, message.group):
+            return
+        group = self._replica.get(message.group)
         queue = self._queue_for(message.group)
         admission = queue.enqueue(node, message, group.frontiers.get(node), self._settings.max_queued_proposals, cause)
         if admission.newer_session:
@@ -341,6 +356,28 @@ class Coordinator:
             self._send_heartbeat(node, cause)  # The node missed the announcement; a heartbeat reveals the gap.
         self._schedule(message.group)
         self._draft_ready_groups(now)
+
+    # --- forgetting empty groups ---------------------------------------------------------------------------------
+
+    def _predates_group(self, message: Propose | FastSend) -> bool:
+        """Return whether a message may be meant for a forgotten group, whose duplicates cannot be recognised."""
+        return message.floor is not None and message.floor < self._replica.get_or_new(message.group).base
+
+    def handle_support(self, now: float, is_supported: bool) -> None:
+        """Handle the result of the check that precedes each batch of groups to forget."""
+        if self.state == "leading":
+            self.forgetter.handle_support(now, is_supported, busy=self._queues)
+
+    def _forget(self, now: float, batch: Forgotten) -> None:
+        """Drop a committed batch from the local replica, and make the other nodes fetch the census."""
+        census = Census(batch.floor, self._replica.census().bases)
+        for name in batch.names:
+            del census.bases[name]
+            self._abandoned_members.pop(name, None)
+        self._apply_census(census)
+        self._sequencer.forget(set(batch.names))
+        self.announcement_number += 1  # Nothing is sent under this number, so every node sees a gap.
+        self._send_heartbeats(now)
 
     # --- decisions -----------------------------------------------------------------------------------------------
 
@@ -370,7 +407,7 @@ class Coordinator:
         while (name := self._pop_ready_group()) is not None:
             queue = self._queues[name]
             queue.scheduled = False
-            group = self._replica.get(name)
+            group = self._replica.get_or_new(name)
             drafted = self._next_draft(now, queue, group)
             if drafted is not None:
                 self._append_decision(now, queue, group, drafted)
@@ -455,7 +492,7 @@ class Coordinator:
         queue.proposals = drafted.rest
         if self._sharing_interval and group.name.startswith(SYSTEM_PREFIX) and not drafted.rest:
             self._held_until[group.name] = now + self._sharing_interval
-        decision = msgspec.structs.replace(decision, term=self.term, previous_term=group.term)
+        decision = msgspec.structs.replace(decision, term=self.term, previous_term=group.term, base=group.base)
         next_state = Group(group.snapshot(), self._settings)
         next_state.apply(decision)
         body = msgspec.msgpack.encode(Entry(self.term, next_state.snapshot(), decision))
@@ -472,6 +509,7 @@ class Coordinator:
         del self._appends[pending.request.id]
         self._queues[name].pending_append = None
         self._apply_decision(pending.decision)
+        self.forgetter.record_entry(now, name, len(pending.request.body))
         self.announcement_number += 1
         announce = Announce(self.term, self.announcement_number, pending.decision)
         for node in sorted(self._nodes):
@@ -488,6 +526,8 @@ class Coordinator:
 
     def handle_fast_send(self, now: float, node: int, message: FastSend, cause: str) -> None:
         """Sequence a node's fast messages."""
+        if self._predates_group(message):
+            return
         if self.state == "leading" and self._nodes.get(node) == message.boot_id:
             if self._sequencer.handle_send(node, message, cause):
                 self._queue_for(message.group).enable_fast = True
@@ -533,7 +573,14 @@ class Coordinator:
             return
         if message.term == self.term and self._sequencer.record_report(now, node, message.fast_counts):
             self._resume_after_flush(now)
-        decisions, snapshots, has_all_decisions = self._replica.catch_up_batch(message.versions)
+        knows_bases = message.floor is not None
+        versions = message.versions
+        bases = None
+        if knows_bases and message.floor != self._replica.floor:
+            census = self._replica.census()
+            bases = census.bases
+            versions = {name: held for name, held in versions.items() if not census.is_forgotten(name, held[0])}
+        decisions, snapshots, has_all_decisions = self._replica.catch_up_batch(versions, knows_bases)
         fast_messages: list[Fast] = []
         has_all_fast_messages = True
         if self._sequencer.flushed:  # Otherwise the end of the flush announces what the node lacks.
@@ -547,6 +594,8 @@ class Coordinator:
             decisions=tuple(decisions),
             snapshots=tuple(snapshots),
             fast_messages=tuple(fast_messages),
+            floor=self._replica.floor,
+            bases=bases,
         )
         self._send(node, response, cause)
 
@@ -556,7 +605,7 @@ class Coordinator:
             self._effects.append(Send(Address(SERVICE, node), message, cause))
 
     def _send_heartbeat(self, node: int, cause: str = "") -> None:
-        self._send(node, Heartbeat(self.term, self.announcement_number), cause)
+        self._send(node, Heartbeat(self.term, self.announcement_number, self.forgetter.is_supported), cause)
 
     def _send_heartbeats(self, now: float) -> None:
         self._heartbeat_at = now + self._settings.heartbeat_interval
@@ -579,8 +628,7 @@ class Coordinator:
             # A vote cannot be concluded while its group waits for room to append, so its deadline would fire forever.
             if not self._queues[name].scheduled:
                 times.append(min(ballot.expires_at, self._next_call_at(ballot)))
-        if (flush_deadline := self._sequencer.deadline) is not None:
-            times.append(flush_deadline)
+        times += [time for time in (self._sequencer.deadline, self.forgetter.deadline) if time is not None]
         return min(times)
 
     def tick(self, now: float) -> None:
@@ -604,6 +652,9 @@ class Coordinator:
             self._abandon_nodes(overdue)
         if self.state == "leading":
             self._draft_ready_groups(now)
+            if batch := self.forgetter.take_committed_batch(busy=self._queues):
+                self._forget(now, batch)
+            self.forgetter.tick(now, busy=self._queues)
             if now >= self._heartbeat_at:
                 self._send_heartbeats(now)
 
@@ -612,7 +663,7 @@ class Coordinator:
         in_flight = [pending.decision.group for pending in self._appends.values()]
         assert len(in_flight) == len(set(in_flight)), f"1: two decisions of a group in flight: {in_flight}"
         for pending in self._appends.values():
-            group = self._replica.get(pending.decision.group)
+            group = self._replica.get_or_new(pending.decision.group)
             assert pending.decision.version == group.version + 1, f"2: {pending.decision} at {group.version}"
             assert pending.request.epoch == self.epoch, f"2: {pending.request.id} in epoch {self.epoch}"
         assert len(self._appends) <= self._settings.max_appends, f"3: {len(self._appends)} appends in flight"

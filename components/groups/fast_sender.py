@@ -11,6 +11,7 @@ from ... import errors
 from ...bus.machine import Address, Effect, Reply, Send
 from ..interfaces.groups import GroupPosition
 from .messages import SERVICE, FastMessage, FastSend
+from .replica import Replica
 from .settings import Settings
 
 
@@ -37,11 +38,14 @@ class _Queue:
 class FastSender:
     """Tracks unsequenced fast messages. Invariant: queued messages have increasing numbers."""
 
-    def __init__(self, node: int, boot_id: str, session: int, settings: Settings, effects: list[Effect]) -> None:
+    def __init__(
+        self, node: int, boot_id: str, session: int, settings: Settings, replica: Replica, effects: list[Effect]
+    ) -> None:
         self._node = node
         self._boot_id = boot_id
         self._session = session
         self._settings = settings
+        self._replica = replica
         self._effects = effects
         self._queues: dict[str, _Queue] = {}
         self._busy_queues: dict[str, _Queue] = {}  # The queues that are not empty.
@@ -72,7 +76,7 @@ class FastSender:
         """Send `items`, which must not be sequenced before message number `after` (0 if there is none)."""
         if self.primary and items:
             messages = tuple((item.number, item.client, item.body) for item in items)
-            message = FastSend(group, self._boot_id, queue.session, after, messages)
+            message = FastSend(group, self._boot_id, queue.session, after, messages, self._replica.floor)
             self._effects.append(Send(Address(SERVICE, self.primary), message, items[0].cause))
 
     def resend(self, now: float, group: str | None = None) -> None:
@@ -132,6 +136,14 @@ class FastSender:
     def _update_busy(self, group: str, queue: _Queue) -> None:
         if not queue.items:
             self._busy_queues.pop(group, None)
+
+    def forget(self, names: set[str]) -> None:
+        """Drop the queues of forgotten groups, and fail their messages."""
+        for name in sorted(names & self._queues.keys()):
+            self._busy_queues.pop(name, None)
+            for item in self._queues.pop(name).items:
+                error = errors.Timeout(f"group {name} has no members any more", "the message may have been delivered")
+                self._effects.append(Reply(item.request, error, item.cause))
 
     def fail_all(self, error: errors.CoveyError) -> None:
         """Fail all queued messages."""

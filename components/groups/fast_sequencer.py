@@ -120,6 +120,8 @@ class Sequencer:
             self._awaited.pop(node, None)
         for name, views in sorted(report.items()):
             for view, count in views:
+                if view <= self._replica.get_or_new(name).base:
+                    continue  # The node has yet to learn that this group is forgotten.
                 if count > self._streams.get(name, view).count:
                     self._request_messages(now, _Recovery(name, view, node))
         return self._maybe_finish_flush()
@@ -200,6 +202,13 @@ class Sequencer:
             return bool(group.members) and not group.fast
         self._sequence(group, node, message, cause)
         return False
+
+    def forget(self, names: set[str]) -> None:
+        """Drop what is held for forgotten groups."""
+        self._deferred = {name: sends for name, sends in self._deferred.items() if name not in names}
+        self._last_accepted = {
+            (name, node): last for (name, node), last in self._last_accepted.items() if name not in names
+        }
 
     def close_view(self, name: str) -> int:
         """Stop sequencing in a group's current view and return its message count."""

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from itertools import islice
 
 from ..interfaces.groups import Cursor
-from .messages import UNNUMBERED, Decision, Event, Fast, FastMessage, FastReport
+from .messages import UNNUMBERED, Census, Decision, Event, Fast, FastMessage, FastReport
 from .replica import Group
 from .settings import Settings
 
@@ -144,6 +144,16 @@ class Streams:
         """Discard a group's streams."""
         self._groups.pop(name, None)
 
+    def apply_census(self, census: Census) -> None:
+        """Discard all that is known about the streams of forgotten groups."""
+        self._groups = {
+            name: views for name, views in self._groups.items() if not census.is_forgotten(name, max(views))
+        }
+        self._last_evicted_view = {name: view for name, view in self._last_evicted_view.items() if name in self._groups}
+        self._last_sequenced = {
+            (name, node): last for (name, node), last in self._last_sequenced.items() if name in self._groups
+        }
+
     def _trim(self, name: str) -> None:
         """Evict a group's oldest streams and messages until its buffers are within their limits."""
         views = self._groups.get(name, {})
@@ -158,6 +168,10 @@ class Streams:
                 stream.evict_oldest()
 
     # --- queries -------------------------------------------------------------------------------------------------
+
+    def buffered_bytes(self, name: str) -> int:
+        """Return about how much a group's buffered messages take."""
+        return sum(stream.bytes + MESSAGE_BYTES * len(stream.buffer) for stream in self._groups.get(name, {}).values())
 
     def last_sequenced(self, name: str, node: int) -> tuple[int, int]:
         """Return session and number of the last message of a node that is known to be sequenced."""

@@ -141,6 +141,12 @@ class Voters:
         self._send_votes(current, {request.client: (vote, reason)})
         return CountedVote(request.group, vote)
 
+    def forget(self, names: set[str]) -> None:
+        """Drop the voters and rounds of forgotten groups."""
+        self._registered = {(group, voter) for group, voter in self._registered if group not in names}
+        self._abstaining = {(group, voter) for group, voter in self._abstaining if group not in names}
+        self._rounds = {group: current for group, current in self._rounds.items() if group not in names}
+
     def client_gone(self, client: str) -> None:
         """Forget a disconnected client."""
         self._registered = {(group, voter) for group, voter in self._registered if voter != client}

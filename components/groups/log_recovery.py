@@ -13,15 +13,19 @@ from typing import NamedTuple
 
 import msgspec
 
-from .messages import TAKEOVER_SLOT, Entry, Takeover
+from .messages import FORGOTTEN_SLOT, TAKEOVER_SLOT, Entry, Forgotten, Takeover
 
 
 class RecoveredLog(NamedTuple):
-    """The indexes of the valid takeovers, the latest takeover, and each group's valid entries."""
+    """The indexes of the valid takeovers, the latest takeover, and each group's valid entries.
+
+    `uncleared` has the floor, and the forgotten groups whose slots have yet to be cleared. They are not in `groups`.
+    """
 
     takeovers: list[int]
     latest: Takeover | None
     groups: dict[str, list[Entry]]
+    uncleared: Forgotten
 
 
 def recover_log(entries: Iterable[tuple[str, int, int, bytes]]) -> RecoveredLog:
@@ -45,7 +49,21 @@ def recover_log(entries: Iterable[tuple[str, int, int, bytes]]) -> RecoveredLog:
             next_takeover = bisect_right(takeovers, entry.term)
             if next_takeover == len(takeovers) or takeovers[next_takeover] > index:
                 groups.setdefault(slot, []).append(entry)
-    return RecoveredLog(takeovers, latest, groups)
+    uncleared = _find_uncleared(groups.pop(FORGOTTEN_SLOT, []), groups)
+    for name in uncleared.names:
+        del groups[name]
+    return RecoveredLog(takeovers, latest, groups, uncleared)
+
+
+def _find_uncleared(batches: list[Entry], groups: dict[str, list[Entry]]) -> Forgotten:
+    """Return what is left of the last batch. The earlier ones were finished before it began."""
+    last = max(reversed(batches), key=lambda entry: entry.term, default=None)
+    if last is None or last.forgotten is None:
+        return Forgotten()
+    floor = last.forgotten.floor
+    states = [groups[name][-1].state for name in last.forgotten.names if name in groups]
+    # A reused name counts from the floor, unless a later coordinator ran a release up to 0.6.0.
+    return Forgotten(floor, tuple(state.name for state in states if state.version < floor and state.term <= last.term))
 
 
 def takeover_rank(takeover: Takeover) -> tuple[int, int, int]:

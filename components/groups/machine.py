@@ -20,6 +20,7 @@ from .messages import (
     SERVICE,
     Announce,
     CallVote,
+    Census,
     ClientGone,
     Decision,
     Fast,
@@ -33,6 +34,7 @@ from .messages import (
     RecoverFast,
     RecoverFastResponse,
     Snapshot,
+    SupportChecked,
     Votes,
 )
 from .pollers import Pollers
@@ -71,11 +73,12 @@ class GroupsMachine:
         self._coordinator_node = 0
         self._fetch_at: float | None = None  # When to repeat the unanswered `Fetch`, if there is one.
         self._fetch_repeats = 0
+        self._floor_term = 0  # The term in which a coordinator last confirmed the replica's floor.
         self.replica = Replica(self._settings)
         self.streams = Streams(self._settings, session)
         self.pollers = Pollers(self._settings, self.replica, self.streams, self._effects)
         self.proposer = Proposer(node, boot_id, session, self._settings, self.replica, self.streams, self._effects)
-        self.fast_sender = FastSender(node, boot_id, session, self._settings, self._effects)
+        self.fast_sender = FastSender(node, boot_id, session, self._settings, self.replica, self._effects)
         self.voters = Voters(node, boot_id, self._settings, self.replica, self._effects)
         self.requests = RequestHandler(
             node,
@@ -98,6 +101,7 @@ class GroupsMachine:
             self._apply_snapshot,
             self.streams,
             self._apply_fast,
+            self._apply_census,
         )
 
     # --- the state machine interface -----------------------------------------------------------------------------
@@ -127,6 +131,8 @@ class GroupsMachine:
         elif isinstance(input, ClientGone):
             self.voters.client_gone(input.client)
             self.proposer.client_gone(now, input.client)
+        elif isinstance(input, SupportChecked):
+            self.coordinator.handle_support(now, input.is_supported)
         self.coordinator.tick(now)
         self._sync_with_local_coordinator(now)
         self.proposer.tick(now)
@@ -181,9 +187,10 @@ class GroupsMachine:
             self.fast_sender.handle_refused(message.group, message.session, message.number)
         elif isinstance(message, Heartbeat):
             if self._accept_term(now, node, message.term):
+                self.requests.coordinator_forgets = message.forgets
                 self._note_announcement(now, message.number)
         elif isinstance(message, CallVote):
-            if self._accept_term(now, node, message.term):
+            if self._accept_term(now, node, message.term) and message.group in self.replica.groups:
                 self.voters.handle_call(node, message)
                 self.proposer.extend_for_vote(now, message.group, message.remaining)
         elif isinstance(message, RecoverFast):
@@ -239,18 +246,25 @@ class GroupsMachine:
             self._ensure_fetch(now)
 
     def _on_announce(self, now: float, node: int, message: Announce) -> None:
-        outcome = self._apply_decision(message.decision)  # A committed decision is valid even from an older term.
+        outcome = self._apply_announced(message.decision)  # A committed decision is valid even from an older term.
         if not self._accept_term(now, node, message.term):
             return
         if self._applied_number is not None and message.number == self._applied_number + 1 and outcome != "gap":
             self._applied_number = message.number
         self._note_announcement(now, message.number)
 
+    def _apply_announced(self, decision: Decision) -> str:
+        """Apply a decision that may have been delayed for so long that its group is forgotten."""
+        if decision.group not in self.replica.groups and decision.base != self.replica.floor:
+            return "gap"  # If the group exists, a fetch brings it.
+        return self._apply_decision(decision)
+
     def _on_fast(self, now: float, node: int, message: Fast) -> None:
         if not self._accept_term(now, node, message.term):
             return  # The current coordinator may not know these messages, so they must not be delivered.
         # Messages of a view that this replica has not reached count as a gap, so a fetch brings them with that view.
-        stored = self.replica.get(message.group).view >= message.view and self._apply_fast(message)
+        group = self.replica.get(message.group)
+        stored = group.base < message.view <= group.view and self._apply_fast(message)
         if self._applied_number is not None and message.number == self._applied_number + 1 and stored:
             self._applied_number = message.number
         self._note_announcement(now, message.number)
@@ -274,10 +288,12 @@ class GroupsMachine:
 
     def _on_fetch_response(self, now: float, node: int, message: FetchResponse) -> None:
         """Apply one batch of catch-up, and fetch again if this node still lags."""
-        for decision in message.decisions:
-            self._apply_decision(decision)
         if not self._accept_term(now, node, message.term) or message.session != self._session:
             return
+        if not self._accept_floor(message):
+            return
+        for decision in message.decisions:
+            self._apply_decision(decision)
         for snapshot in message.snapshots:
             local_version = self.replica.get(snapshot.state.name).version
             if snapshot.state.version > local_version or snapshot.replaces_version == local_version:
@@ -294,6 +310,18 @@ class GroupsMachine:
         if not message.complete or self._applied_number is None or self._applied_number < self._announced_number:
             self._fetch(now)
 
+    def _accept_floor(self, message: FetchResponse) -> bool:
+        """Apply a response's census, and return whether the replica then has the response's floor."""
+        # Within a term the floor only rises. A registry restore lowers it, and a release up to 0.6.0 has none.
+        if message.term == self._floor_term and message.floor < self.replica.floor:
+            return False
+        if message.bases is not None or not message.floor:
+            self._apply_census(Census(message.floor, message.bases or {}))
+        if message.floor != self.replica.floor:
+            return False
+        self._floor_term = message.term
+        return True
+
     # --- keeping the replica up to date ----------------------------------------------------------------------------
 
     def _ensure_fetch(self, now: float) -> None:
@@ -305,7 +333,7 @@ class GroupsMachine:
         interval = self._settings.retry_interval
         self._fetch_at = now + backoff(interval, 4 * interval, repeats)
         self._fetch_repeats = repeats
-        fetch = Fetch(self._session, self.replica.versions(), self._term, self.streams.report())
+        fetch = Fetch(self._session, self.replica.versions(), self._term, self.streams.report(), self.replica.floor)
         self._effects.append(Send(Address(SERVICE, self._coordinator_node), fetch))
 
     def _apply_decision(self, decision: Decision) -> str:
@@ -337,6 +365,16 @@ class GroupsMachine:
             self.streams.apply_decision(decision)
         self._after_group_changed(self.replica.get(name), decision=None)
 
+    def _apply_census(self, census: Census) -> None:
+        """Adopt a new floor, and drop everything that this node holds for forgotten groups."""
+        if census.floor == self.replica.floor:
+            return
+        names = self.replica.apply_census(census)
+        self.streams.apply_census(census)
+        self.fast_sender.forget(names)
+        self.voters.forget(names)
+        self.proposer.handle_new_floor(self._now)
+
     def _sync_with_local_coordinator(self, now: float) -> None:
         """Mark the replica as up to date while the coordinator runs here, because it applies decisions directly."""
         if self.coordinator.state == "leading":
@@ -345,6 +383,7 @@ class GroupsMachine:
                 self.voters.abandon_rounds()
             self._term, self._coordinator_node = self.coordinator.term, self._node
             self._applied_number = self._announced_number = self.coordinator.announcement_number
+            self.requests.coordinator_forgets = self.coordinator.forgetter.is_supported
             self._fetch_at = None
             self._mark_synced()
 

@@ -7,7 +7,7 @@ coordinator's *term* is the log index of its takeover entry. Bodies are opaque b
 A *session* is one run of a node's groups process, and is higher at each start; proposals are numbered within it. A
 `view` of type int numbers one group's member lists, whereas a `ViewId` identifies the cluster's membership view from
 liveness. A vote's `protocol` is its id, and a `phase` is one of its rounds. `tag` and `field(name=...)` give the names
-on the wire, which must not change.
+on the wire, which must not change. `forgetting.py` defines *floor* and *base*.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ SERVICE = "groups"
 ENTRY_KIND = "group"  # The kind of the registry log entries. Each group's name is its slot.
 VOTED_TOPIC = "groups.voted"  # Published on the coordinator's node when a vote ends.
 TAKEOVER_SLOT = "/coordinator"  # This is not a valid group name.
+FORGOTTEN_SLOT = "/forgotten"
+FORGETTING_FEATURE = "groups.forgetting"  # Since 0.7.0.
 UNNUMBERED = 0  # The announcement number of a `Fast`, or the number of a `Proposal`, that has not been given one.
 
 ViewId = tuple[int, int]
@@ -151,6 +153,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True):
     fast_count: int = -1
     term: int = 0
     previous_term: int = 0
+    base: int = 0
 
     @property
     def changes_view(self) -> bool:
@@ -174,6 +177,18 @@ class GroupState(msgspec.Struct, frozen=True):
     voted: tuple[Op, ...] = ()
     fast: bool = False
     term: int = 0
+    base: int = 0
+
+
+class Census(msgspec.Struct, frozen=True):
+    """The floor, and the base of every group that exists. It tells a node which of its groups are forgotten."""
+
+    floor: int
+    bases: dict[str, int]
+
+    def is_forgotten(self, name: str, counter: int) -> bool:
+        """Return whether a version or view belongs to a forgotten group of this name."""
+        return counter <= self.bases.get(name, self.floor)
 
 
 class Snapshot(msgspec.Struct, frozen=True):
@@ -190,15 +205,24 @@ class Snapshot(msgspec.Struct, frozen=True):
 # --- log entries ----------------------------------------------------------------------------------------------
 
 
+class Forgotten(msgspec.Struct, frozen=True):
+    """A batch of forgotten groups, and the floor after it."""
+
+    floor: int = 0
+    names: tuple[str, ...] = ()
+
+
 class Entry(msgspec.Struct, frozen=True):
     """A log entry in the group's slot. The latest entry alone restores the group.
 
-    It is void if a `Takeover` lies between index `term` and the entry.
+    It is void if a `Takeover` lies between index `term` and the entry. In the slot `/forgotten`, only `term` and
+    `forgotten` have a meaning.
     """
 
     term: int
     state: GroupState
     decision: Decision
+    forgotten: Forgotten | None = None
 
 
 class Takeover(msgspec.Struct, frozen=True):
@@ -237,13 +261,14 @@ class Propose(Message, frozen=True):
     """Node to coordinator: consecutively numbered proposals.
 
     Retried from the lowest unsettled number. Each number is decided once, even across coordinators. `session` increases
-    whenever the sender restarts.
+    whenever the sender restarts. `floor` is the sender's, here and in other messages; releases up to 0.6.0 send none.
     """
 
     group: str
     boot_id: str
     session: int
     proposals: tuple[Proposal, ...]
+    floor: int | None = None
 
 
 class Outdated(Message, frozen=True):
@@ -270,11 +295,13 @@ class Announce(Message, frozen=True):
 class Heartbeat(Message, frozen=True, tag="Beat"):
     """The coordinator's heartbeat, with its latest announcement `number`. Nodes treat it as contact with the quorum.
 
-    It is also the response to proposals that are already settled.
+    It is also the response to proposals that are already settled. `forgets` says that the coordinator forgets empty
+    groups to make room for new ones.
     """
 
     term: int
     number: int
+    forgets: bool = False
 
 
 class Fetch(Message, frozen=True):
@@ -288,6 +315,7 @@ class Fetch(Message, frozen=True):
     versions: dict[str, tuple[int, int]] = msgspec.field(name="have")
     term: int = 0
     fast_counts: FastReport = msgspec.field(default_factory=dict, name="fast")
+    floor: int | None = None
 
 
 class FastMessage(msgspec.Struct, frozen=True, array_like=True):
@@ -310,6 +338,7 @@ class FastSend(Message, frozen=True):
     session: int
     after: int
     messages: tuple[tuple[int, str, bytes], ...]
+    floor: int | None = None
 
 
 class FastRefused(Message, frozen=True):
@@ -359,6 +388,7 @@ class FetchResponse(Message, frozen=True, tag="Caught"):
     """The idempotent response to `Fetch`. If `complete`, the node is caught up to announcement `number`.
 
     Otherwise it fetches again. Only a `Fetch` whose `request_term` is current counts as a fast-message report.
+    If the node had another floor, `floor` and `bases` form a `Census`.
     """
 
     session: int
@@ -369,6 +399,8 @@ class FetchResponse(Message, frozen=True, tag="Caught"):
     decisions: tuple[Decision, ...] = ()
     snapshots: tuple[Snapshot, ...] = ()
     fast_messages: tuple[Fast, ...] = msgspec.field(default=(), name="fast")
+    floor: int = 0
+    bases: dict[str, int] | None = None
 
 
 class CallVote(Message, frozen=True):
@@ -409,6 +441,12 @@ GroupsMessage = (
 )  # fmt: skip
 
 # --- local events ---------------------------------------------------------------------------------------------
+
+
+class SupportChecked(msgspec.Struct, frozen=True):
+    """Whether every defined node is known to have `FORGETTING_FEATURE`."""
+
+    is_supported: bool
 
 
 class ClientGone(msgspec.Struct, frozen=True):

@@ -139,6 +139,8 @@ class Pollers:
         events, fast, missed_fast = self._streams.merge(group.name, waiter.fast, events[:MAX_EVENTS_PER_POLL])
         # A registry restore counts as one missed event, which makes the client reload the group's state.
         missed = evicted + missed_fast + int(waiter.rolled_back)
+        if 0 < waiter.since < group.base:
+            missed += 1  # The position is in a forgotten group of this name, which may have had later events.
         # After a restart, a frozen member may have been removed. It must not resume before the replica can tell.
         frozen = self._frozen or (waiter.frozen and not self._is_synced)
         changed = waiter.frozen != frozen  # Quorum was lost or regained since the client last heard.
@@ -147,12 +149,13 @@ class Pollers:
         # `to` is where the next poll resumes. Fast messages are numbered separately, so they do not move it. It skips
         # evicted events, so that they are reported only once.
         sequences = [event.sequence for event in events if not event.fast]
-        to = sequences[-1] if sequences else waiter.since + evicted
+        to = sequences[-1] if sequences else max(waiter.since, group.base) + evicted
         if changed:
             events.append(Event("frozen" if frozen else "thawed", to, group.view))
         polled = [format_event(event) for event in events]
         result = PollResult(group.name, waiter.since + 1, to, fast, missed, polled, frozen)
-        if missed:  # The client can no longer derive the group's state from the events.
+        may_be_forgotten = self._is_synced and not group.version and waiter.since < self._replica.floor
+        if missed or may_be_forgotten:  # The client can no longer derive the group's state from the events.
             members = format_members(group.members.values())
             result = msgspec.structs.replace(result, members=members, view=group.view, state=format_value(group.state))
         self._effects.append(Reply(waiter.request, result, waiter.cause))

@@ -69,6 +69,12 @@ class ProposalQueue:
         self.items: list[PendingProposal] = []
         self.retry_at = 0.0
 
+    def number_from_one(self) -> None:
+        """Renumber the unsettled proposals, for a coordinator that knows none of the earlier ones."""
+        self.last_number = len(self.items)
+        for number, item in enumerate(self.items, 1):
+            item.number = number
+
 
 class Proposer:
     """Sends and settles local proposals. Invariant: a queue's numbers are consecutive and end at `last_number`."""
@@ -178,7 +184,7 @@ class Proposer:
         if self.primary and batch:
             queue.last_sent = batch[-1].number
             proposals = tuple(item.to_send() for item in batch)
-            message = Propose(group, self.boot_id, queue.session, proposals)
+            message = Propose(group, self.boot_id, queue.session, proposals, self._replica.floor)
             self._effects.append(Send(Address(SERVICE, self.primary), message, batch[0].cause))
 
     def handle_outdated(self, now: float, group: str, session: int) -> None:
@@ -191,10 +197,33 @@ class Proposer:
     def _renumber(self, now: float, group: str, queue: ProposalQueue, session: int) -> None:
         """Renumber the queue from 1 in a session above `session`, and resend it."""
         queue.session = session + 1
-        queue.last_number = len(queue.items)
-        for number, item in enumerate(queue.items, 1):
-            item.number = number
+        queue.number_from_one()
         self._send_all(now, group, queue)
+
+    def handle_new_floor(self, now: float) -> None:
+        """Start over in the groups that the replica lacks. They may have been forgotten, with their frontiers."""
+        for name in self._extended_until.keys() - self._replica.groups.keys():
+            del self._extended_until[name]
+        for name in sorted(self._queues.keys() - self._replica.groups.keys()):
+            queue = self._queues[name]
+            if not queue.items:
+                del self._queues[name]
+                continue
+            for item in queue.items:
+                # A forgotten group had no members, so a client's own membership changes can safely be repeated.
+                if item.op not in ("join", "leave", "failed"):
+                    self._give_up(name, item)
+            queue.number_from_one()
+            self._send_all(now, name, queue)
+
+    def _give_up(self, group: str, item: PendingProposal) -> None:
+        """Withdraw a proposal of which nobody can tell any more whether it was decided."""
+        error = errors.Timeout(f"the outcome of the operation in group {group} is unknown", "it may have taken effect")
+        if item.request is not None:
+            self._reply(item.request, error, item.cause)
+            item.request = None
+        item.original = msgspec.structs.replace(item.original, rules=None)  # New members must get no `rejected` event.
+        item.withdraw(error.message)
 
     # --- settling ------------------------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ from itertools import islice, takewhile
 from typing import Literal
 
 from ..interfaces.groups import Op
-from .messages import Decision, Event, Frontier, GroupState, Member, MemberKey, Settled, Snapshot, Tally
+from .messages import Census, Decision, Event, Frontier, GroupState, Member, MemberKey, Settled, Snapshot, Tally
 from .settings import SYSTEM_PREFIX, Settings
 
 MEMBER_BYTES = 100  # The approximate encoded size of a member, or of any other part of a message except a body.
@@ -47,6 +47,7 @@ class Group:
     def __init__(self, state: GroupState, settings: Settings) -> None:
         self._settings = settings
         self.name = state.name
+        self.base = state.base
         self.version = state.version
         self.term = state.term
         self.view = state.view
@@ -58,7 +59,7 @@ class Group:
         self.fast = state.fast  # Whether the group uses fast messages.
         self.recent: deque[Decision] = deque()
         self.tallies: deque[Tally] = deque(maxlen=settings.max_tallies)
-        self._bytes = 0  # The estimated size of `recent`.
+        self.recent_bytes = 0  # The estimated size of `recent`.
 
     def apply(self, decision: Decision) -> None:
         """Apply a decision. The caller has checked that it is next."""
@@ -89,13 +90,13 @@ class Group:
         """Keep decisions for pollers and lagging nodes, as many as the bounds allow."""
         for decision in decisions:
             self.recent.append(decision)
-            self._bytes += estimate_size(decision)
+            self.recent_bytes += estimate_size(decision)
             if decision.tally is not None:
                 self.tallies.append(decision.tally)
         while len(self.recent) > self._settings.max_recent_decisions or (
-            self._bytes > self._settings.max_recent_bytes and len(self.recent) > 1
+            self.recent_bytes > self._settings.max_recent_bytes and len(self.recent) > 1
         ):
-            self._bytes -= estimate_size(self.recent.popleft())
+            self.recent_bytes -= estimate_size(self.recent.popleft())
 
     def snapshot(self) -> GroupState:
         """Return the whole state as plain data."""
@@ -110,6 +111,7 @@ class Group:
             self.voted,
             self.fast,
             self.term,
+            self.base,
         )
 
     def is_in_history(self, version: int, term: int) -> bool:
@@ -128,7 +130,7 @@ class Group:
             events.extend(reversed(newer))
             if len(newer) < len(decision.events):
                 break
-        return max(0, self.sequence - since - len(events)), events[::-1]
+        return max(0, self.sequence - max(since, self.base) - len(events)), events[::-1]
 
     def decisions_since(self, version: int) -> list[Decision] | None:
         """Return the decisions after `version`, or None if some of them are no longer held."""
@@ -144,14 +146,38 @@ class Replica:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self.groups: dict[str, Group] = {}
+        self.floor = 0
 
     def get(self, name: str) -> Group:
         """Return a group, or a temporary empty one at version 0."""
         return self.groups.get(name) or Group(GroupState(name), self._settings)
 
+    def get_or_new(self, name: str, base: int | None = None) -> Group:
+        """Return a group, or a temporary empty one that counts from `base`, by default the floor."""
+        if name in self.groups:
+            return self.groups[name]
+        base = self.floor if base is None else base
+        return Group(GroupState(name, version=base, view=base, sequence=base, base=base), self._settings)
+
+    def has_forgettable_group(self) -> bool:
+        """Return whether a user's group is empty."""
+        return any(not group.members for name, group in self.groups.items() if not name.startswith(SYSTEM_PREFIX))
+
+    def census(self) -> Census:
+        """Return the floor and the groups that exist."""
+        return Census(self.floor, {name: group.base for name, group in self.groups.items()})
+
+    def apply_census(self, census: Census) -> set[str]:
+        """Adopt a floor, drop the groups that are forgotten, and return their names."""
+        self.floor = census.floor
+        names = {name for name, group in self.groups.items() if census.is_forgotten(name, group.version)}
+        for name in names:
+            del self.groups[name]
+        return names
+
     def apply(self, decision: Decision) -> Literal["applied", "known", "gap"]:
         """Apply a decision if it is next for its group. Return whether it was applied, or why not."""
-        group = self.get(decision.group)
+        group = self.get_or_new(decision.group, decision.base)
         if decision.version <= group.version:
             return "known"
         if decision.version > group.version + 1 or decision.previous_term != group.term:
@@ -172,17 +198,20 @@ class Replica:
         """Return the version of each group held, and its term."""
         return {name: (group.version, group.term) for name, group in sorted(self.groups.items())}
 
-    def catch_up_batch(self, peer_versions: dict[str, tuple[int, int]]) -> tuple[list[Decision], list[Snapshot], bool]:
+    def catch_up_batch(
+        self, peer_versions: dict[str, tuple[int, int]], knows_bases: bool = True
+    ) -> tuple[list[Decision], list[Snapshot], bool]:
         """Return up to one batch of what a node with `peer_versions` lacks, and whether that is all.
 
-        A node whose version was invalidated by a registry restore gets a snapshot.
+        A node whose version was invalidated by a registry restore gets a snapshot. A release up to 0.6.0 knows no
+        bases, so it also needs one to drop a forgotten group, or to begin a group above version 0.
         """
         decisions: list[Decision] = []
         snapshots: list[Snapshot] = []
         bytes_left = self._settings.max_batch_bytes
         for name in sorted(self.groups.keys() | peer_versions.keys(), key=_system_groups_first):
             group = self.get(name)
-            peer_version, term = peer_versions.get(name, (0, 0))
+            peer_version, term = peer_versions.get(name, (group.base if knows_bases else 0, 0))
             rolled_back = not group.is_in_history(peer_version, term)
             if peer_version == group.version and not rolled_back:
                 continue

@@ -62,6 +62,7 @@ class RequestHandler:
         self._voters = voters
         self._effects = effects
         self.frozen = False
+        self.coordinator_forgets = True  # As of its last heartbeat.
 
     def handle(self, now: float, call: Asked) -> None:
         """Handle a request. The reply to a write is sent once it is settled."""
@@ -94,7 +95,9 @@ class RequestHandler:
         request: WriteRequest = call.question
         request_id, cause = call.request, call.cause
         name, client = request.group, request.client
-        validate_write(request, name in self._replica.groups, len(self._replica.groups), self._settings)
+        validate_write(request, self._settings)
+        if isinstance(request, JoinGroup) and name not in self._replica.groups:
+            self._require_room()
         if self.frozen:
             raise self.frozen_error("nothing was changed")
         group = self._replica.get(name)
@@ -114,6 +117,16 @@ class RequestHandler:
             self._fast_sender.add(now, name, client, request.body, request_id, cause)
         else:
             self._proposer.add(now, name, build_proposal(request, group), request_id, cause)
+
+    def _require_room(self) -> None:
+        """Raise Refused if the cluster has no room for another group, and the coordinator can make none."""
+        if len(self._replica.groups) < self._settings.max_groups:
+            return
+        text = f"the cluster has reached the limit of {self._settings.max_groups} groups"
+        if not self._replica.has_forgettable_group():
+            raise errors.Refused(text, "leave the groups that are no longer needed; `covey group ls` lists them")
+        if not self.coordinator_forgets:
+            raise errors.Refused(text, "empty groups count until all nodes run 0.7.0; upgrade or undefine the others")
 
     @staticmethod
     def frozen_error(consequence: str) -> errors.Frozen:
@@ -152,8 +165,8 @@ class RequestHandler:
         ]
 
 
-def validate_write(request: WriteRequest, exists: bool, group_count: int, settings: Settings) -> None:
-    """Raise UsageError, Denied, Refused or TooLarge for an invalid request. `group_count` includes empty groups."""
+def validate_write(request: WriteRequest, settings: Settings) -> None:
+    """Raise UsageError, Denied or TooLarge for an invalid request."""
     name = request.group
     check_name(name)
     # Only a component may join a system group. That protects the other writes too, once `outside` is refused.
@@ -163,8 +176,6 @@ def validate_write(request: WriteRequest, exists: bool, group_count: int, settin
             f"group {name} is reserved for covey's components", "choose a name without the prefix 'sys.'"
         )
     if isinstance(request, JoinGroup):
-        if not exists and group_count >= settings.max_groups:
-            raise errors.Refused(f"the cluster has reached the limit of {group_count} groups")
         invalid = [op for op in request.voted if op not in VOTABLE_OPERATIONS]
         if invalid:
             raise errors.UsageError(

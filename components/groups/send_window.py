@@ -111,7 +111,7 @@ class SendWindow:
     def _adjust_heartbeat(self, heartbeat: Heartbeat) -> Heartbeat:
         """Hide the announcements that a heartbeat may overtake, or the receiver would fetch a second copy of them."""
         if self._unconfirmed_bytes >= PING_BYTES:
-            return Heartbeat(heartbeat.term, number=0)
+            return msgspec.structs.replace(heartbeat, number=0)
         return heartbeat
 
     def _send_waiting(self) -> None:

@@ -23,6 +23,7 @@ from ...bus.rpc.retry_delay import RetryDelay
 from ...bus.rpc.service import Request, Seconds, verb
 from ...bus.server.interface import call_broker
 from ...errors import CoveyError, Denied, Refused
+from ..interfaces.dcm import call_dcm
 from ..interfaces.groups import (
     AwaitedVote,
     CountedVote,
@@ -41,8 +42,9 @@ from ..interfaces.liveness import call_liveness
 from ..liveness.messages import VIEW_TOPIC, ViewChanged
 from ..registry.client import SystemLog, fetch_leading, parse_leading, read_nodes
 from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
+from .forgetting import CHECK_SUPPORT
 from .machine import MISSED, SYNCED, GroupsMachine
-from .messages import SERVICE, ClientGone, GroupsMessage, VoteRules
+from .messages import FORGETTING_FEATURE, SERVICE, ClientGone, GroupsMessage, SupportChecked, VoteRules
 from .requests import (
     AwaitVote,
     Broadcast,
@@ -151,6 +153,14 @@ class GroupsEngine:
             self.synced.set()
             # The groups may list local members whose clients disconnected while this process was not running.
             self._background.start(self._fail_disconnected_members(), "look for dead members")
+        elif notify.what == CHECK_SUPPORT:
+            self._background.start(self._check_support(), "check the nodes' releases")
+
+    async def _check_support(self) -> None:
+        check = partial(call_dcm(self._bus).has_feature, feature=FORGETTING_FEATURE)
+        retry = RetryDelay(RETRY_SECONDS, REFRESH_SECONDS)
+        is_supported = await retry.until_success(check, partial(log.info, "cannot check the nodes' releases: %s"))
+        self._driver.feed(SupportChecked(is_supported))
 
     async def _call_log(self, message: AppendSystem | ReadSystem, cause: str) -> None:
         response = await self._log.execute(message, cause)

@@ -29,6 +29,10 @@ class Settings(msgspec.Struct, frozen=True):
     """Timeout for fast-message reports at a takeover. Longer than a process restart or the removal of a dead node."""
     max_poll_duration: float = 60.0
     """Maximum duration of a long poll."""
+    min_empty_duration: float = 30.0
+    """Time for which an empty group stays unless room is needed, so that pollers get its last events."""
+    forget_interval: float = 10.0
+    """Time between searches for groups to forget."""
 
     max_phases: int = 5
     """Maximum rounds per vote."""
@@ -54,7 +58,11 @@ class Settings(msgspec.Struct, frozen=True):
     max_polls: int = 4096
     """Maximum open long polls per node."""
     max_groups: int = 4096
-    """Maximum groups ever created in a cluster, including empty ones."""
+    """Maximum groups in a cluster, including the empty ones that are not forgotten yet."""
+    max_empty_groups: int = 256
+    """Empty groups beyond this number are forgotten, the oldest first."""
+    max_empty_bytes: int = 8 * 1024 * 1024
+    """The same for their total size, in the log and in one node's memory."""
     max_members: int = 2000
     """Maximum members per group."""
     max_appends: int = 64

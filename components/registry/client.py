@@ -38,21 +38,22 @@ class SystemLog:
 
     def __init__(self, bus: Client) -> None:
         self._bus = bus
-        self._appending: set[str] = set()
+        self._in_flight: set[str] = set()
 
     async def execute(
         self, message: AppendSystem | ReadSystem, cause: str
     ) -> SystemAppended | SystemRefused | SystemRead | None:
         """Return the registry's response, or None if the state machine must retry."""
-        if isinstance(message, ReadSystem):
-            return await self._read(message, cause)
-        if message.id in self._appending:
+        # State machines retry sooner than a long read ends, and each copy would slow the others down.
+        if message.id in self._in_flight:
             return None
-        self._appending.add(message.id)
+        self._in_flight.add(message.id)
         try:
+            if isinstance(message, ReadSystem):
+                return await self._read(message, cause)
             return await self._append(message, cause)
         finally:
-            self._appending.discard(message.id)
+            self._in_flight.discard(message.id)
 
     async def _append(self, entry: AppendSystem, cause: str) -> SystemAppended | SystemRefused | None:
         registry = call_registry(self._bus, request_id=entry.id, cause=cause, timeout=APPEND_TIMEOUT_SECONDS)

@@ -6,19 +6,25 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 from covey import errors
 from covey.bus.nesting import PORTABLE_DEPTH
 from covey.bus.rpc.client import Client, connect
+from covey.components.diagnostics.doctor import groups as doctor
 from covey.components.groups import client as groups_client
 from covey.components.groups import service as groups_service
 from covey.components.groups.client import Group, GroupEvent, GroupEvents, GroupProposal
 from covey.components.groups.pollers import Pollers
+from covey.components.groups.settings import Settings
 from covey.components.liveness import service as liveness_service
 from covey.components.registry import service as registry_service
+from covey.components.registry.client import SystemLog
+from covey.components.registry.messages import ReadSystem
 from support.nodes.with_fake_dcm import Mains, Node, free_port, node
 from support.waiting import wait_until
 
@@ -221,3 +227,34 @@ async def test_closing_an_observer_or_its_connection_ends_its_poll_and_its_itera
         await wait_until(lambda: count_polls() == 1)
         await bus.close()
         assert await asyncio.gather(*reads) == ["ended", "ended"]
+
+
+async def test_the_iteration_of_a_forgotten_groups_member_ends(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = partial(groups_service.GroupsEngine, settings=Settings(max_groups=2))
+    monkeypatch.setattr(groups_service, "GroupsEngine", engine)
+    monkeypatch.setattr(groups_client, "POLL_SECONDS", 0.1)
+    monkeypatch.setattr(groups_service, "call_dcm", lambda _: Mock(has_feature=AsyncMock(return_value=True)))
+    async with node(folder, 1, free_port(), (), MAINS) as one, client(one) as bus:
+        await one.until("registry.writes")
+        async with Group(bus, "first") as slow:
+            await slow.expel(slow.me)
+            async with Group(bus, "second") as second:
+                assert [(event.kind, event.missed) for event in await next_events(second, 1)] == [("joined", 0)]
+            assert [(event.kind, event.missed) async for event in slow] == [("failed", 1)]
+
+
+async def test_doctor_warns_of_the_limits(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with node(folder, 1, free_port(), (), MAINS) as one, client(one) as bus:
+        await one.until("registry.writes")
+        assert not await doctor.check_group_limits(bus)
+        monkeypatch.setattr(doctor, "LIMITS", Settings(max_groups=1, max_members=1))
+        assert [finding.code for finding in await doctor.check_group_limits(bus)] == ["doctor.limit"] * 2
+
+
+async def test_a_read_of_the_log_is_not_repeated_while_it_runs(folder: Path) -> None:
+    async with node(folder, 1, free_port(), (), MAINS) as one, client(one) as bus:
+        await one.until("registry.writes")
+        read = partial(SystemLog(bus).execute, ReadSystem("id", "group"), "")
+        first, retry = await asyncio.gather(read(), read())
+        assert first is not None and retry is None
+        assert await read() is not None

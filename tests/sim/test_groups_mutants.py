@@ -560,16 +560,23 @@ def storms() -> None:
         simulation.storm(seed)
 
 
-def repeated_takeover_storm() -> None:
-    """Few storms have two takeovers in one epoch."""
-    simulation.storm(18)
+def repeated_takeover_script() -> None:
+    """The first announcement after a second takeover in one epoch is lost."""
+    cluster = simulation.formed_cluster(18, 3)
+    cluster.restart_groups(1)
+    cluster.world.run(0.5)
+    cluster.world.cut(1, 2, one_way=True)
+    cluster.members[0].broadcast("lost")
+    cluster.world.run(0.5)
+    cluster.world.heal()
+    cluster.world.eventually(lambda: "lost" in cluster.members[1].texts, 5.0, "INV-31 members catch up")
 
 
 CASES: list[tuple[Mutation, Callable[[], None], str]] = [
     (announce_before_commit, order_of_one_node, "INV-24"),
     (skip_deduplication, lost_announcement_script, "exactly-once delivery"),
     (accept_void_entries, late_append_script, "INV-23 version gap"),
-    (reuse_the_takeover_id, repeated_takeover_storm, "INV-31"),
+    (reuse_the_takeover_id, repeated_takeover_script, "INV-31"),
     (apply_over_gaps, storms, "INV-23 version gap"),
     (never_fetch, storms, "INV-31"),
     (trust_an_old_view, old_view_script, "a live member does not fail"),

@@ -5,10 +5,11 @@ from __future__ import annotations
 import logging
 
 from .... import __version__
+from ....bus.messages import Role
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.service import verb
 from ....errors import CoveyError
-from ...client.features import advertise_features
+from ...client.features import advertise_features, has_feature
 from ...dcm.lifecycle.rpc_context import RpcContext
 from ...dcm.settings import WATCH_BACKOFF_SECONDS
 from ...interfaces.cluster_file import Contributions
@@ -38,6 +39,11 @@ class FeatureHandlers:
         """Return the features that this node's components declare."""
         await self._host.loaded(LOAD_WAIT_SECONDS)
         return self.declared_features()
+
+    @verb(Role.COMPONENT)
+    async def has_feature(self, *, feature: str) -> bool:
+        """Return whether every defined node is known to have a feature, for the components below the client API."""
+        return await has_feature(self._local_node.bus, feature)
 
     @verb()
     async def contributions(self) -> list[Contributions]:

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 from covey.bus.machine import Address, Effect, Message, Publish, Received, Send
 from covey.bus.sim.simulation import Birth, Link, Occurrence, Operation, World
+from covey.components.groups.forgetting import CHECK_SUPPORT
 from covey.components.groups.machine import SYNCED, GroupsMachine
 from covey.components.groups.messages import (
     Announce,
@@ -22,6 +23,7 @@ from covey.components.groups.messages import (
     Event,
     FetchResponse,
     Member,
+    SupportChecked,
     VoteRules,
 )
 from covey.components.groups.requests import AwaitVote, Broadcast, CastVote, Expel, JoinGroup, Poll, ProposeVote
@@ -71,7 +73,9 @@ class FakeLog:
             entries = self.slots.setdefault(message.slot, [])
             entries.append((message.slot, self.index, message.epoch, message.body))
             del entries[: -message.keep]
-            if not message.slot.startswith("/"):
+            if not message.keep:
+                del self.slots[message.slot]
+            elif not message.slot.startswith("/"):
                 decision = msgspec.msgpack.decode(message.body, type=Entry).decision
                 self.decisions.add(key_of(decision))
         return self.indexes[message.id]
@@ -261,6 +265,7 @@ class Cluster:
         self.streams: dict[tuple[str, int], list[str]] = {}
         self.members: list[SimulatedMember] = []
         self.sessions = 0
+        self.supports_forgetting = True
         self.view = ViewChanged((0, 0), ())
         self.connected: set[int] = set()
         self.machine_class = machine_class
@@ -373,8 +378,10 @@ class Cluster:
         self.publish_state(node)
 
     def on_notify(self, occurrence: Occurrence) -> None:
-        """Like the service, report the members that disconnected while the state machine was down."""
+        """Like the service, check the releases, and report the members that disconnected during a restart."""
         node = occurrence.node
+        if occurrence.what == CHECK_SUPPORT:
+            self.world.feed(node, "groups", SupportChecked(self.supports_forgetting))
         if occurrence.what == SYNCED and "groups" in self.world.nodes[node].machines:
             alive = {member.name for member in self.members if member.node == node and member.alive}
             for name in sorted(self.world.machine(node, "groups").local_members() - alive):

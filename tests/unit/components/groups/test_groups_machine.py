@@ -143,7 +143,7 @@ def follower() -> NodeStepper:
     node = NodeStepper()
     node.install_view(1, 2)
     node.set_primary(3, 2)
-    assert node.sent(Fetch) == [Fetch(50, {})], "it fetches at once, without waiting for a heartbeat"
+    assert node.sent(Fetch) == [Fetch(50, {}, floor=0)], "it fetches at once, without waiting for a heartbeat"
     node.receive(Heartbeat(7, 0))
     node.receive(FetchResponse(50, 7, 7, 0, True))
     node.effects.clear()
@@ -171,7 +171,7 @@ def test_a_takeover_appends_an_entry_reads_the_log_and_sends_a_heartbeat() -> No
     node.receive(SystemAppended(takeover.id, 20, 3), "registry", 1)
     (read,) = node.sent(ReadSystem)
     node.receive(SystemRead(read.id, (("/coordinator", 20, 3, takeover.body),)), "registry", 1)
-    assert node.sent(Heartbeat) == [Heartbeat(20, 0)]
+    assert node.sent(Heartbeat) == [Heartbeat(20, 0, forgets=True)]
     assert [e.what for e in node.effects if isinstance(e, Notify)] == ["synced"]
 
 
@@ -278,7 +278,7 @@ def test_a_gap_is_fetched_and_a_duplicate_dropped() -> None:
     node.receive(Announce(7, 1, joined()))
     assert node.machine.replica.get("db").version == 1 and not node.sent(Fetch)
     node.receive(Announce(7, 3, joined(3, 3, who=Member(2, "b2", "x", 3))))
-    assert node.sent(Fetch) == [Fetch(50, {"db": (1, 0)}, 7)]
+    assert node.sent(Fetch) == [Fetch(50, {"db": (1, 0)}, 7, floor=0)]
     node.advance(0.6)
     assert node.sent(Fetch), "repeated until answered"
     second = joined(2, 2, who=Member(2, "b2", "y", 2))

@@ -1,0 +1,207 @@
+"""Forgets empty groups at the coordinator, so that names which are used once do not pile up. Pure: no I/O.
+
+All that remains of forgotten groups is one number, the *floor*, which exceeds their versions, views and sequence
+numbers. A new group counts from the floor of its time, its *base*, so the counters of a reused name never go back.
+
+The coordinator first commits a batch's names with the new floor, and then clears their slots in the log. A takeover
+cannot make a clearing void. A successor therefore repeats the unfinished ones under the same ids before it reuses those
+names, and the registry drops a late original as a duplicate.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterable
+from enum import Enum, auto
+from itertools import islice
+
+import msgspec
+
+from ...bus.machine import Address, Effect, Notify, Send
+from ..registry.messages import AppendSystem
+from .fast_streams import Streams
+from .messages import ENTRY_KIND, FORGOTTEN_SLOT, Decision, Entry, Forgotten, GroupState
+from .replica import Replica
+from .settings import SYSTEM_PREFIX, Settings
+
+CHECK_SUPPORT = "check_support"  # Notified to request a `SupportChecked`.
+
+MAX_BATCH_GROUPS = 256
+MAX_CONCURRENT_APPENDS = 16
+RETAINED_BATCHES = 16  # Only the last valid batch is read, but void ones must not displace it.
+
+
+class Phase(Enum):
+    """The progress of one batch."""
+
+    IDLE = auto()
+    CHECKING = auto()  # The service finds out whether all nodes support forgetting.
+    COMMITTING = auto()  # The batch is being appended, and no new group is admitted.
+    CLEARING = auto()  # The floor has risen, and the slots are being cleared.
+
+
+class _Slot:
+    """The sizes of a group's retained log entries, and the time of the last."""
+
+    def __init__(self, retained_entries: int) -> None:
+        self.sizes: deque[int] = deque(maxlen=retained_entries)
+        self.written_at = 0.0
+
+
+class Forgetter:
+    """Chooses the groups to forget and removes them from the log, one batch at a time."""
+
+    def __init__(self, settings: Settings, replica: Replica, streams: Streams, effects: list[Effect]) -> None:
+        self._settings = settings
+        self._replica = replica
+        self._streams = streams
+        self._effects = effects
+        self._epoch = 0
+        self._term = 0
+        self.is_supported = True  # The result of the last check. Each batch has a check of its own.
+        self._phase = Phase.IDLE
+        self._batch = Forgotten()
+        self._slots: dict[str, _Slot] = {}  # By group, the least recently written first.
+        self._appends: dict[str, AppendSystem] = {}  # The unconfirmed ones, by id. Only the first few are in flight.
+        self._sent_at: dict[str, float] = {}
+        self._needs_room = False
+        self._review_at = 0.0
+
+    def start(self, now: float, epoch: int, term: int, sizes: Iterable[tuple[str, int]], uncleared: Forgotten) -> None:
+        """Begin a term with the slot and size of each log entry, oldest first, and finish the predecessor's batch."""
+        self._epoch = epoch
+        self._term = term
+        self._slots.clear()
+        self._sent_at.clear()
+        self._review_at = now
+        for name, size in sizes:
+            self.record_entry(now, name, size)
+        self._clear_slots(uncleared)
+
+    def record_entry(self, now: float, name: str, size: int) -> None:
+        """Record a committed entry of a user's group. System groups are never forgotten."""
+        if name.startswith(SYSTEM_PREFIX) or name not in self._replica.groups:
+            return
+        slot = self._slots.pop(name, None) or _Slot(self._settings.retained_log_entries)
+        slot.sizes.append(size)
+        slot.written_at = now
+        self._slots[name] = slot
+
+    def admit(self, now: float, name: str) -> bool:
+        """Return whether a group can take proposals now. If it lacks room, begin to make some."""
+        exists = name in self._replica.groups
+        if self._phase is Phase.COMMITTING:
+            return exists and name not in self._batch.names
+        if exists:
+            return True
+        if len(self._replica.groups) < self._settings.max_groups:
+            return self._clearing_id(name) not in self._appends
+        if self.is_supported and self._replica.has_forgettable_group():
+            self._needs_room = True
+            self._review_at = now
+        return False
+
+    # --- choosing a batch ----------------------------------------------------------------------------------------
+
+    def _choose_groups(self, now: float, busy: Collection[str]) -> list[str]:
+        """Return the oldest empty groups, as many as exceed the bounds."""
+        settings, groups = self._settings, self._replica.groups
+        sizes = {name: self._retained_bytes(name) for name in self._slots if not groups[name].members}
+        excess_bytes = sum(sizes.values()) - settings.max_empty_bytes
+        excess_count = len(sizes) - settings.max_empty_groups
+        if self._needs_room:
+            excess_count = max(excess_count, len(groups) + 1 - settings.max_groups)
+        chosen: list[str] = []
+        for name, size in sizes.items():
+            if len(chosen) >= excess_count and excess_bytes <= 0:
+                break
+            is_recent = now < self._slots[name].written_at + settings.min_empty_duration
+            if is_recent and not self._needs_room:
+                break
+            if name not in busy:
+                chosen.append(name)
+                excess_bytes -= size
+        return chosen[:MAX_BATCH_GROUPS]
+
+    def _retained_bytes(self, name: str) -> int:
+        """Return about how much a group takes in the log and in a node's memory."""
+        in_memory = self._replica.groups[name].recent_bytes + self._streams.buffered_bytes(name)
+        return sum(self._slots[name].sizes) + in_memory
+
+    def handle_support(self, now: float, is_supported: bool, busy: Collection[str]) -> None:
+        """Begin a batch if all nodes support that. The `busy` groups have work in progress, and stay."""
+        if self._phase is not Phase.CHECKING:
+            return
+        self.is_supported = is_supported
+        names = self._choose_groups(now, busy) if is_supported else []
+        self._needs_room = False
+        if not names:
+            self._phase = Phase.IDLE
+            return
+        groups = [self._replica.groups[name] for name in names]
+        highest = max(max(group.version, group.view, group.sequence) for group in groups)
+        # Every batch raises the floor, so the floor also tells which batches a node knows.
+        self._batch = Forgotten(max(highest, self._replica.floor) + 1, tuple(names))
+        self._phase = Phase.COMMITTING
+        # Releases up to 0.6.0 decode every slot as a group, and skip one at version 0.
+        entry = Entry(self._term, GroupState(FORGOTTEN_SLOT), Decision(FORGOTTEN_SLOT, 0, 0), self._batch)
+        entry_id = f"groups/{self._epoch}/{self._term}/floor={self._batch.floor}"
+        self._append(entry_id, FORGOTTEN_SLOT, msgspec.msgpack.encode(entry), RETAINED_BATCHES)
+
+    # --- the log -------------------------------------------------------------------------------------------------
+
+    def _append(self, entry_id: str, slot: str, body: bytes, keep: int) -> None:
+        self._appends[entry_id] = AppendSystem(entry_id, self._epoch, ENTRY_KIND, slot, body, keep)
+
+    def handle_appended(self, entry_id: str) -> None:
+        """Record that an entry is durable, if it is one of this batch."""
+        self._appends.pop(entry_id, None)
+        self._sent_at.pop(entry_id, None)
+
+    def take_committed_batch(self, busy: Collection[str]) -> Forgotten | None:
+        """Return the batch, once, when it must take effect."""
+        if self._phase is not Phase.COMMITTING or self._appends:
+            return None
+        # A group that is being created counts from the old floor. Unless the census lists it, nodes would drop it.
+        if any(name not in self._replica.groups for name in busy):
+            return None
+        self._clear_slots(self._batch)
+        return self._batch
+
+    def _clear_slots(self, batch: Forgotten) -> None:
+        self._phase = Phase.CLEARING
+        self._batch = batch
+        self._appends.clear()
+        for name in batch.names:
+            self._slots.pop(name, None)
+            self._append(self._clearing_id(name), name, b"", keep=0)
+
+    def _clearing_id(self, name: str) -> str:
+        return f"groups/{self._epoch}/floor={self._batch.floor}/{name}"
+
+    # --- timers --------------------------------------------------------------------------------------------------
+
+    @property
+    def deadline(self) -> float | None:
+        """When `tick` must be called next. The coordinator's heartbeats are frequent enough for the reviews."""
+        return min(self._sent_at.values()) + self._settings.retry_interval if self._sent_at else None
+
+    def tick(self, now: float, busy: Collection[str]) -> None:
+        """Send and retry appends, and look for groups to forget."""
+        for request in islice(self._appends.values(), MAX_CONCURRENT_APPENDS):
+            sent_at = self._sent_at.get(request.id)
+            if sent_at is None or now >= sent_at + self._settings.retry_interval:
+                self._sent_at[request.id] = now
+                self._effects.append(Send(Address("registry"), request))
+        if self._phase is Phase.CLEARING and not self._appends:
+            self._phase = Phase.IDLE
+            if len(self._batch.names) == MAX_BATCH_GROUPS:
+                # More may be waiting. The pause lets in the new groups that this batch has held up.
+                self._review_at = min(self._review_at, now + self._settings.heartbeat_interval)
+        if self._phase is Phase.IDLE and now >= self._review_at:
+            self._review_at = now + self._settings.forget_interval
+            # The nodes of a full cluster refuse new groups according to `is_supported`, so keep that current.
+            is_full = len(self._replica.groups) >= self._settings.max_groups
+            if is_full or self._choose_groups(now, busy):
+                self._phase = Phase.CHECKING
+                self._effects.append(Notify(CHECK_SUPPORT))
