@@ -203,6 +203,8 @@ class DeclaredChange(DeclaredResource, frozen=True):
     """Whether a released resource was saved, which precedes covey's first change if its class is restorable."""
     is_unlisted: Maybe[bool] = UNSET
     """Marks a released resource whose failed creation may still appear, within its class's `settle` time."""
+    managed_since: Maybe[int] = UNSET
+    """The version of the settings at which the node's record of a released resource begins."""
 
 
 class RunError(Result, frozen=True):

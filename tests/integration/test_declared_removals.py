@@ -146,6 +146,29 @@ def test_a_rollback_deletes_only_what_covey_has_created(site):
     assert shown["Bucket-new"] == ("undefine", "irreversible: its data is lost")
 
 
+def test_a_rollback_leaves_a_file_on_a_node_that_was_offline_through_its_release(cluster, tmp_path):
+    first, second = cluster(2, controllers={"file": {}})
+    path = tmp_path / "motd"
+    motd = {"motd": {"class": "File", "nodes": ["n2"], "values": {"Path": str(path), "Content": "ours"}}}
+
+    def apply(resources):
+        text = yaml.safe_dump({"covey": 1, "resources": resources})
+        return first.call("dcm", "cluster_apply", text=text, prune=True)["current_version"]
+
+    apply(motd)
+    first.clock.advance("3s")
+    second.call("dcm", "node_offline")
+    first.clock.advance("3s")
+    released = apply({})
+    apply(motd)
+    first.call("dcm", "cluster_rollback", version=released, undefine=[("File", str(path), "n2")])
+    assert first.call("registry", "get", key="/declared-removals")["value"]["items"]
+    second.call("dcm", "node_online")
+    first.clock.advance("6s")
+    assert not first.call("registry", "get", key="/declared-removals")["value"]["items"]
+    assert path.read_text() == "ours"
+
+
 def test_a_prune_deletes_any_origin_and_its_rollback_gives_back_what_was_saved(site):
     version = site.apply(site.entries("found") | site.entries("new"))["current_version"]
     for account in site.objects["Account"].values():

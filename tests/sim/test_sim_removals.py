@@ -130,6 +130,25 @@ def test_the_record_kept_for_one_rollback_serves_no_later_one(returns_early, var
     assert played.hosts[1].resources == left
 
 
+@pytest.mark.parametrize(("variant", "cls"), [(FULL_HOST, FILE), (FULL_HOST, PAGE), (EMPTY_HOST, PAGE)])
+@pytest.mark.parametrize("rollback", [0, IN_TWO_STEPS])
+def test_a_rollback_leaves_a_resource_on_a_host_that_has_missed_its_release(rollback, variant, cls, world):
+    declare = steps("declare", cls + NEW_CONTENT)
+    episode = [*declare, *steps("power drop", cls + WITHOUT_UNDEFINE), *declare, *steps("roll_back", rollback)]
+    played = world(variant + SECOND_HOST)
+    assert play(None, episode, lambda _: played) is None
+    resources = [host.resources["File" if cls == FILE else "Page"] for host in played.hosts]
+    assert [each and each.content for each in resources] == ["first", "first"]
+
+
+@pytest.mark.parametrize(("choice", "cls"), [(FILE, "File"), (BUCKET, "Bucket")])
+def test_a_missed_release_counts_although_the_host_returns_before_the_rollback(choice, cls, world):
+    episode = steps("declare power drop declare power roll_back", choice + WITHOUT_UNDEFINE)
+    played = world(FULL_HOST + SECOND_HOST)
+    assert play(None, episode, lambda _: played) is None
+    assert played.hosts[1].resources[cls]
+
+
 @pytest.mark.parametrize("names", ["declare mistype declare", "declare mistype rename restart declare"])
 @pytest.mark.parametrize("variant", [EMPTY_HOST, FULL_HOST])
 def test_the_original_outlasts_a_typo_in_a_selector(variant, names, world):

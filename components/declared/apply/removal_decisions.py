@@ -13,7 +13,17 @@ from ...interfaces.resources import DeclaredChange
 from ...sections.plan import ClusterFile
 from ..model.compatibility import is_built_in_file, is_restorable
 from ..model.declaration import REMOVALS_FEATURE, RESTORE_FEATURE
-from ..model.removal_table import Ability, Decision, Origin, Reason, ability_of, decide, decide_declined
+from ..model.removal_table import (
+    MISSED_RELEASE,
+    Ability,
+    Decision,
+    Origin,
+    Reason,
+    ability_of,
+    decide,
+    decide_declined,
+    has_missed_release,
+)
 from .removal_plan import Classes, PlacedResource
 
 
@@ -44,6 +54,8 @@ class RemovalDecisions:
         ability = self._ability(row, origin)
         if row.name in self.slips:
             return decide(Reason.SLIP, origin, ability)._replace(explanation=self.slips[row.name])
+        if has_missed_release(row.managed_since or None, self.file.rollback_to):
+            return MISSED_RELEASE
         decision = decide(Reason.ROLLED_BACK if self.file.is_rollback else Reason.DROPPED, origin, ability)
         if decision.outcome == "leave":
             return decision._replace(explanation=MAY_NOT_EXIST) if row.is_unlisted else decision

@@ -122,7 +122,8 @@ async def plan_removals(
         await _require_order_support(bus, added)
         if await has_feature(bus, REMOVALS_FEATURE):
             # Each node then checks the origin once more, whatever the class.
-            added = [msgspec.structs.replace(each, restores=file.is_rollback, needs_record=True) for each in added]
+            fields = {"restores": file.is_rollback, "needs_record": True, "rollback_to": file.rollback_to}
+            added = [msgspec.structs.replace(each, **fields) for each in added]
         if not await has_feature(bus, RESTORE_FEATURE):
             # Some node is too old to undo the removal of any restorable class.
             added = [msgspec.structs.replace(removal, is_reversible=False) for removal in added]

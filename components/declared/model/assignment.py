@@ -44,6 +44,8 @@ class Assignment(NamedTuple):
     """If the last change is a rollback that `--undefine` can still finish, the token that its removals would have."""
     unmatched: tuple[Declaration, ...] = ()
     """The declarations whose selectors match no node. That may be a typo, so their resources keep their records."""
+    settings_version: int | None = None
+    """The latest version in the history of the settings."""
 
 
 class Outcome(NamedTuple):

@@ -55,7 +55,9 @@ def released_part(tombstone: Tombstone) -> Tombstone:
 
     A node's digest of a removal covers only this part, so that such a rewrite does not look like a new version.
     """
-    return replace(tombstone, is_reversible=False, last_values={}, makes_way=False, needs_record=False)
+    return replace(
+        tombstone, is_reversible=False, last_values={}, makes_way=False, needs_record=False, rollback_to=None
+    )
 
 
 class ReleasedRecord(msgspec.Struct, omit_defaults=True, kw_only=True):

@@ -19,7 +19,7 @@ from ....controllers.schema.values import format_value
 from ....errors import BadAttribute, CoveyError, OtherKey
 from ...resources.messages import ChangeRequest
 from ..model.declaration import Secrets, resolve
-from ..model.removal_table import Decision, Origin, Reason, ability_of, decide
+from ..model.removal_table import MISSED_RELEASE, Decision, Origin, Reason, ability_of, decide, has_missed_release
 from ..model.units import units_in_use
 from .declared_class import DeclaredClass
 from .entries import Assessment, Entry, Observation
@@ -144,20 +144,26 @@ class PlannedChange:
         """What this tombstone does with its resource."""
         tombstone = self.entry.declaration.tombstone
         assert tombstone is not None
+        record = self._declared.record_of(self.entry)
+        if has_missed_release(record.managed_since, tombstone.rollback_to):
+            return MISSED_RELEASE
         reason = Reason.ROLLED_BACK if tombstone.restores else Reason.DROPPED
-        return self._decide(reason, self._declared.record_of(self.entry).origin)
+        return self._decide(reason, record.origin)
 
     @property
     def _restores_original(self) -> bool:
         """Whether this is the removal by a rollback, which gives the resource back as covey has found it."""
         tombstone = self.entry.declaration.tombstone
-        return tombstone is not None and tombstone.restores and self._declared.is_restorable
+        if tombstone is None or self._removal is MISSED_RELEASE:
+            return False
+        return tombstone.restores and self._declared.is_restorable
 
     @property
     def _removes_something(self) -> bool:
         """Whether this is a removal that may alter the host. One of a missing resource only runs its actions."""
-        exists = self.assessment.state != "missing"
-        return self.assessment.action == "undefine" and (exists or self._restores_original)
+        if self.assessment.action != "undefine" or self._removal is MISSED_RELEASE:
+            return False
+        return self.assessment.state != "missing" or self._restores_original
 
     def begin(self, now: float, observation: Observation) -> None:
         """Record that the change is about to be made, and how to undo it. Sending the same secrets is no change."""
@@ -344,6 +350,8 @@ class PlannedChange:
         action = self.assessment.action
         if error is None:
             record.removed = self.entry.version if action == "undefine" else ""
+            if action == "define":
+                record.managed_since = self._declared.settings_version
             # Defining a resource that the host has had before is a repair, and does not make it covey's creation.
             if action == "define" and not self._has_existed:
                 record.is_created = True

@@ -45,6 +45,7 @@ class DeclaredClass:
         """Those of this class, and its unmatched ones. A renamed one has a record under its former name."""
         self.finishing_token: int | None = None
         """See `Assignment`. Without one, the records of released resources are not needed."""
+        self.settings_version: int | None = None
         self.unselected: Mapping[str, Mapping[str, str]] = {}
         """The selectors of the declarations that a label may bring to this node."""
         self.needs_plan = False
@@ -332,6 +333,8 @@ class DeclaredClass:
         if tombstone is None or not tombstone.needs_record:
             record.is_foreign = False
             record.selector = entry.declaration.selector
+        if tombstone is None and record.managed_since is None:
+            record.managed_since = self.settings_version
         record.name = name
         record.released_for = None
         return record

@@ -33,7 +33,15 @@ T = TypeVar("T")
 
 FILE_NAME = "declared.journal"
 
-FORMAT_4_FIELDS = ("is_foreign", "released_for", "matched_digests", "copy_digests", "overwritten", "selector")
+FORMAT_4_FIELDS = (
+    "is_foreign",
+    "managed_since",
+    "released_for",
+    "matched_digests",
+    "copy_digests",
+    "overwritten",
+    "selector",
+)
 """The fields of a record that format 3, which 0.6.0 reads and writes, does not have."""
 
 MAX_STORED_BYTES = 960 * 1024

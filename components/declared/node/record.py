@@ -66,6 +66,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """Whether covey has created the resource, as opposed to having found it."""
     is_foreign: bool = False
     """Whether a tombstone is the first that this node has heard of the resource."""
+    managed_since: int | None = None
+    """The version of the settings at which this node has defined or adopted the resource."""
     released_for: int | None = None
     """If a rollback has released the resource, the token of the only removal that may still use this record."""
     is_original_saved: bool = False
@@ -158,6 +160,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         self.adopted_digest = ""
         self.matched_digests = ()
         self.overwritten = {}
+        self.managed_since = None
         self.is_created = False
         self.is_original_saved = False
         self.forget_attributes_except(())
@@ -278,7 +281,13 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     @property
     def is_blank(self) -> bool:
         """Whether the journal can drop the record. The fields named here alone are not worth keeping."""
-        return self == Record(name=self.name, selector=self.selector, normal_at=self.normal_at, note=self.note)
+        return self == Record(
+            name=self.name,
+            selector=self.selector,
+            normal_at=self.normal_at,
+            note=self.note,
+            managed_since=self.managed_since,
+        )
 
     def describe_failure(self) -> str:
         """Return why the change has failed, and what has become of the resource.

@@ -273,6 +273,7 @@ def _release_row(name: str, cls: str, key: str, record: Record) -> DeclaredChang
     row = DeclaredChange(
         name, cls, key, "release", note="", origin=record.origin.value, has_original=record.is_original_saved
     )
+    row = replace(row, managed_since=record.managed_since or UNSET)
     return replace(row, is_failed=is_failed or UNSET, is_adopted=is_adopted or UNSET, overwritten=overwritten or UNSET)
 
 

@@ -23,6 +23,7 @@ from ...registry.mirror import RegistryMirror
 from ...registry.watch import RegistryBatch, RegistryWatch
 from ...resources.messages import APPLIED_PREFIX
 from ...sections.owners import OWNERS_KEY, entry_path
+from ...sections.versions import HEAD_KEY, Head
 from ..model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
 from ..model.assignment import Assignment, Outcome, Turn
 from ..model.declaration import GUARD_KEY, PREFIX, Declaration
@@ -81,6 +82,7 @@ class DeclarationMirror:
         self._prerequisites = RegistryMirror[Prerequisites](PREREQUISITES_PREFIX, Prerequisites)
         self._owners = RegistryMirror[Any](OWNERS_KEY)
         self._leftovers = RegistryMirror[Any](LEFTOVERS_KEY)
+        self._history = RegistryMirror[Head](HEAD_KEY, Head)
         self._definitions = RegistryMirror[Any](NODES_PREFIX)
         self._unmatched: tuple[Declaration, ...] = ()  # At the last assignment.
         self.removals: dict[str, Removal] = {}
@@ -174,7 +176,10 @@ class DeclarationMirror:
         assignment = self.rollout.assignment(self._assigned)
         token = self.revision(GUARD_KEY) if self._leftovers.values else None
         self._unmatched = self._list_unmatched()
-        return assignment._replace(owners=owners | removal_owners, finishing_token=token, unmatched=self._unmatched)
+        version = self._history.values.get("", Head()).newest or None
+        return assignment._replace(
+            owners=owners | removal_owners, finishing_token=token, unmatched=self._unmatched, settings_version=version
+        )
 
     def _list_unmatched(self) -> tuple[Declaration, ...]:
         labels = [definition.get("labels", {}) for definition in self._definitions.values.values()]
@@ -206,7 +211,7 @@ class DeclarationMirror:
         `on_change` is awaited after each batch that may concern this node. Its argument is true for the first one.
         """
         own_keys = (self._applied_key, self._caught_up_key)
-        shared_keys = (CHANGES_KEY, OWNERS_KEY, LEFTOVERS_KEY)
+        shared_keys = (CHANGES_KEY, OWNERS_KEY, LEFTOVERS_KEY, HEAD_KEY)
         prefixes = (PREFIX, *shared_keys, PREREQUISITES_PREFIX, *own_keys, *FENCING_PREFIXES, NODES_PREFIX)
         is_first = True
         async for batch in RegistryWatch(self._bus, prefixes, poll=POLL_SECONDS).batches():
@@ -216,6 +221,7 @@ class DeclarationMirror:
             self._changes.apply(batch)
             self._owners.apply(batch)
             self._leftovers.apply(batch)
+            self._history.apply(batch)
             self._definitions.apply(batch)
             self._caught_up.apply(batch)
             self._prerequisites.apply(batch)
@@ -273,7 +279,7 @@ class DeclarationMirror:
         if other_definitions and self._list_unmatched() != self._unmatched:
             return True
         keys -= other_definitions
-        return bool(keys - {PROGRESS_KEY}) or self.rollout.progress_of(self._assigned) != own_progress_before
+        return bool(keys - {PROGRESS_KEY, HEAD_KEY}) or self.rollout.progress_of(self._assigned) != own_progress_before
 
     def _replace_rollout(self, progress: Progress) -> None:
         """Build `rollout` and `tombstones` again, since the declarations, the changes or the removals are new."""

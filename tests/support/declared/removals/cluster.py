@@ -158,7 +158,8 @@ class Cluster:
         token = self.version if LEFTOVERS_KEY in self._registry else None
         unmatched = list_unmatched(self._rollout.wanted.values(), [host.labels for host in self._nodes])
         for host in self.online:
-            host.assign(self._rollout.assignment(host.node)._replace(finishing_token=token, unmatched=unmatched))
+            assignment = self._rollout.assignment(host.node)
+            host.assign(assignment._replace(finishing_token=token, unmatched=unmatched, settings_version=self.version))
 
     async def run(self, rounds):
         """Let the hosts work for some rounds, skipping the time in between. Return whether nothing is left to do."""
