@@ -209,9 +209,12 @@ def test_an_undefined_node_stays_out_until_it_is_readmitted(nodes: ClusterFactor
     worker.start()
     waits_for(worker, "covey node readmit n2")
     audited(server, "join_refused", "dcm.excluded")
+    (finding,) = [each for each in server.call("dcm", "doctor") if each["code"] == "doctor.enrolment"]
+    assert finding["message"].startswith("the host n2 at 127.") and "`covey node readmit n2`" in finding["hint"]
 
     assert "n2" in server.covey("node", "readmit", "n3", "-o", "json").error["hint"]
     assert server.covey("node", "readmit", "n2", "-o", "json").data == {"name": "n2"}
+    assert "cannot enrol" not in str(server.call("dcm", "doctor"))
     old = formed(server, "n1 n2", "n1")["id"]
 
     assert server.covey("cluster", "undefine", "prod", "--force", "--yes").code == 0

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import msgspec
 
@@ -13,9 +14,10 @@ from ....bus.codec import DECODE_ERRORS
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....config.cluster import ClusterSection
-from ....errors import BadArguments, Busy, CoveyError, EnrolmentRefused, NotFound, Refused, SecretFileError
+from ....errors import BadArguments, Busy, CoveyError, EnrolmentRefused, Excluded, NotFound, Refused, SecretFileError
 from ...interfaces.nodes import FORMER_NAMES_PREFIX, ReadmittedNode
 from ...interfaces.registry import Operation, call_registry
+from ...registry.client import read_prefix
 from ..definitions import NodeDefinition, endpoint
 from ..join_token import Token
 from ..lifecycle.rpc_context import RpcContext
@@ -23,13 +25,13 @@ from ..lifecycle.watcher import Watcher
 from ..membership import exclusions, replacement
 from ..membership.define_driver import DefineDriver
 from ..membership.define_validation import DefineRequest as Wanted
+from ..membership.excluded_hosts import ExcludedHost, find_exclusion, record_excluded_host
 from ..network.resolver import lookup_host
 from ..node.cluster_queries import is_reachable, online_members, read_global, read_value
 from ..node.crash_points import reach_step
 from ..node_transactions import escape_key_part
 from ..settings import (
     MAX_CONCURRENT_ENROLMENTS,
-    READ_TIMEOUT_SECONDS,
     SERVER_CHANGE_TIMEOUT_SECONDS,
     WRITE_TIMEOUT_SECONDS,
 )
@@ -124,12 +126,17 @@ class SponsorHandlers:
         await self._watcher.catch_up()
 
     async def _decide(self, application: Application, facts: policy.MemberFacts) -> NodeDefinition | None:
-        """Return the definition to erase, or raise. An applicant that waits for `covey node replace` is recorded."""
+        """Return the definition to erase, or raise. An applicant that waits for an administrator is recorded."""
         bus = self._local_node.bus
         if facts.granted is not None:  # The node may have been back since the grant.
             await replacement.require_replaceable(bus, facts.granted)
         try:
             return policy.definition_to_replace(application, facts)
+        except Excluded:
+            host = ExcludedHost(application.name, application.id, application.key, tuple(sorted(application.endpoints)))
+            with suppress(CoveyError):  # The applicant must learn why it is refused, even if writes fail.
+                await record_excluded_host(bus, host, application.endpoint)
+            raise
         except CoveyError as error:
             if predecessor := error.details.get("predecessor"):
                 await replacement.record_waiting(bus, _as_successor(application, predecessor), application.endpoint)
@@ -141,8 +148,7 @@ class SponsorHandlers:
         """Collect what `policy.definition_to_replace` decides on."""
         bus, servers = self._local_node.bus, section.endpoints(self._local_node.port)
         config, online = await asyncio.gather(read_global(bus, application.cluster_id), online_members(bus))
-        keys = exclusions.exclusion_keys(application.name, application.id, application.key)
-        excluded = await asyncio.gather(*(read_value(bus, key, application.cluster_id) for key in keys))
+        excluded = await find_exclusion(bus, application.name, application.id, application.key, application.cluster_id)
         hosts = await asyncio.gather(*(lookup_host(server.host) for server in servers))
         listed = {
             endpoint(host, server.port) for server, addresses in zip(servers, hosts, strict=True) for host in addresses
@@ -163,7 +169,7 @@ class SponsorHandlers:
         return policy.MemberFacts(
             nodes=nodes,
             online=online,
-            excluded=next((str(value["name"]) for value, _ in excluded if value), ""),
+            excluded=excluded,
             listed=not listed.isdisjoint(application.endpoints),
             servers=len(servers),
             registry_servers=config.servers.all,
@@ -189,10 +195,10 @@ class SponsorHandlers:
         async with self._rpc.audited(request, "node_readmit", name=name):
             self._rpc.require_online("readmit a node")
             bus = self._local_node.bus
-            listing = await call_registry(bus, timeout=READ_TIMEOUT_SECONDS).ls(prefix=exclusions.EXCLUDED_PREFIX)
-            keys = [item.key for item in listing.items if item.value["name"] == name]
+            entries = await read_prefix(bus, exclusions.EXCLUDED_PREFIX)
+            keys = [item.key for item in entries if item.value["name"] == name]
             if not keys:
-                names = sorted({item.value["name"] for item in listing.items})
+                names = sorted({item.value["name"] for item in entries})
                 hint = f"excluded nodes: {', '.join(names[:20])}" if names else "no node is excluded"
                 raise NotFound(f"no undefined node named {name!r} is excluded", hint)
             for key in keys:

@@ -1,4 +1,4 @@
-"""Finds the names that settings use although no node has them, and the hosts that wait for a dead node's name."""
+"""Finds the names that settings use although no node has them, and the hosts that wait for an administrator."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from ....bus.rpc.client import Client
 from ....config.utilities.suggestions import format_some
 from ....errors import CoveyError
 from ...dcm.definitions import NodeDefinition
+from ...dcm.membership.excluded_hosts import ExcludedHost, read_excluded_hosts
 from ...dcm.membership.replacement import WAITING_PREFIX, Successor, read_successors
 from ...dcm.node.name_uses import read_settings_by_name
 from ...interfaces.health import Finding
@@ -18,6 +19,7 @@ async def check_node_names(bus: Client, nodes: Mapping[int, NodeDefinition], mem
     try:
         settings = await read_settings_by_name(bus)
         waiting = await read_successors(bus, WAITING_PREFIX)
+        excluded = await read_excluded_hosts(bus)
     except CoveyError as error:
         message = f"the node names in the settings could not be checked: {error.message}"
         return [Finding("doctor.former_name", "warning", None, message, "see `covey cluster dump`")]
@@ -30,7 +32,14 @@ async def check_node_names(bus: Client, nodes: Mapping[int, NodeDefinition], mem
     for successor in waiting:
         if node := by_definition.get(successor.predecessor):
             findings.append(_describe_waiting_host(successor, node, is_online=node.number in members))
-    return findings
+    return findings + [_describe_excluded_host(host, name) for host, name in excluded.items()]
+
+
+def _describe_excluded_host(host: ExcludedHost, name: str) -> Finding:
+    place = " and ".join(host.endpoints)
+    message = f"the host {host.name} at {place} cannot enrol, because the node {name} was undefined or replaced"
+    hint = f"to let it in, run `covey node readmit {name}`; otherwise stop covey on that host"
+    return Finding("doctor.enrolment", "warning", None, message, hint)
 
 
 def _describe_waiting_host(host: Successor, node: NodeDefinition, *, is_online: bool) -> Finding:
