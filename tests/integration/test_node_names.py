@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
+from covey.components.diagnostics.doctor import settings_limits
+from covey.components.failover.component import rpc
 from covey.components.interfaces.nodes import FORMER_NAMES_PREFIX
 from covey.components.sections import node_names
 from covey.errors import InvalidFile, NodeOnline, NotFound, Refused
@@ -37,6 +39,18 @@ def settings(directory, edition, name="n2"):
 
 def former_names(node):
     return [each["message"] for each in node.call("dcm", "doctor", timeout=60) if each["code"] == "doctor.former_name"]
+
+
+def test_doctor_warns_before_the_settings_reach_a_limit(pumps, cluster, tmp_path, monkeypatch):
+    (node,) = with_commands(cluster(1, controllers={"pumps": {}, "file": {}}))
+    apply(node, **settings(tmp_path, 1, "n1") | {"fencing": {}})
+    wait_for_state(node, "running")
+    monkeypatch.setattr(settings_limits, "MAX_DECLARATIONS", 1)
+    monkeypatch.setattr(rpc, "MAX_SERVICES", 1)
+    assert [each["message"] for each in node.call("dcm", "doctor", timeout=60) if each["code"] == "doctor.limit"] == [
+        "declarations are at 100% of their limit: 1 of 1",
+        "failover services are at 100% of their limit: 1 of 1",
+    ]
 
 
 def test_the_name_of_an_undefined_node_blocks_no_edit_and_no_rollback_and_means_no_node(

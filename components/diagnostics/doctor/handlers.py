@@ -38,6 +38,7 @@ from .confirmation import confirm_failures
 from .node_names import check_node_names
 from .providers import check_providers
 from .queues import check_dispatcher
+from .settings_limits import check_settings_limits
 
 FUNCTION_PREFIX = "doctor."
 """Prefix of the functions by which plugin components contribute findings."""
@@ -102,6 +103,7 @@ class DoctorHandlers:
             findings += await check_dispatcher(self._local_node.bus, survey)
         if survey.status.quorate and survey.status.node_state == "online" and not brief:
             findings += await check_node_names(self._local_node.bus, self._local_node.nodes, survey.status.view.members)
+            findings += await check_settings_limits(self._local_node.bus)
         findings += [
             Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
             for message in _describe_section_conflicts(self._host.graphs().offered_by)

@@ -16,6 +16,7 @@ from ...interfaces.cluster_file import Effect
 from ...interfaces.dcm import call_dcm
 from ...interfaces.failover import SERVICES, STANDBY, STATES, VERSION, Definition, Dependent, Service, State, has_guard
 from ...interfaces.hold import HELD, ServiceStep
+from ...interfaces.limits import check_limit
 from ...interfaces.registry import call_registry
 from ...interfaces.resources import call_resources
 from ...interfaces.shutdown import Remainder
@@ -35,8 +36,9 @@ from ..model.messages import HISTORY, RECOVERIES, Device, Status
 from ..model.placement import Situation
 from ..model.settings import depends_on
 from . import backlogs, explain, planned_stops
+from .definition import MAX_SERVICES
 from .device_checks import DeviceChecks, device_findings
-from .device_section import inspect_devices
+from .device_section import MAX_DEVICES, inspect_devices
 from .effects import Prediction, predict, predict_relabelling, without_nodes
 from .fencer import Fencer
 from .hazards import collect_hazards, inspect_host, inspect_settings, inspect_units
@@ -244,6 +246,9 @@ class FailoverService:
             message = f"{node} is in standby, so it runs no services"
             hint = f"run `covey failover unstandby {node}`"
             findings.append(covey.Finding("doctor.failover_standby", "warning", None, message, hint))
+        hint = "delete unused ones from the cluster file, and apply it with --prune"
+        findings += check_limit("failover services", len(mirror.definitions), MAX_SERVICES, hint)
+        findings += check_limit("fence devices", len(mirror.devices), MAX_DEVICES, hint)
         return findings + await device_findings(self._bus, mirror)
 
     @covey.verb(covey.Role.OPERATOR)

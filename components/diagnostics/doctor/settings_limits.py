@@ -1,0 +1,50 @@
+"""Checks the fixed limits on what the cluster file and its declarations store."""
+
+from __future__ import annotations
+
+import msgspec
+
+from ....bus.rpc.client import Client
+from ....errors import CoveyError
+from ...cluster_file.application_section import MAX_APPLICATIONS
+from ...dcm.node.applications import APPLICATIONS_PREFIX
+from ...declared.model.actors import JOURNALS_PREFIX
+from ...declared.model.declaration import MAX_DECLARATIONS, MAX_SECTION_BYTES, PREFIX
+from ...declared.node.journal import MAX_STORED_BYTES
+from ...declared.store.removals import read_removals
+from ...interfaces.health import Finding
+from ...interfaces.limits import check_limit
+from ...registry.settings import MAX_VALUE_BYTES
+from ...sections.owners import OWNERS_KEY
+from ...sections.service import read_stored
+
+PRUNE_HINT = "delete unused entries from the cluster file, and apply it with --prune"
+REMOVALS_HINT = "`covey cluster drift` lists them; bring their nodes back, or undefine those that are gone"
+JOURNAL_HINT = "declare fewer resources of its classes, or change fewer at a time"
+
+
+async def check_settings_limits(bus: Client) -> list[Finding]:
+    """Return a warning for each limit that is nearly reached. This needs a quorum."""
+    try:
+        declarations = (await read_stored(bus, PREFIX)).values
+        applications = (await read_stored(bus, APPLICATIONS_PREFIX)).values
+        journals = (await read_stored(bus, JOURNALS_PREFIX)).values
+        owners = (await read_stored(bus, OWNERS_KEY)).values
+        removals, _ = await read_removals(bus)
+    except CoveyError:
+        return []  # Other checks report a registry that cannot be read.
+    findings = [
+        *check_limit("declarations", len(declarations), MAX_DECLARATIONS, PRUNE_HINT),
+        *_check_size("declarations", declarations, MAX_SECTION_BYTES, PRUNE_HINT),
+        *check_limit("pending removals", len(removals.items), MAX_DECLARATIONS, REMOVALS_HINT),
+        *_check_size("pending removals", removals, MAX_VALUE_BYTES, REMOVALS_HINT),
+        *check_limit("applications", len(applications), MAX_APPLICATIONS, PRUNE_HINT),
+        *_check_size("the names of owned entries", owners, MAX_VALUE_BYTES, PRUNE_HINT),
+    ]
+    for controller, journal in journals.items():
+        findings += _check_size(f"the records of the actor of {controller}", journal, MAX_STORED_BYTES, JOURNAL_HINT)
+    return findings
+
+
+def _check_size(subject: str, value: object, limit: int, hint: str) -> list[Finding]:
+    return check_limit(subject, len(msgspec.json.encode(value)), limit, hint, in_bytes=True)
