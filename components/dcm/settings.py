@@ -209,6 +209,9 @@ ANNOUNCEMENT_TTL_SECONDS = 10.0
 MAX_HEARD_MEMBERS = 16
 """Senders of announcements that are remembered."""
 
+MAX_GREETED_HOSTS = 1024
+"""The new hosts that a node remembers, so that only the first hello of each starts an enrolment round."""
+
 MAX_CONCURRENT_ENROLMENTS = 2
 """Enrolments that one member coordinates at a time. More would only conflict over the next free node number."""
 

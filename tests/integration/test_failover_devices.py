@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from covey.components.cluster_file.trial_reads import READS_TIMEOUT_SECONDS
-from covey.components.failover.component import mirror
+from covey.components.failover.component import device_checks, mirror
 from covey.components.resources.effects import EffectRunner
 from covey.components.resources.messages import Describe
 from covey.controllers.runtime.standalone_resources import StandaloneResource
@@ -60,6 +60,17 @@ def test_bad_devices_are_refused_and_a_good_one_is_dumped_as_written(cluster, tm
     apply(node, pdu=good)
     assert node.call("dcm", "cluster_dump")["fencing"] == {"pdu": good}
     assert not apply(node, pdu=good)["changed"]
+
+
+@pytest.mark.slow
+def test_only_the_problems_of_former_nodes_are_deleted(cluster, monkeypatch) -> None:
+    node = cluster(1)[1]
+    prefix = "/app/problems/"  # A client cannot write the real keys.
+    monkeypatch.setattr(device_checks, "DEVICE_PROBLEMS", prefix)
+    for name in ("n1", "former"):
+        node.call("registry", "put", key=prefix + name, value={})
+    node.run(device_checks._delete_problems_of_former_nodes(node.bus))
+    assert [entry.key for entry in node.run(node.bus.registry.ls(prefix))] == [prefix + "n1"]
 
 
 @pytest.mark.system

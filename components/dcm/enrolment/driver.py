@@ -9,6 +9,7 @@ import asyncio
 import logging
 import os
 import random
+from collections import deque
 
 from ....bus.rpc.wakeups import wait_for_event
 from ....config.cluster import ClusterSection, Server
@@ -23,7 +24,7 @@ from ..membership.bootstrap import bootstrap
 from ..membership.define_driver import DefineDriver
 from ..node.crash_points import reach_step
 from ..node.state import new_id
-from ..settings import ENROL_IDLE_SECONDS, ENROL_TIMEOUT_SECONDS, SERVER_CHANGE_TIMEOUT_SECONDS
+from ..settings import ENROL_IDLE_SECONDS, ENROL_TIMEOUT_SECONDS, MAX_GREETED_HOSTS, SERVER_CHANGE_TIMEOUT_SECONDS
 from . import machine, messages
 from .announcer import Announcer
 from .datagrams import HelloListener
@@ -52,7 +53,7 @@ class Enroller:
         self._announcer = Announcer(rpc.local_node, state, self._listener)
         self._now = asyncio.get_running_loop().time
         # The keys and addresses that have sent a `Hello` while this node was waiting.
-        self._greeted: set[str] = set()
+        self._greeted: deque[str] = deque(maxlen=MAX_GREETED_HOSTS)
         self._wakeup = asyncio.Event()
 
     async def run(self) -> None:
@@ -153,7 +154,7 @@ class Enroller:
         if isinstance(response, Rejection):
             self._definer.audit_rejection_nowait(f"enrol_{response.reason}", hello.key, sender)
         elif not response.status.holds and (peer := f"{hello.key} {sender}") not in self._greeted:
-            self._greeted.add(peer)
+            self._greeted.append(peer)
             # A server may have just started, so begin the next round now.
             self._wakeup.set()
         return response

@@ -23,7 +23,7 @@ from ...interfaces.liveness import ViewMember, call_liveness
 from ...interfaces.nodes import DefinitionStatus
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, WriteResult, call_registry
 from ...registry.mirror import RegistryMirror
-from ...registry.watch import RegistryBatch
+from ...registry.watch import RegistryBatch, read_listing
 from ..definitions import ClusterDefinition, NetworkTable, NodeDefinition, NodeTable, Replica, ServerList
 from ..endpoints import is_join_port, peer_endpoints
 from ..messages import DefineMessage, Resolve, Resolved
@@ -126,8 +126,9 @@ def _malformed_on_error() -> Iterator[None]:
 
 async def read_mirror(bus: Client, cluster_id: str) -> GlobalMirror:
     """Read the global configuration's keys. Raises registry errors, including WrongCluster."""
-    listing = await call_registry(bus, cluster=cluster_id, timeout=READ_TIMEOUT_SECONDS).ls(prefix=GLOBAL_PREFIXES)
-    return GlobalMirror(cluster_id, listing.items, listing.revision)
+    registry = call_registry(bus, cluster=cluster_id, timeout=READ_TIMEOUT_SECONDS)
+    # Each undefined node leaves a revoked key, so in time one response may not hold them all.
+    return GlobalMirror(cluster_id, *await read_listing(registry, GLOBAL_PREFIXES))
 
 
 async def read_global(bus: Client, cluster_id: str) -> GlobalConfig:

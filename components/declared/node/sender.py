@@ -259,6 +259,8 @@ class ChangeSender:
         log.warning("resources/%s: %s", change.name, item.message)
         correction = DeclaredCorrection(change.name, item.cls, item.key, item.message, current_timestamp())
         self._corrections.append(correction)
+        listed = self._corrections
+        self._last_corrections = {name: each for name, each in self._last_corrections.items() if each in listed}
         self._last_corrections[change.name] = correction
 
     async def undo(self, resource_id: str) -> None:

@@ -119,6 +119,10 @@ class History:
         detail = recovery.detail[:MAX_DETAIL_LENGTH]
         self._queue(service, Event(round(recovery.at, 3), self._node, RECOVERED, detail))
 
+    def forget(self, service: str) -> None:
+        """Drop the last event of a service that this node no longer has. Its queued events stay."""
+        self._last.pop(service, None)
+
     def _queue(self, service: str, event: Event) -> None:
         if len(self._unwritten) < MAX_UNWRITTEN_EVENTS:
             self._unwritten.append((service, event))

@@ -172,6 +172,7 @@ class Manager:
                     task.result()
                     del self._agents[name]
                     self._planner.forget(name)
+                    self._history.forget(name)
                     self._link.drop(name)
                     dropped.add(name)
                     self.changed()
