@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from covey.components.cluster_file.trial_reads import READS_TIMEOUT_SECONDS
-from covey.components.failover.component import device_checks, mirror
+from covey.components.failover.component import device_checks, fencer, mirror
 from covey.components.resources.effects import EffectRunner
 from covey.components.resources.messages import Describe
 from covey.controllers.runtime.standalone_resources import StandaloneResource
-from covey.errors import InvalidFile
+from covey.errors import Failed, InvalidFile
 from covey.testing import HostedNode, clock, cluster
 from support.failover.devices import Devices
 from support.failover.flags import CLASS, failover
@@ -121,6 +123,25 @@ def test_a_host_that_is_lost_in_a_restart_alerts_and_is_replaced_once_it_is_off(
     (tmp_path / "off.n2").touch()
     assert wait_for_state(first, "running") == "n1"
     assert devices.calls == []
+
+
+@pytest.mark.parametrize("is_off", [True, False])
+def test_a_fencing_that_is_called_off_counts_only_if_the_host_is_off(cluster, tmp_path, monkeypatch, is_off) -> None:
+    first, second = with_commands(cluster(2))
+    devices = Devices(tmp_path)
+    slow = devices.entry("bmc", ["n2"], {"delay": "600"})
+    apply(first, bmc=slow, pdu=devices.entry("pdu", ["n2"], level=2))
+    go_offline(second)
+    fencing = first.clock.loop.create_task(first.bus.call("failover", "fence", name="n2", timeout=60))
+    first.wait("the agent to start", lambda _: devices.calls)
+    if is_off:
+        (tmp_path / "off.n2").touch()
+        monkeypatch.setattr(fencer.Fencer, "_responds", AsyncMock(return_value=False))  # n2 has no power to lose.
+    apply(first, bmc=slow, pdu=devices.entry("pdu", ["n1"], level=2))
+    with nullcontext() if is_off else pytest.raises(Failed, match="called off"):
+        first.run(fencing)
+    assert ("turned off by bmc" in str(first.call("registry", "ls", prefix="/failover"))) == is_off
+    assert devices.calls == ["bmc off n2"]
 
 
 def test_a_device_protects_a_service_that_the_same_file_defines(pumps, cluster, tmp_path: Path) -> None:

@@ -48,6 +48,9 @@ PING_TIMEOUT_SECONDS = 1.0
 SILENCE_WITHIN_SECONDS = 5.0
 """How long a node may go on responding after its device has confirmed the power-off."""
 
+CALLED_OFF_STATUS_SECONDS = 3.0
+"""How long devices have to say whether a fencing was called off too late. The node takes no service meanwhile."""
+
 Decide = Callable[[Target], Attempt | None]
 
 
@@ -203,17 +206,25 @@ class Fencer:
                 again = decide(replace((await current.load()).target(node), other_cluster=other_cluster))
                 return again is not None and again.includes(attempt)
 
+            has_begun = False
+
             async def fence_if_needed() -> tuple[Method, bool] | None:
                 """The node may have reported during the calls so far, and a power-off cannot be taken back."""
+                nonlocal has_begun
                 await self._wait_for_checks(before)
-                return await self._try_methods(before, attempt) if await is_needed() else None
+                has_begun = await is_needed()
+                return await self._try_methods(before, attempt) if has_begun else None
 
             outcome = await self.run_while(fence_if_needed(), is_needed)
+            was_interrupted = has_begun and outcome is None and attempt.action == "off"
+            if was_interrupted:
+                outcome = await self._find_power_off(current.target(node))
             if outcome is None:
                 log.warning("fencing %s is no longer needed", node)
                 return None
             method, is_off = outcome
-            if is_off and node in current.online:
+            may_be_alive = was_interrupted or node in current.online
+            if is_off and may_be_alive:
                 await self._verify_silence(current, node)
             released = await self._release_services(before, method, held if is_off else {}, lock)
             for entry in reports if is_off else ():
@@ -254,6 +265,8 @@ class Fencer:
         return True
 
     async def _responds(self, mirror: Mirror, node: str) -> bool:
+        if node not in mirror.nodes:
+            return False
         try:
             await call_dcm(self._bus, node=mirror.nodes[node].number, timeout=PING_TIMEOUT_SECONDS).local()
         except covey.CoveyError:
@@ -284,6 +297,17 @@ class Fencer:
         if attempt.refusal:
             raise covey.Refused("; ".join([attempt.refusal, *problems]))
         raise covey.Failed("; ".join(problems) or f"{target.node} has no fence device")
+
+    async def _find_power_off(self, target: Target) -> tuple[Method, bool] | None:
+        """Ask the devices whether the node is off. Return the same as `_try_methods` if it is, and otherwise None.
+
+        An agent may have cut the power just before it was interrupted. That counts as a fencing, or else the host
+        would be off without an alert, and its services would wait for a second fencing.
+        """
+        with suppress(TimeoutError, covey.Refused):
+            async with asyncio.timeout(CALLED_OFF_STATUS_SECONDS):
+                return await self._try_methods(target, Attempt(target.levels, refusal="the fencing was called off"))
+        return None
 
     async def _wait_for_checks(self, target: Target) -> None:
         with suppress(TimeoutError):
