@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import re
 import secrets
 import selectors
 import signal
@@ -46,6 +47,9 @@ CANCEL_CHECK_SECONDS = 0.1
 RUN_VARIABLE = "COVEY_RUN"
 """The environment variable by which the watchdog identifies a command and its children."""
 
+_REFUSED_FORK = re.compile(r": (Cannot fork|fork: (Resource temporarily unavailable|Cannot allocate memory))$", re.M)
+"""What dash and bash print in the C locale when they give a command up. No exit code shows this."""
+
 _WATCHDOG_SCRIPT = rf"""
 trap '' HUP INT TERM
 runs=' '
@@ -81,6 +85,15 @@ class CommandResult:
         if lines[:1] == ["Traceback (most recent call last):"]:
             lines = [line for line in lines[1:] if not line.startswith(" ")]
         return f"{status}: {lines[0].strip()[:200]}" if lines else status
+
+
+def raise_if_fork_refused(result: CommandResult, program: str) -> None:
+    """Raise Failed if a script's shell could not start a command, as at a task limit.
+
+    The script goes on with that command's empty output, and so may overlook an address or a process that is there.
+    """
+    if _REFUSED_FORK.search(result.errors):
+        raise Failed(f"{program} could not start a process", "check the unit's TasksMax and the free memory")
 
 
 def environment(node: Node, resource: Resource | None = None) -> dict[str, str]:

@@ -459,6 +459,7 @@ class Exec(Controller):
             words, env=env, timeout=timeout, directory=directory, max_output=self.options.max_output
         )
         raise_requested_pause(result, command[0])
+        subprocesses.raise_if_fork_refused(result, command[0])
         return result
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 from ....config.utilities.known_secrets import scrub
@@ -20,9 +19,6 @@ _ALSO_SUCCESS = {"start": (190,), "demote": (190,), "promote": (191,), "reload":
 """Codes by which an action reports that the resource is in the requested state, although degraded."""
 
 _STOPPED_CODES = {"monitor": 7, "stop": 0}
-
-_REFUSED_FORK = re.compile(r": (Cannot fork|fork: (Resource temporarily unavailable|Cannot allocate memory))$", re.M)
-"""What dash and bash print when they give a command up. Agents run in the C locale, and no exit code shows this."""
 
 _MEANINGS = {
     2: "invalid parameter for this host",
@@ -57,12 +53,9 @@ def succeeded(action: str, code: int) -> bool:
     return code == 0 or code in _ALSO_SUCCESS.get(action, ())
 
 
-def is_unfounded_stop(action: str, result: CommandResult) -> bool:
-    """Whether an agent reports a stopped resource although its shell could not start a command.
-
-    A script goes on with that command's empty output. At a task limit, IPaddr2 thus overlooks an address that is there.
-    """
-    return result.code == _STOPPED_CODES.get(action) and _REFUSED_FORK.search(result.errors) is not None
+def reports_stop(action: str, code: int) -> bool:
+    """Whether an agent says that its resource is stopped."""
+    return code == _STOPPED_CODES.get(action)
 
 
 def format_exit_reason(result: CommandResult) -> str:

@@ -180,8 +180,8 @@ class Instance:
         if action == "start" and self._state:
             self._state = "starting"  # From now on, a probe does not excuse a failing monitor.
         result = run_agent(self._controller_options, self.options.agent, action, variables, timeout, abort)
-        if exit_codes.is_unfounded_stop(action, result):
-            raise Failed("the agent could not start a process", "check the unit's TasksMax and the free memory")
+        if exit_codes.reports_stop(action, result.code):
+            subprocesses.raise_if_fork_refused(result, "the agent")
         return result
 
     def _timeout(self, action: str) -> float:

@@ -181,6 +181,17 @@ def test_scalars_become_arguments_as_written(write: Write) -> None:
     assert controller.run(Resource("Raid", {"Name": "1.10"}, "x"), "Check", {}) == {"Said": "1.10,010,True,1e3,~,1.10"}
 
 
+def test_a_script_that_could_not_fork_has_no_result(write: Write) -> None:
+    script = """[sh, -c, 'echo "sh: 1: Cannot fork" >&2; echo Used=0']"""
+    section = f"    exec: {{resources: [{{Name: a}}], command: {script}, exit: Code, actions: {{Check: {script}}}}}\n"
+    controller = controller_for(write(HEAD + ACTIONS + section))
+    resource = Resource("Raid", {"Name": "a"}, "x")
+    with pytest.raises(Failed, match="sh could not start a process"):
+        controller.read(resource)
+    with pytest.raises(Failed, match="sh could not start a process"):
+        controller.run(resource, "Check", {})
+
+
 def test_format_2_file_is_supported(write: Write) -> None:
     actions = ACTIONS.replace("{type: bool, default: false}", "{type: duration, max: 1h}")
     text = HEAD.replace("covey: 1", "covey: 2") + actions + EXEC + "      actions: {Check: [echo, 'Said={Hard}']}\n"
