@@ -1,13 +1,14 @@
 """Marks the commands of an action, so that another process can find them and all that they start.
 
 A *tag* is the name of a cgroup beneath the daemon's, which each command enters. Without cgroups, it is the value of an
-environment variable. That is weaker, since a program can clear or overwrite its environment.
+environment variable. A process can shed either, but it still descends from a tagged one; see `tag_keeper.py`.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -17,8 +18,7 @@ from ...config.host.cgroups import delegated_cgroup
 
 TAG_VARIABLE = "COVEY_PROCESS_TAG"
 
-_ENTER_CGROUP = '{ echo $$ >"$1/cgroup.procs"; } 2>/dev/null; shift; exec "$@"'
-"""The command moves itself, because it could fork before its parent has moved it."""
+_KEEPER_COMMAND = (sys.executable, "-I", "-S", "-B", str(Path(__file__).with_name("tag_keeper.py")))
 
 _current_tag = ContextVar("process_tag", default="")
 
@@ -40,14 +40,12 @@ def tag_command(
     tag = _current_tag.get()
     if not tag:
         return command, env
+    if not _is_runnable(os.fspath(command[0]), env, directory):
+        return command, env  # The keeper would turn the failure to start into an exit code.
     parent = delegated_cgroup()
     if parent is None:
-        return command, {**env, TAG_VARIABLE: tag}
-    if not _is_runnable(os.fspath(command[0]), env, directory):
-        return command, env  # The shell would turn the failure to start into an exit code.
-    with suppress(OSError):  # As for a service's start, an unusable cgroup is no reason to fail.
-        (parent / tag).mkdir(exist_ok=True)
-    return ["/bin/sh", "-c", _ENTER_CGROUP, "sh", str(parent / tag), *command], env
+        return [*_KEEPER_COMMAND, "", *command], {**env, TAG_VARIABLE: tag}
+    return [*_KEEPER_COMMAND, str(parent / tag), *command], env
 
 
 def find_by_tag_variable(tag: str) -> set[int]:
