@@ -19,6 +19,7 @@ from ...interfaces.failover import Definition, Phase, ResourceRef
 from ..model.messages import FOUND_ACTIVE, ORDERED, Order, Status, common_prefix
 from ..model.steps import Effect, Kill, Operation, Outcome, Step
 from .checks import STALLED_START_SECONDS, AdditionFailure, Check, Failures, HoldDown
+from .excuses import Excuses
 from .replica import Duty
 from .stopping import RECOVERY_STOP_SECONDS, StopSequence
 
@@ -94,6 +95,7 @@ class Runner:
         self._outage_since: float | None = None  # Since when the service should be running here, and is not.
         self._start_began_at: float | None = None  # When the first action of the start in progress began.
         self._hold_down = hold_down or HoldDown()
+        self._excuses = Excuses()
 
     def replacement(self, definition: Definition) -> Runner:
         """Return a runner that probes a changed service again, and remembers its failures and what was stopped."""
@@ -127,7 +129,9 @@ class Runner:
                 check.record(now, outcome, problem, self.definition)
                 if step.operation == "monitor" and not check.problem:
                     self._checked.add(step.ref)
-        if self._stop is not None:
+        if self._excuses.grant(step, outcome):
+            self._repeat(now, step, problem)
+        elif self._stop is not None:
             self._stop.done(now, step, outcome, reason, self.definition, self.order, self.correctable)
         elif step is self._pending:
             self._pending = None
@@ -138,8 +142,24 @@ class Runner:
             elif self.order.mode != "leave":
                 self._fail(now, step.ref, problem)
 
+    def _repeat(self, now: float, step: Step, problem: str) -> None:
+        """Try a step again without counting its failure. A start may be half done, so it is undone first."""
+        if self._stop is not None:
+            self._stop.repeat(step)
+        elif step is self._pending:
+            self._pending = None
+            if step.operation == "probe":
+                self._queue.insert(0, step.ref)
+            elif self.order.mode != "leave":
+                self._begin_recovery(now, step.ref, problem, keep=self.definition.resources)
+
     def stood_still(self, seconds: float) -> None:
-        """Note that the host has not run for the last `seconds`. The times of the order and of a stop never move."""
+        """Note that the host has not run for the last `seconds`. The times of the order never move."""
+        if self._stop is not None:
+            self._stop.stood_still(seconds)
+            self._excuses.stood_still(self._stop.pending)
+        elif self._pending is not None:
+            self._excuses.stood_still([self._pending])
         for check in self._checks:
             check.stood_still(seconds)
         if self._outage_since is not None:

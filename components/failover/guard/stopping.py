@@ -97,6 +97,11 @@ class StopSequence:
         self._repeat_kill_at: float | None = None
         self._did_final_kill = False
 
+    @property
+    def pending(self) -> list[Step]:
+        """The stops and probes in progress."""
+        return [progress.pending for progress in self._active if progress.pending is not None]
+
     # --- inputs -----------------------------------------------------------------------------------------------
 
     def widen(self, resources: Sequence[ResourceRef]) -> None:
@@ -134,6 +139,23 @@ class StopSequence:
             progress.stop_succeeded_at = None
         elif has_failed:
             self._escalate(progress, step.describe(outcome, reason), definition, order)
+
+    def repeat(self, step: Step) -> None:
+        """Discard the result of a step. A stop or a probe is then due again."""
+        if step is self._start:
+            self._start = None
+        for progress in self._active:
+            if progress.pending is step:
+                progress.pending = None
+
+    def stood_still(self, seconds: float) -> None:
+        """Leave the last `seconds` out of the resources' time limits. Those of the lease do not move."""
+        if self._give_up_at is not None:
+            self._give_up_at += seconds
+        for progress in self._active:
+            progress.began_at += seconds
+            if progress.stop_succeeded_at is not None:
+                progress.stop_succeeded_at += seconds
 
     def killed(self, kill: Kill, problem: str) -> None:
         """Take the result of a kill. `problem` is empty if the processes are gone."""

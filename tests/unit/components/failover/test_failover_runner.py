@@ -438,6 +438,50 @@ def test_a_standstill_is_no_part_of_the_time_for_which_checks_have_failed():
     assert settle(runner, 23, server="failed").failures == 0
 
 
+def fail_across_standstill(runner, now):
+    """Let the next step fail after a standstill of 40 s."""
+    (step,) = runner.advance(now)
+    runner.stood_still(40)
+    runner.done(now + 40, step, "failed", "it has timed out")
+    return step.operation
+
+
+def test_a_start_that_fails_across_a_standstill_is_undone_and_counts_only_the_second_time():
+    runner = Runner(replace(WEB, monitor=1000), FOREVER)
+    complete(runner, 0, "stopped", "stopped", "running")
+    for now, failures in ((0, 0), (40, 1)):
+        assert fail_across_standstill(runner, now) == "start"
+        assert complete(runner, now + 40, "stopped", "stopped", "") == ["stop server", "verify server", "sweep"]
+        assert runner.status(now + 40).failures == failures
+
+
+def test_a_probe_that_fails_across_a_standstill_is_repeated():
+    runner = Runner(WEB, FOREVER, inherited=True)
+    fail_across_standstill(runner, 0)
+    assert complete(runner, 40, "running", "running") == ["probe address", "probe server"]
+
+
+def test_a_stop_that_fails_across_a_standstill_is_repeated_once_before_the_kill():
+    runner = running()
+    runner.obey(STOP)
+    assert [fail_across_standstill(runner, now) for now in (1, 41)] == ["stop", "stop"]
+    assert complete(runner, 81, "") == ["kill"]
+
+
+def test_a_standstill_is_no_part_of_the_time_in_which_a_resource_must_stop():
+    runner = running(Definition((SERVER,)), FOREVER)
+    assert complete(runner, 2, "stopped", "stopped") == ["monitor server", "stop server"]
+    runner.stood_still(200)
+    assert complete(runner, 202, "running") == ["verify server"]
+    assert complete(runner, 203, "stopped", "") == ["verify server", "sweep"]
+
+
+def test_a_standstill_does_not_delay_the_kill_at_the_end_of_the_lease():
+    runner = running()
+    assert fail_across_standstill(runner, 6) == "stop"
+    assert isinstance(runner.advance(46)[0], Kill)
+
+
 def test_a_standstill_does_not_move_the_deadline():
     runner = running()
     runner.stood_still(6)

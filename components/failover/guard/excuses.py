@@ -1,0 +1,36 @@
+"""Decides which failed steps a standstill of the host excuses. Pure: no I/O.
+
+The clocks of controllers, of their commands and of systemd may run on while the host does not. A step that is in
+progress then times out without having had its time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ...interfaces.failover import ResourceRef
+from ..model.steps import Operation, Outcome, Step
+
+
+class Excuses:
+    """The repetition of an excused step always counts, so that a host which keeps stalling cannot hide a fault."""
+
+    def __init__(self) -> None:
+        self._interrupted: list[Step] = []
+        self._excused: set[tuple[Operation, ResourceRef]] = set()
+
+    def stood_still(self, pending: Iterable[Step]) -> None:
+        """Note the steps that were in progress during a standstill."""
+        self._interrupted = list(pending)
+
+    def grant(self, step: Step, outcome: Outcome) -> bool:
+        """Take the result of a step, and return whether it is a failure that does not count."""
+        kind = step.operation, step.ref
+        if kind in self._excused:
+            self._excused.remove(kind)
+            return False
+        was_interrupted = any(step is each for each in self._interrupted)
+        if not was_interrupted or outcome not in ("failed", "unreadable"):
+            return False
+        self._excused.add(kind)
+        return True
