@@ -66,28 +66,33 @@ async def plan_prerequisites_after_hold(bus: Client, due: Collection[NodeChange]
     """Return the registry values that make the nodes which are not ready for a service apply the `due` changes first.
 
     The end of a hold withholds those declarations until each node's turn. A node that has enrolled again would then
-    have nothing in progress, and so count as caught up.
+    have nothing in progress, and so count as caught up. So would one that enrols during the rollout.
     """
     entries = await read_prefix(bus, (SERVICES, OWNERS_KEY, *LABEL_PREFIXES))
     values = {entry.key: entry.value for entry in entries}
     owners = values.get(OWNERS_KEY, {})
     labels = read_label_states(values)
+    nodes = _read_nodes(values)
+    defined = sorted(node.id for node in nodes)
     writes = {}
     for name in (key.removeprefix(SERVICES) for key in values if key.startswith(SERVICES)):
         selector = msgspec.convert(values[SERVICES + name], Definition).selector
         if not selector:
             continue
-        matching = [node for node in _read_nodes(values) if matches(selector, node.labels)]
-        unready = {node.name: node.id for node in matching if not labels[node.name].is_ready_for(name, selector)}
         own = (None, owners.get(entry_path("failover", name)))
-        names = {change.name for change in due if unready.keys() & change.nodes}
-        names = {each for each in names if owners.get(entry_path(SECTION, each)) in own}
-        if not names:
+        changes = [change for change in due if owners.get(entry_path(SECTION, change.name)) in own]
+        if not changes:
             continue
         key = PREREQUISITES_PREFIX + name
+        names = {change.name for change in changes}
+        matching = [node for node in nodes if matches(selector, node.labels)]
+        unready = {node.name: node.id for node in matching if not labels[node.name].is_ready_for(name, selector)}
         if any(name in labels[node].awaited for node in unready):
             names.update(values[key]["declarations"])
-        writes[key] = msgspec.to_builtins(Prerequisites(secrets.token_hex(8), sorted(unready.values()), sorted(names)))
+        elif not any(unready.keys() & change.nodes for change in changes):
+            unready = {}  # Their hosts are already as declared.
+        prerequisites = Prerequisites(secrets.token_hex(8), sorted(unready.values()), sorted(names), defined)
+        writes[key] = msgspec.to_builtins(prerequisites)
     return writes
 
 
@@ -108,12 +113,12 @@ class _Planner:
         """Plan for a service that changes, or that has prerequisites."""
         service = self._read_service(name, self._after)
         if service is None:
-            self._store(name, {})
+            self._store(name, {}, set())
             return
         lacking = self._find_lacking(service)
         newcomers = {node: names for node, names in lacking.items() if self._is_newcomer(name, node)}
         waiting = newcomers if service.definition.selector else {}
-        self._store(name, waiting)
+        self._store(name, waiting, self._list_for_latecomers(service))
         if SERVICES + name not in self._plan.put:
             return
         self._correct_effects(name, lacking, waiting)
@@ -168,11 +173,20 @@ class _Planner:
                 lacking[node] = names
         return lacking
 
-    def _store(self, name: str, waiting: Lacking) -> None:
+    def _list_for_latecomers(self, service: ServiceRecords) -> set[str]:
+        """Return the prerequisites from the end of a hold that are still being rolled out."""
+        stored = self._before.get(PREREQUISITES_PREFIX + service.name, {})
+        if stored.get("defined") is None or not service.definition.selector:
+            return set()
+        unfinished = decode_changes(self._before.get(CHANGES_KEY))
+        return {name for name in stored["declarations"] if name in unfinished and name in self._wanted}
+
+    def _store(self, name: str, waiting: Lacking, for_latecomers: set[str]) -> None:
         key = PREREQUISITES_PREFIX + name
-        if waiting:
+        if names := sorted(for_latecomers.union(_list_names(waiting))):
             nodes = sorted(self._nodes[node].id for node in waiting)
-            self._plan.put[key] = msgspec.to_builtins(Prerequisites(secrets.token_hex(8), nodes, _list_names(waiting)))
+            defined = sorted(node.id for node in self._nodes.values()) if for_latecomers else None
+            self._plan.put[key] = msgspec.to_builtins(Prerequisites(secrets.token_hex(8), nodes, names, defined))
         elif key in self._before:
             self._plan.delete.append(key)
 

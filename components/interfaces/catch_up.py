@@ -22,7 +22,7 @@ class Backlog(msgspec.Struct, frozen=True):
     services: dict[str, list[str]] = {}
 
 
-class Prerequisites(msgspec.Struct, frozen=True):
+class Prerequisites(msgspec.Struct, frozen=True, omit_defaults=True):
     """The declarations that the nodes which an apply has added to a service must have before they take it."""
 
     id: str
@@ -31,6 +31,12 @@ class Prerequisites(msgspec.Struct, frozen=True):
     """The ids of their definitions."""
     declarations: list[str]
     """Each node needs only those that concern it."""
+    defined: list[str] | None = None
+    """After a hold, the ids of all nodes so far. A *latecomer*, which enrols later, waits too. Since 0.7.0."""
+
+    def applies_to(self, definition_id: str) -> bool:
+        is_latecomer = self.defined is not None and definition_id not in self.defined
+        return is_latecomer or definition_id in self.nodes
 
 
 class CaughtUp(msgspec.Struct, frozen=True):

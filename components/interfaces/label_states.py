@@ -49,8 +49,9 @@ def _read_state(
         record = CaughtUp(node["definition_id"])
     awaited = {}
     for service, each in prerequisites.items():
-        unapplied = record.prerequisites.get(each.id, each.declarations[0])
-        if unapplied and record.definition_id in each.nodes:
+        # A latecomer reports on them together with its first labels, unless it runs 0.6.0 and so never does.
+        presumed = each.declarations[0] if record.definition_id in each.nodes else ""
+        if unapplied := record.prerequisites.get(each.id, presumed):
             awaited[service] = unapplied
     caught_up = dict(record.labels.items() & present.items())
     return LabelState(present, caught_up, record.waiting_for, awaited, record.backlog)

@@ -291,7 +291,7 @@ def test_a_move_that_fails_is_not_carried_out_later(pumps, cluster):
     assert "target" not in first.call("registry", "get", key=STATES + "water")["value"]
 
 
-def test_after_a_resume_a_node_that_has_enrolled_again_waits_for_its_turn(first, pumps, tmp_path):
+def test_after_a_resume_nodes_that_enrol_before_or_after_it_wait_for_their_turns(first, pumps, tmp_path):
     async def restore(method, **arguments):
         async with connect(first.state, component=True) as bus:
             await bus.call("registry", method, **arguments)
@@ -304,8 +304,14 @@ def test_after_a_resume_a_node_that_has_enrolled_again_waits_for_its_turn(first,
     first.clock.advance("2s")
     for number in (1, 2):
         first.run(restore("put", key=f"{CAUGHT_UP_PREFIX}{number}", value={"definition_id": "former"}))
+    second = first.call("registry", "get", key="/nodes/2")["value"]
+    address = f"{second['addresses'][0].partition('/')[0]}:{second['port']}"
+    first.call("dcm", "node_undefine", number=2, timeout=60)
+    first.clock.advance("2s")
     (step,) = first.call("dcm", "cluster_resume", timeout=60)["services"]
     assert "that has applied its declarations" in step["note"]
+    apply(first, failover={"water": water(WEB)["water"] | {"failback": True}})  # This rewrites the prerequisites.
+    first.call("dcm", "node_define", address=address, name="n2", timeout=60)
     first.clock.advance("10s")
     assert pumps.journal == []
 

@@ -125,8 +125,8 @@ class DeclarationMirror:
 
     @property
     def prerequisites(self) -> list[Prerequisites]:
-        """What this node must apply before it takes the failover services to which an apply has added it."""
-        return [each for each in self._prerequisites.values.values() if self._definition_id in each.nodes]
+        """What this node must apply before it takes the failover services that are new to it."""
+        return [each for each in self._prerequisites.values.values() if each.applies_to(self._definition_id)]
 
     @property
     def has_lost_removals(self) -> bool:
