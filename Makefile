@@ -21,7 +21,7 @@ STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py
 # The fast suite has no Hypothesis tests, and that plugin would spend seconds preparing for the deselected ones.
 FAST_SUITE := --suite=fast -p no:hypothesispytest
 
-.PHONY: nodejs-packages release-check pythons-test newest-python-test scale-test network-test bench-test etcd-test help demo demo-failover demo-test test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test actor-test queue-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: nodejs-packages release-check pythons-test newest-python-test scale-test network-test bench-test etcd-test help demo demo-failover demo-test test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test actor-test queue-test year-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -31,9 +31,10 @@ ROUNDS ?= 100
 SEED ?= 0
 DURATION ?= 60
 TARGETS ?= $(sort $(basename $(notdir $(wildcard tests/fuzz/targets/*.py))))
+DAYS ?= 365
 REVISION ?= 1
 PYTHONS ?= 3.11 3.12 3.13 3.14
-PARTS ?= demo-test minimum-test etcd-test queue-test fuzz upgrade-test deb-test ha-test pythons-test scale-test network-test explore
+PARTS ?= demo-test minimum-test etcd-test queue-test fuzz upgrade-test deb-test ha-test pythons-test scale-test network-test year-test explore
 
 help:
 	@echo "To try and build covey:"
@@ -89,6 +90,7 @@ help:
 	@echo "  deb-test            install, upgrade and remove the package on three Debian containers (root, debootstrap, systemd-container; minutes)"
 	@echo "  etcd-test           run the engine-independent cluster tests on three etcd members (needs etcd)"
 	@echo "  queue-test          put 20,000 jobs through seeded faults on both engines, and check a backlog of 100,000 (SEED=; needs etcd; minutes)"
+	@echo "  year-test           put three nodes through a year of new names, and check that nothing keeps growing (DAYS=; an idle host; up to an hour)"
 	@echo "  scale-test          start labs of 64 and 128 nodes, overload one, and kill 16 nodes of each (an idle host with 8 GB; minutes)"
 	@echo "  minimum-test        run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"
 	@echo "  fuzz                fuzz the parsers with atheris, one minute per target (DURATION= in seconds, TARGETS=)"
@@ -248,7 +250,7 @@ pythons-test:
 # The parts run one after another, since several need an idle host. A failure does not stop the later ones.
 # As above, a file records each part that has passed with the commit. So a part must run whole: it gets none of the
 # variables that would narrow it, and it needs root, without which many tests are skipped.
-NARROWING := MAKEFLAGS CASES DURATION FAULTS OPTIONS PYTEST_ADDOPTS PYTHONS RELEASE SERIES TARGETS
+NARROWING := MAKEFLAGS CASES DAYS DURATION FAULTS OPTIONS PYTEST_ADDOPTS PYTHONS RELEASE SERIES TARGETS
 release-check:
 	@test "$$(id -u)" = 0 || { echo "release-check needs root." >&2; exit 1; }
 	@test -z "$$(git status --porcelain)" || { echo "release-check tests a commit: commit your changes first." >&2; exit 1; }
@@ -397,6 +399,9 @@ actor-test: $(INSTALLED) | $(COMPILED)
 queue-test: $(INSTALLED) | $(COMPILED)
 	COVEY_QUEUE_SEED=$(SEED) $(BIN)/pytest -v --tb=short -n 2 tests/cluster/test_queue_faults.py
 	$(BIN)/python bench/checks/queue_backlog.py
+
+year-test: $(INSTALLED)
+	PYTHONPATH=tests $(BIN)/python -u -m year.run --days $(DAYS) --output $(VENV)/year
 
 monitoring-test: $(INSTALLED) | $(COMPILED)
 	$(BIN)/pytest -v --tb=short tests/cluster/test_monitoring_faults.py

@@ -1,0 +1,56 @@
+"""Decides whether a measured quantity is level in the last third of its samples."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import pairwise
+from statistics import median
+from typing import NamedTuple
+
+KIB = 1024
+
+TOLERANCES = {
+    "memory": 512 * KIB,  # A third of a year has 2,920 hours, so this is 180 bytes for each hourly name.
+    "descriptors": 2,
+    "threads": 2,
+    "files": 0,
+    "file bytes": 16 * KIB,
+    "keys": 0,
+    "value bytes": 4 * KIB,
+    "series": 4,  # A method of covey may be called for the first time.
+}
+"""By how much a gauge of each kind may rise in the last third."""
+
+MIN_SAMPLES = 6
+
+
+class Gauge(NamedTuple):
+    """One measured quantity. Its `place` is a process, a directory, a prefix of keys or a metric."""
+
+    kind: str
+    node: str
+    place: str
+
+    def __str__(self) -> str:
+        return " ".join(filter(None, self))
+
+
+Sample = Counter[Gauge]
+
+
+def is_level(values: Sequence[int], tolerance: float) -> bool:
+    """Return false if both the peaks and the troughs rise in the last third.
+
+    A leak raises both. A burst raises only the peak, and the slope of a saw-tooth, such as a log between two
+    compactions, raises only the trough. Peaks are compared with the middle third. Troughs are compared between the
+    halves of the last third, because caches are still filling before it.
+    """
+    third = len(values) // 3
+    middle = values[-2 * third : -third]
+    last = values[-third:]
+    peak_rise = max(last) - max(middle)
+    trough_rise = min(last[third // 2 :]) - min(last[: third // 2])
+    # A sample can miss the tip of a tooth by one step. A leak rises by many steps, so this does not hide it.
+    step = median(abs(after - before) for before, after in pairwise(last))
+    return peak_rise <= tolerance + step or trough_rise <= tolerance / 2 + step
