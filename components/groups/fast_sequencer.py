@@ -120,11 +120,14 @@ class Sequencer:
             self._awaited.pop(node, None)
         for name, views in sorted(report.items()):
             for view, count in views:
-                if view <= self._replica.get_or_new(name).base:
+                if self._is_forgotten(name, view):
                     continue  # The node has yet to learn that this group is forgotten.
                 if count > self._streams.get(name, view).count:
                     self._request_messages(now, _Recovery(name, view, node))
         return self._maybe_finish_flush()
+
+    def _is_forgotten(self, name: str, view: int) -> bool:
+        return view <= self._replica.get_or_new(name).base
 
     def _request_messages(self, now: float, key: _Recovery) -> None:
         name, view, node = key
@@ -138,7 +141,8 @@ class Sequencer:
         if message.term != self._term or self._pending_recoveries.pop(key, None) is None:
             return False
         announcement = Fast(self._term, UNNUMBERED, message.group, message.view, message.first, message.messages)
-        self._streams.store(announcement, skip_gap=True)
+        if not self._is_forgotten(message.group, message.view):
+            self._streams.store(announcement, skip_gap=True)
         return self._maybe_finish_flush()
 
     def _maybe_finish_flush(self) -> bool:
