@@ -35,7 +35,7 @@ ROLES = {
     "component": """
         cluster_erase network_try node_other_cluster doctor_report health_brief
         audit controllers_start define_message function_wait health life plugin_state ready registry_begin renew
-        is_rejoining
+        is_rejoining has_feature
         locate step extend_stop component_assignment component_raised component_started drift_report settings_commit
         controllers_dependents
         controllers_try controllers_wait controllers_catch_up controller_is_current applications_catch_up

@@ -35,6 +35,7 @@ from ..link_loads import fetch_own_loads
 from . import checks, probes, systemd_unit, udp_paths
 from .black_holes import find_black_holes
 from .confirmation import confirm_failures
+from .groups import check_group_limits
 from .node_names import check_node_names
 from .providers import check_providers
 from .queues import check_dispatcher
@@ -104,6 +105,7 @@ class DoctorHandlers:
         if survey.status.quorate and survey.status.node_state == "online" and not brief:
             findings += await check_node_names(self._local_node.bus, self._local_node.nodes, survey.status.view.members)
             findings += await check_settings_limits(self._local_node.bus)
+            findings += await check_group_limits(self._local_node.bus)
         findings += [
             Finding("doctor.plugin", "warning", None, message, "the plugin must rename its section")
             for message in _describe_section_conflicts(self._host.graphs().offered_by)
