@@ -64,6 +64,7 @@ class Settings(msgspec.Struct, frozen=True):
     heartbeat_seconds: float = 0.2
     min_election_seconds: float = 1.0  # Each election timeout is drawn from this range, to avoid split votes.
     max_election_seconds: float = 2.0
+    max_leader_pause_seconds: float = 4.0  # A leader that stalls for up to this long does not blame its followers.
     min_link_down_seconds: float = 0.02  # The range of the election timeout after the link to the leader closes.
     max_link_down_seconds: float = 0.15
     min_election_retry_seconds: float = 0.2  # The range of the wait after a failed pre-vote or a split vote.

@@ -68,7 +68,7 @@ class Progress(msgspec.Struct):
     probing: bool = True  # The match point is unknown, so only one append is in flight.
     inflight: list[InFlight] = []  # The unacknowledged appends, oldest first.
     window: ByteWindow = msgspec.field(default_factory=ByteWindow)
-    tracked_since: float = float("-inf")  # When the leader began to track it; reset when the link closes.
+    tracked_since: float = float("-inf")  # Silence before this time does not count; reset when the link closes.
     last_response_at: float = float("-inf")
     is_spare: bool = False  # A quorum does not need this follower, so it gets entries in batches.
     last_sent_at: float = float("-inf")

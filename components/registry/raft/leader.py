@@ -102,6 +102,7 @@ class Leadership:
             self.broadcast_append(now)
         if now < self._next_heartbeat_at:
             return
+        self._discount_own_pause(now)
         self._next_heartbeat_at = now + self._raft.settings.heartbeat_seconds
         if not self._check_quorum(now):
             return
@@ -231,6 +232,20 @@ class Leadership:
             if max(progress.last_response_at, progress.tracked_since) > cutoff and not progress.damaged
         }
         return {self._raft.node, *followers}
+
+    def _discount_own_pause(self, now: float) -> None:
+        """Give the followers more time to respond if this heartbeat is late, because they had none to respond to.
+
+        Otherwise a leader on a busy host would depose itself, and the work of a new term would add to the load. After a
+        long pause it does step down: leases may have run out meanwhile, and a new term restarts their timers.
+        """
+        settings = self._raft.settings
+        pause_seconds = now - self._next_heartbeat_at
+        if not settings.heartbeat_seconds < pause_seconds <= settings.max_leader_pause_seconds:
+            return
+        for progress in self.followers.values():
+            silent_since = max(progress.last_response_at, progress.tracked_since)
+            progress.tracked_since = min(silent_since + pause_seconds, now)
 
     def _check_quorum(self, now: float) -> bool:
         """Step down if this server was removed or a majority is silent (thesis 6.2). Return whether it still leads."""

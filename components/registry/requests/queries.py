@@ -24,6 +24,9 @@ from ..messages import Get, List, ListSystem, StoreQuery
 from ..state.store import Store, WatchBatch
 from ..state.watch_history import EVENT_OVERHEAD_BYTES
 
+SYSTEM_PAGE_BYTES = 1024 * 1024
+"""A new primary reads all groups' entries. It sends no heartbeat while it encodes a page, so pages are small."""
+
 CountRow = Callable[[int], None]
 """Is told the size of each row that a read handles."""
 
@@ -47,7 +50,7 @@ def execute(
         case List():
             return _list(store, request, max_bytes, count_row)
         case ListSystem():
-            return _list_system(store, request, epoch, max_bytes, count_row)
+            return _list_system(store, request, epoch, min(max_bytes, SYSTEM_PAGE_BYTES), count_row)
     raise UsageError(f"unsupported registry request {type(request).__name__}")
 
 
@@ -113,4 +116,4 @@ def _list_system(store: Store, request: ListSystem, epoch: int, max_bytes: int, 
         max_bytes -= len(entry.body) + len(slot) + 50
         if max_bytes <= 0:
             break
-    return RetainedEntries(entries, epoch, more=len(entries) < len(rows))
+    return RetainedEntries(entries, epoch, more=next(rows, None) is not None)

@@ -7,9 +7,13 @@ incrementally, and it is equal on all replicas at the same index.
 
 from __future__ import annotations
 
+import heapq
+from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
+from itertools import repeat
+from operator import attrgetter
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
@@ -366,16 +370,17 @@ class Store:
         """Return the retained result for a request id, if any."""
         return self._outcomes.get(request_id)
 
-    def system_entries(self, kind: str, since_index: int = 0) -> list[tuple[str, RetainedEntry]]:
-        """Return `(slot, entry)` for the system entries of a kind after `since_index`, in index order."""
-        rows = [
-            (slot, retained)
-            for (entry_kind, slot), slot_entries in self._system.items()
-            if entry_kind == kind
-            for retained in slot_entries
-            if retained.index > since_index
-        ]
-        return sorted(rows, key=lambda pair: pair[1].index)
+    def system_entries(self, kind: str, since_index: int = 0) -> Iterator[tuple[str, RetainedEntry]]:
+        """Yield `(slot, entry)` for the system entries of a kind after `since_index`, in index order.
+
+        The slots are merged lazily, so that reading one page does not cost as much as sorting all entries.
+        """
+        slots = []
+        for (entry_kind, slot), slot_entries in self._system.items():
+            if entry_kind == kind:
+                start = bisect_right(slot_entries, since_index, key=attrgetter("index"))
+                slots.append(zip(repeat(slot), slot_entries[start:]))
+        yield from heapq.merge(*slots, key=lambda pair: pair[1].index)
 
     def changes(self, prefixes: tuple[str, ...], start: int, max_bytes: int) -> WatchBatch:
         """Return the changes under the prefixes from revision `start`. Raises `Compacted` if any were dropped."""

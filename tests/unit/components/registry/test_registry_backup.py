@@ -214,7 +214,7 @@ def test_a_new_generation_keeps_all_data_and_advances_its_counters() -> None:
     for number, value in enumerate(VALUES):
         item = loaded.get(f"/app/{number}")
         assert (item is None) if number == 1 else (item is not None and unpack_value(item.value) == value)
-    assert loaded.system_entries("liveness.view") == store.system_entries("liveness.view")
+    assert list(loaded.system_entries("liveness.view")) == list(store.system_entries("liveness.view"))
     servers = loaded.get("/cluster/servers")
     assert servers is not None
     assert unpack_value(servers.value) == {"servers": [2], "learners": [], "stopped": [], "primary": 2}

@@ -49,6 +49,34 @@ def test_a_new_primary_gives_the_others_time_to_respond() -> None:
     assert not sim.is_leader(1)
 
 
+def stalled_leader(seconds: float) -> Stepper:
+    """Node 1 has just woken from a pause, during which its only live follower began a pre-vote."""
+    sim = leader_with_one_dead_server()
+    sim.wait(2, seconds)
+    sim.clock[1] += seconds
+    sim.step(1)
+    return sim
+
+
+def test_a_leader_that_stalls_while_a_follower_is_down_keeps_its_term() -> None:
+    sim = stalled_leader(3.0)
+    term = sim.raft(1).current_term
+    sim.run(3.0)
+    assert (sim.raft(2).leader, sim.raft(2).current_term) == (1, term)
+
+
+def test_a_leader_steps_down_after_a_long_pause() -> None:
+    assert not stalled_leader(5.0).is_leader(1)
+
+
+def test_an_isolated_leader_steps_down_although_each_heartbeat_is_late() -> None:
+    sim = stalled_leader(3.0)
+    for _ in range(12):
+        sim.clock[1] += 1.0
+        sim.step(1)
+    assert not sim.is_leader(1)
+
+
 def test_a_newly_defined_server_is_reported_as_a_learner_before_it_responds() -> None:
     sim = Stepper(1, 1)
     sim.establish_leader(1)

@@ -321,6 +321,15 @@ def test_a_missing_key_is_an_error_with_the_revision() -> None:
     assert msgspec.to_builtins(retained) == {"entries": [], "epoch": 4, "more": False}
 
 
+def test_system_entries_are_read_in_small_pages_in_index_order() -> None:
+    store = Store()
+    for index in range(1, 5):
+        store.apply(entries.Entry(1, index, 0, entries.SystemEntry("", "k", f"slot{index % 2}", bytes(600_000), 2)))
+    for since_index, indexes, more in ((0, [1, 2], True), (2, [3, 4], False)):
+        page = queries.execute(store, ListSystem("k", since_index), 1, Settings().max_list_bytes, lambda size: None)
+        assert ([entry.index for entry in page.entries], page.more) == (indexes, more)
+
+
 def test_the_transactions_of_one_entry_are_evaluated_in_order() -> None:
     store = Store()
     put = (("/app/a", b"\x01"),)
