@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from ...config.utilities.file_modes import read_only_mount_hint
 from ...errors import InvalidFile, UsageError
 
 DEFAULT_PORT = 7480
@@ -45,7 +46,8 @@ def parse_address(text: str) -> Address:
 def read_token(path: Path) -> str:
     """Return the token in a file; raises InvalidFile or OSError."""
     if path.stat().st_mode & 0o007:
-        raise InvalidFile(f"other users can access the token file {path}", f"run `chmod o= {path}`")
+        hint = read_only_mount_hint(path) or f"run `chmod o= {path}`"
+        raise InvalidFile(f"other users can access the token file {path}", hint)
     with path.open(errors="replace") as file:
         token = file.read(1024).strip()
     if not _TOKEN.fullmatch(token):

@@ -18,7 +18,7 @@ from covey.bus.transport.keys import make_keys
 from covey.config import cluster_secret
 from support.nodes.fake_packages import put_controller
 from support.nodes.netns_cluster import can_build_network
-from support.waiting import block_until
+from support.waiting import block_until, wait_for_log
 
 pytestmark = pytest.mark.skipif(
     not (can_build_network() and shutil.which("unshare")), reason="needs root, namespaces and iproute2"
@@ -47,6 +47,7 @@ import os, signal
 from covey.components.daemon.process.init import fork_from_init
 
 fork_from_init()
+signal.raise_signal(signal.SIGHUP)
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 if os.fork():
     {end}
@@ -86,12 +87,9 @@ def test_a_node_repairs_its_key_reaps_orphans_reloads_its_level_and_logs_only_js
     put_controller(tmp_path, "noisy", "return []", before=PLUGIN)
     log = tmp_path / "log"
 
-    def wait_for_line(text: str) -> None:
-        block_until(lambda: text in log.read_text(), text)
-
     with container(log, "-m", "covey.cli", "node", "start", file) as parent:
-        wait_for_line("the node is online")
-        wait_for_line("from a subprocess")
+        wait_for_log(log, "the node is online")
+        wait_for_log(log, "from a subprocess")
         (init,) = parent.children()
         orphans = block_until(lambda: [child for child in init.children() if child.name() == "sleep"], "an orphan")
         orphans[0].kill()
@@ -99,7 +97,7 @@ def test_a_node_repairs_its_key_reaps_orphans_reloads_its_level_and_logs_only_js
         assert "join: " not in log.read_text()
         file.write_text(NODE_FILE.replace("info", "debug"))
         init.send_signal(signal.SIGHUP)
-        wait_for_line('"detail"')
+        wait_for_log(log, '"detail"')
         init.terminate()
         assert parent.wait(60) == 0
     messages = [json.loads(line)["message"] for line in log.read_text().splitlines()]

@@ -12,7 +12,8 @@ import sys
 import time
 from contextlib import suppress
 
-from .signal_state import set_process_name
+from ....config.utilities.hangup import sighup_reloads
+from .signal_state import ignore_signal, set_process_name
 
 FORWARDED_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT})
 
@@ -33,6 +34,8 @@ def fork_from_init() -> None:
         # In the same process group, the node would get Ctrl-C twice, and a second signal kills it.
         os.setsid()
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if sighup_reloads():  # A request to reload must not end a node that is still starting.
+            ignore_signal(signal.SIGHUP)
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
         return
     set_process_name("covey:init")
