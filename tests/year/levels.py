@@ -12,8 +12,8 @@ KIB = 1024
 
 TOLERANCES = {
     "memory": 512 * KIB,  # A third of a year has 2,920 hours, so this is 180 bytes for each hourly name.
-    "descriptors": 2,
-    "threads": 2,
+    "descriptors": 7,  # A process can gain 7 descriptors and 3 threads in one step, long after its start.
+    "threads": 3,
     "files": 0,
     "file bytes": 16 * KIB,
     "keys": 0,
