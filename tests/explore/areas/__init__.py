@@ -19,8 +19,10 @@ from .interruptions import Interruptions
 from .keys import Keys
 from .labels import Labels
 from .locks import Locks
+from .logs import Logs
 from .moves import Moves
 from .nodes import Nodes
+from .one_use_names import OneUseNames
 from .owners import Owners
 from .plans import Plans
 from .procedures import Procedures
@@ -61,8 +63,10 @@ AREAS = (
     HungWorkers,
     Floods,
     Locks,
+    OneUseNames,
     Queues,
     Applications,
     Recorders,
+    Logs,
 )
 """In the order in which they are set up and repaired."""

@@ -58,6 +58,32 @@ class Procedures(Area):
                 await self._plan_with_former_name()
                 await self._follow(f"node readmit {SPARE_NODE}", f"cluster wait-for members={len(NODES)}", on="n1")
 
+    @step("membership", seconds=(20, 90))
+    async def reuse_undefined_name(self, seconds: float) -> None:
+        """A new host has the name of the undefined spare node. It must wait for `readmit`, and doctor must say so."""
+        world = self.world
+        faults = world.area(Faults)
+        if not await self._prepare():
+            return
+        world.tags.add("node-undefined")
+        world.dismissed.mark([SPARE_NODE])
+        readmit = f"node readmit {SPARE_NODE}"
+        with world.disturbed.during([SPARE_NODE]), world.moved.during([SPARE_NODE]):
+            if (await world.covey(f"node undefine {SPARE_NODE} --yes", "n1")).is_refused:
+                return
+            await faults.turn_off(SPARE_NODE)
+            self._erase_state(SPARE_NODE)
+            self._edit_node_file(identity={"value": f"machine-{world.now():.3f}"})
+            await faults.boot(SPARE_NODE)
+            await asyncio.sleep(seconds)
+            if (await world.covey(f"node show {SPARE_NODE}", "n1")).code == 0:
+                world.report("enrolled-without-readmit", f"a new host has become {SPARE_NODE}")
+            if readmit not in (await world.covey("doctor", "n2")).stdout:
+                world.report("waiting-host-unnamed", f"doctor does not suggest `covey {readmit}`")
+            await self._follow(readmit, f"cluster wait-for members={len(NODES)}", on="n1")
+            if readmit in (await world.covey("doctor", "n2")).stdout:
+                world.report("readmitted-host-named", f"doctor still suggests `covey {readmit}`")
+
     async def _plan_with_former_name(self) -> None:
         """The spare node is undefined. Neither a new entry that names it nor a rollback may be refused for that."""
         entry = {"class": "Setting", "nodes": [SPARE_NODE], "values": {"Name": "spare", "Value": 1}}
