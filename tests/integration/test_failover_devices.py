@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from covey.components.cluster_file.trial_reads import READS_TIMEOUT_SECONDS
-from covey.components.failover.component import device_checks, fencer, mirror
+from covey.components.failover.component import fencer, former_nodes, mirror
 from covey.components.resources.effects import EffectRunner
 from covey.components.resources.messages import Describe
 from covey.controllers.runtime.standalone_resources import StandaloneResource
@@ -65,13 +65,12 @@ def test_bad_devices_are_refused_and_a_good_one_is_dumped_as_written(cluster, tm
 
 
 @pytest.mark.slow
-def test_only_the_problems_of_former_nodes_are_deleted(cluster, monkeypatch) -> None:
+def test_only_the_keys_of_former_nodes_are_deleted(cluster) -> None:
     node = cluster(1)[1]
     prefix = "/app/problems/"  # A client cannot write the real keys.
-    monkeypatch.setattr(device_checks, "DEVICE_PROBLEMS", prefix)
     for name in ("n1", "former"):
         node.call("registry", "put", key=prefix + name, value={})
-    node.run(device_checks._delete_problems_of_former_nodes(node.bus))
+    node.run(former_nodes.delete_keys_of_former_nodes(node.bus, prefix))
     assert [entry.key for entry in node.run(node.bus.registry.ls(prefix))] == [prefix + "n1"]
 
 

@@ -12,6 +12,7 @@ from ...interfaces.failover import CHECKING, DEVICE_PROBLEMS, LOCKS
 from ..interface import DeviceStatus
 from ..model.messages import Device
 from .fencer import LOCK_TTL_SECONDS, Fencer
+from .former_nodes import delete_keys_of_former_nodes
 from .manager import MEMBER_TTL_SECONDS
 from .mirror import Mirror
 
@@ -108,19 +109,10 @@ class DeviceChecks:
             self._published = None
             if problems:
                 await self._context.bus.registry.put(key, problems)
-                await _delete_problems_of_former_nodes(self._context.bus)
+                await delete_keys_of_former_nodes(self._context.bus, DEVICE_PROBLEMS)
             else:
                 await self._context.bus.registry.delete(key)
             self._published = problems
-
-
-async def _delete_problems_of_former_nodes(bus: covey.Connection) -> None:
-    """Delete what undefined or renamed nodes have published, since they cannot withdraw it."""
-    entries = await bus.registry.ls(DEVICE_PROBLEMS)
-    names = {entry.value["name"] for entry in await bus.registry.ls("/nodes/")}
-    for entry in entries:
-        if entry.key.removeprefix(DEVICE_PROBLEMS) not in names:
-            await bus.registry.txn([entry.guard], [{"op": "delete", "key": entry.key}])
 
 
 async def device_findings(bus: covey.Connection, mirror: Mirror, only: str = "") -> list[covey.Finding]:

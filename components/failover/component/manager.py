@@ -20,6 +20,7 @@ from ...interfaces.liveness import call_liveness
 from ..model.messages import ORDERED, VERSIONS, Member, Status
 from .agent import Agent, Shared
 from .fencer import Fencer
+from .former_nodes import delete_keys_of_former_nodes
 from .guard_link import GuardLink
 from .hazards import HostFacts, collect_hazards
 from .history import History, describe_change
@@ -259,6 +260,7 @@ class Manager:
         with suppress(covey.KeyNotFound):
             if (await registry.get(key)).value == VERSION:
                 return
+        await delete_keys_of_former_nodes(self._context.bus, VERSIONS)
         await registry.put(key, VERSION)
 
     async def _report(self) -> None:
