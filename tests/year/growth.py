@@ -1,8 +1,16 @@
-"""Collects the samples, deducts what must never expire, and names what still grows."""
+"""Saves the samples, deducts what must never expire, and names what still grows.
+
+`python -m year.growth FILE` judges the samples of an earlier run.
+"""
 
 from __future__ import annotations
 
-from .levels import TOLERANCES, Gauge, Sample, is_level
+import csv
+import sys
+from collections import Counter, defaultdict
+from pathlib import Path
+
+from .levels import MIN_SAMPLES, TOLERANCES, Gauge, Sample, is_level
 
 KEYS_PER_DEPARTED_HOST = {
     "/cluster/revoked": 1,
@@ -13,23 +21,46 @@ KEYS_PER_DEPARTED_HOST = {
 }
 """The tombstones and exclusions of an undefined host, by prefix."""
 
+DEPARTED_HOSTS = Gauge("departed hosts", "", "")
 
-class History:
-    def __init__(self) -> None:
-        self.samples: list[Sample] = []
 
-    def add(self, sample: Sample, departed_hosts: int) -> None:
-        remainder = sample.copy()
+def save_sample(path: Path, day: int, sample: Sample, departed_hosts: int) -> None:
+    values = {**sample, DEPARTED_HOSTS: departed_hosts}
+    with path.open("a", newline="") as file:
+        csv.writer(file).writerows((day, *gauge, value) for gauge, value in sorted(values.items()))
+
+
+def load_samples(path: Path) -> list[Sample]:
+    """Return the saved samples, without the keys that record departed hosts."""
+    by_day: dict[str, Sample] = defaultdict(Counter)
+    with path.open(newline="") as file:
+        for row in csv.DictReader(file):
+            by_day[row["day"]][Gauge(row["kind"], row["node"], row["place"])] = int(row["value"])
+    for sample in by_day.values():
+        departed_hosts = sample.pop(DEPARTED_HOSTS)
         for prefix, count in KEYS_PER_DEPARTED_HOST.items():
-            remainder[Gauge("keys", "", prefix)] -= count * departed_hosts
-        self.samples.append(remainder)
+            sample[Gauge("keys", "", prefix)] -= count * departed_hosts
+    return list(by_day.values())
 
-    def find_growth(self) -> list[str]:
-        """Describe each gauge that is not level."""
-        growing = []
-        for gauge in sorted(set().union(*self.samples)):
-            values = [sample[gauge] for sample in self.samples]
-            if not is_level(values, TOLERANCES[gauge.kind]):
-                shown = reversed(values[:: -max(1, len(values) // 9)])
-                growing.append(f"{gauge} grows: {' '.join(f'{value:,}' for value in shown)}")
-        return growing
+
+def find_growth(samples: list[Sample]) -> list[str]:
+    """Describe each gauge that is not level."""
+    if len(samples) < MIN_SAMPLES:
+        return [f"growth shows only in {MIN_SAMPLES} samples or more"]
+    growing = []
+    for gauge in sorted(set().union(*samples)):
+        values = [sample[gauge] for sample in samples]
+        if not is_level(values, TOLERANCES[gauge.kind]):
+            shown = reversed(values[:: -max(1, len(values) // 9)])
+            growing.append(f"{gauge} grows: {' '.join(f'{value:,}' for value in shown)}")
+    return growing
+
+
+def main() -> int:
+    growing = find_growth(load_samples(Path(sys.argv[1])))
+    print("\n".join(growing) or "everything is level")
+    return int(bool(growing))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

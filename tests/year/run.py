@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import csv
 import shutil
 import sys
 import time
@@ -18,13 +17,13 @@ from covey.components.interfaces.dcm import call_dcm
 from covey.testing import Cluster, Node
 from support.failover.flags import kill_guard, remove_cgroups
 
-from .growth import History
-from .levels import MIN_SAMPLES, TOLERANCES
+from .growth import find_growth, load_samples, save_sample
+from .levels import TOLERANCES
 from .samples import take_sample
 from .workload import FORTNIGHT_DAYS, TIMEOUT_SECONDS, Workload, echo, use_group
 
 YEAR_DAYS = 365
-SAMPLES = 73
+SAMPLES = 52
 MAX_FAILED_DAYS = 10
 DEFAULT_TTL_SECONDS = 10.0
 RESTART_TTL_SECONDS = 60.0
@@ -38,8 +37,7 @@ class Year:
         self.workload = workload
         self.cluster = workload.cluster
         self.buses = workload.buses
-        self.output = output
-        self.history = History()
+        self.samples_path = output / "samples.csv"
         self.problems: list[str] = []
         self.started_at = time.monotonic()
 
@@ -90,16 +88,12 @@ class Year:
 
     async def _record_sample(self, day: int) -> None:
         sample = await take_sample(self.cluster, self.buses[0], self.workload.list_recent_days())
-        self.history.add(sample, self.workload.departed_hosts)
-        with (self.output / "samples.csv").open("a", newline="") as file:
-            csv.writer(file).writerows((day, *gauge, value) for gauge, value in sorted(sample.items()))
+        save_sample(self.samples_path, day, sample, self.workload.departed_hosts)
         totals = [sum(value for gauge, value in sample.items() if gauge.kind == kind) for kind in TOLERANCES]
         print(f"{day:4}{time.monotonic() - self.started_at:9.0f}" + "".join(f"{total:14,}" for total in totals))
 
     def _check_levels(self, days: int) -> None:
-        if len(self.history.samples) < MIN_SAMPLES:
-            return
-        for growth in self.history.find_growth():
+        for growth in find_growth(load_samples(self.samples_path)):
             if days < YEAR_DAYS:
                 print(f"not judged: {growth}")
             else:

@@ -29,7 +29,8 @@ async def take_sample(cluster: Cluster, bus: covey.Connection, recent_days: set[
     for node in cluster:
         sample.update(await asyncio.to_thread(_measure_processes, node))
         sample.update(await asyncio.to_thread(_measure_files, node))
-        sample.update(await asyncio.to_thread(_count_series, node, recent_days))
+    for series in await asyncio.gather(*(asyncio.to_thread(_count_series, node, recent_days) for node in cluster)):
+        sample.update(series)
     for entry in await bus.registry.ls("/", timeout=60):
         prefix = "/" + _generalise(entry.key.split("/")[1:][:MAX_PREFIX_DEPTH])
         sample[Gauge("keys", "", prefix)] += 1

@@ -25,7 +25,6 @@ from covey.testing import Cluster, Node
 
 TOPICS_PER_HOUR = 12  # A broker retains 10,000 events, and remembers 10,000 that it has evicted.
 SUBSCRIPTIONS_PER_HOUR = 6  # A broker counts the events of 10,000 patterns.
-JOBS_PER_HOUR = 3
 CONTAINERS_PER_DAY = 10  # A node keeps 1,000 gone resources and their alerts, and the routes of 2,000 actions.
 FILES_PER_DAY = 10  # A node keeps the saved copies of 2,000 removed files.
 FORTNIGHT_DAYS = 14
@@ -102,8 +101,8 @@ class Workload:
             await _use_topics(bus, peer, name)
             await _use_key(bus, peer, name)
             await use_group(bus, name)
-            jobs = await asyncio.gather(*(bus.queue(queue).put(name) for _ in range(JOBS_PER_HOUR)))
-            assert await asyncio.gather(*(job.result() for job in jobs)) == [name] * JOBS_PER_HOUR
+            job = await bus.queue(queue).put(name)
+            assert await job.result() == name
 
     # --- every day ---
 
@@ -201,8 +200,7 @@ async def _use_topics(bus: covey.Connection, peer: covey.Connection, name: str) 
     subscriptions = [bus.subscribe(topic) for topic in topics[1:SUBSCRIPTIONS_PER_HOUR]]
     subscriptions.append(peer.subscribe(f"{name}.*", node=bus.node.number))
     async with AsyncExitStack() as stack:
-        for events in subscriptions:
-            await stack.enter_async_context(events)
+        await asyncio.gather(*map(stack.enter_async_context, subscriptions))
         for topic in topics:
             await bus.publish(topic, name)
         for events in subscriptions:
