@@ -482,7 +482,7 @@ class Router:
 
     def next_event_envelope(self, name: str, topic: str, cause: str = "") -> Envelope:
         """Return the envelope of the next event that the broker publishes under `name`."""
-        run, last = self._sequences.pop((name, topic), None) or (int(time.time() * 1e6), 0)
+        run, last = self._sequences.pop((name, topic), (int(time.time() * 1e6), 0))
         self._sequences[name, topic] = run, last + 1
         if len(self._sequences) > MAX_OWN_TOPICS:
             del self._sequences[next(iter(self._sequences))]

@@ -48,8 +48,8 @@ def _run(command: list[str], proxy: socket.socket) -> int:
             return os.waitstatus_to_exitcode(status)
         if exited:
             continue
-        readable, _, _ = select.select([proxy, child_exited], [], [])
-        if proxy in readable:  # The proxy sends nothing, so it has been killed.
+        readable, _, _ = select.select([proxy.fileno(), child_exited], [], [])
+        if proxy.fileno() in readable:  # The proxy sends nothing, so it has been killed.
             with suppress(OSError):
                 os.killpg(pid, signal.SIGKILL)
             return -signal.SIGKILL
