@@ -127,11 +127,10 @@ class Fencer:
             attempts: dict[str, asyncio.Task[None]] = {}
             while True:
                 await self.wait_for_change(POLL_SECONDS if self._mirror.devices else None)
-                for node in await retry.until_success(
-                    self._find_absent, partial(log.debug, "cannot read the view: %s")
-                ):
-                    if node not in attempts or attempts[node].done():
-                        attempts[node] = tasks.create_task(self._for_absence(node))
+                absent = await retry.until_success(self._find_absent, partial(log.debug, "cannot read the view: %s"))
+                attempts = {node: task for node, task in attempts.items() if not task.done()}
+                for node in absent - attempts.keys():
+                    attempts[node] = tasks.create_task(self._for_absence(node))
 
     async def _follow_views(self) -> None:
         async with self._bus.subscribe(VIEW_TOPIC) as events:
@@ -151,6 +150,7 @@ class Fencer:
             self.changed()
         if status is None or not status.quorate:
             return set()
+        self._machine.forget_unused(covey.lease_clock(), mirror.states)
         owners = {state.owner for state in mirror.states.values() if state.active}
         return (owners & mirror.fenceable) - online.keys()
 

@@ -26,6 +26,9 @@ RETRY_SECONDS = 5.0
 REJOIN_SECONDS = 30.0
 """How long a node that has rejoined the view may take to report its services, before it is fenced for its silence."""
 
+REMOVAL_RETENTION_SECONDS = 3600.0
+"""How long the removal of a node without claims is remembered. A claim can become known after the removal."""
+
 
 @dataclass(frozen=True)
 class Level:
@@ -139,6 +142,14 @@ class FenceMachine:
         removed_at = self._removed_at | dict.fromkeys(previous, now)
         self._removed_at = {node: at for node, at in removed_at.items() if online and node not in online}
         return self._online != previous
+
+    def forget_unused(self, now: float, states: Mapping[str, State]) -> None:
+        """Forget deleted services, and nodes that have left long ago without a claim. `states` is by service."""
+        self._first_rejoins = {name: rejoin for name, rejoin in self._first_rejoins.items() if name in states}
+        owners = {state.owner for state in states.values() if state.active}
+        for node in self._removed_at.keys() - owners:
+            if now >= self._removed_at[node] + REMOVAL_RETENTION_SECONDS:
+                del self._removed_at[node]
 
     def for_service(self, now: float, target: Target, name: str) -> Attempt | None:
         """Decide for a service whose lock this node holds: the target's lease has expired, or its stop has failed."""

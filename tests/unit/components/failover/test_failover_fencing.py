@@ -8,7 +8,7 @@ import pytest
 from covey.components.failover.component import explain
 from covey.components.failover.component.machine import ServiceMachine
 from covey.components.failover.component.mirror import Mirror
-from covey.components.failover.model.fencing import FenceMachine, Target, released_services
+from covey.components.failover.model.fencing import REMOVAL_RETENTION_SECONDS, FenceMachine, Target, released_services
 from covey.components.failover.model.messages import Member, Status
 from covey.components.failover.model.placement import Situation
 from covey.components.interfaces.failover import Definition, ResourceRef, State
@@ -88,3 +88,18 @@ def test_a_node_that_has_rejoined_gets_time_to_report_once_for_each_claim(meanwh
     assert not machine.for_service(38, silent_owner(token=9), "db")
     machine.observe(39, {"n2": "b"})
     assert machine.for_service(39, silent_owner(token=9), "db"), "it has left again"
+
+
+def test_former_nodes_and_services_are_forgotten_unless_a_claim_remains():
+    machine = FenceMachine("n2")
+    machine.observe(0, {"n2": "b", "n3": "c"})
+    machine.observe(0, {"n1": "a", "n2": "b"})
+    assert not machine.for_service(0, silent_owner(), "db")
+    machine.observe(0, {"n2": "b"})
+    for now, states, remembered in (
+        (1, {"db": State()}, {"db", "n1", "n3"}),
+        (REMOVAL_RETENTION_SECONDS, {"db": BLOCKED}, {"db", "n1"}),
+        (REMOVAL_RETENTION_SECONDS, {}, set()),
+    ):
+        machine.forget_unused(now, states)
+        assert {*machine._removed_at, *machine._first_rejoins} == remembered
