@@ -64,6 +64,7 @@ from ..peers.endpoints import (
     node_of,
 )
 from ..transport.compression import compress
+from ..transport.counted_names import CountedNames
 from ..transport.priorities import SMALL_BYTES, mixed_topic
 from ..transport.traffic import BULK, service_of
 from .client_queues import admit_request, admit_response
@@ -125,7 +126,7 @@ class Exchange:
         self._grants = grants
         self.pending: dict[str, dict[int, Pending]] = {}
         self.counters = counters
-        self._error_codes: set[str] = set()  # The codes that have their own counter.
+        self._error_codes = CountedNames(MAX_ERROR_CODES, lambda code: False, self._forget_error_code)
         self.latencies = Latencies(self.is_provided)
         self.on_error: Callable[[Envelope, bytes], None] = lambda envelope, body: None
         """Called with each error response that the broker generates."""
@@ -298,6 +299,7 @@ class Exchange:
             self.counters["expired"] += 1
             self.latencies.record_unanswered(job.envelope.topic, 1, job.origin.route)
         self.latencies.sweep(now)
+        self._error_codes.sweep(now)
         outputs = self.locator.sweep(now)
         if any(pool.balanced_queue for pool in self.pools.by_service.values()):
             outputs += self.locator.survey(now)
@@ -582,10 +584,15 @@ class Exchange:
                     count_malformed(self.counters, "deep" if error.details.get("kind") == "deep" else "body")
                 if code in UNFINISHED_CODES and _was_lost_send(item_envelope, error):
                     self.counters["notes_dropped"] += 1
-                if code not in self._error_codes:
-                    code = "other" if len(self._error_codes) >= MAX_ERROR_CODES else code[:MAX_ERROR_CODE_LENGTH]
-                    self._error_codes.add(code)
+                code = code[:MAX_ERROR_CODE_LENGTH]
+                if not self._error_codes.admit(code):
+                    code = "other"
                 self.counters[f"error {code}"] += 1
+
+    def _forget_error_code(self, code: str) -> None:
+        """End a code's own counter. Its errors stay in the total."""
+        count = self.counters.pop(f"error {code}", 0)
+        self.counters["error other"] += count
 
     def reply(self, connection: Connection, source: str, envelope: Envelope, body: Any, now: float) -> list[Output]:
         """Forward a response message to its caller."""

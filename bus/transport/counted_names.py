@@ -1,4 +1,4 @@
-"""Decides which methods or services have statistics of their own.
+"""Decides which methods, services or error codes have statistics of their own.
 
 Programs may use a new name for each job, so names must leave again. A broker knows which names are *provided*, that is,
 served by one of its clients. It does not learn when a service ends on another node, and goes by the last use instead.

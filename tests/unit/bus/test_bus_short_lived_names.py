@@ -6,13 +6,16 @@ import gc
 import weakref
 
 import pytest
+from covey.bus import codec
 from covey.bus.messages import Envelope, Hello, Kind, Role
 from covey.bus.rpc.service import MAX_CACHED_METHODS, Service, verb
 from covey.bus.server import latencies
 from covey.bus.server.latencies import MAX_TOPICS, OTHER, Latencies
+from covey.bus.server.requests import MAX_ERROR_CODES
 from covey.bus.server.router import Router
 from covey.bus.transport.counted_names import IDLE_SECONDS, MAX_UNUSED_NAMES
 from covey.bus.transport.traffic import MAX_COUNTERS, Traffic
+from covey.errors import Failed
 from support.bus.router import make_router, reply
 
 
@@ -71,6 +74,21 @@ def test_the_traffic_of_forgotten_services_stays_in_the_total() -> None:
     assert (sent["dcm"], sent["shop"], sent[f"job{number}"]) == (1, names, 1)
     assert len(sent) == MAX_UNUSED_NAMES + 2
     assert sum(sent.values()) == 2 * names + 1
+
+
+def test_error_codes_that_no_longer_occur_make_room_and_stay_in_the_total() -> None:
+    router = make_router()
+    codes = MAX_ERROR_CODES + 50
+    for number in range(codes):
+        for code in ("shop.closed", f"job.n{number}"):
+            error = Failed("it failed")
+            error.code = code
+            router.from_client("s", Envelope(Kind.ERROR, topic="store.get"), codec.encode_error(error), 0.0)
+    router.sweep(IDLE_SECONDS)
+    counts = {name: count for name, count in router.counters.items() if name.startswith("error ")}
+    assert (counts["error shop.closed"], counts[f"error {code}"]) == (codes, 1)
+    assert len(counts) == MAX_UNUSED_NAMES + 1
+    assert sum(counts.values()) == 2 * codes
 
 
 def test_the_broker_numbers_only_its_latest_topics(monkeypatch: pytest.MonkeyPatch) -> None:
