@@ -7,7 +7,7 @@ value that an operator set. Every write checks the revision of each key, so a st
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime, timedelta
 from itertools import islice
 from typing import Any
@@ -98,13 +98,24 @@ class Backlog:
         self.pending_sweep: tuple[Collection[str], str] | None = None
         """Classes whose stored resources have yet to be compared with the last discovery, and its time."""
         self._node = node
+        self._newly_gone: set[str] = set()  # The removals that `drop_unstored` has not examined.
 
     def put(self, resource: Resource, gone_since: str = "", first: bool = False) -> None:
         """Queue a resource, or its removal. With `first`, it goes ahead of the others."""
         value = resource.value(self._node)
         self.values[resource.path] = {**value, "gone": True, "since": gone_since} if gone_since else value
+        if gone_since:
+            self._newly_gone.add(resource.path)
         if first:
             self.values.move_to_end(resource.path, last=False)
+
+    def drop_unstored(self, may_be_stored: Callable[[str], bool]) -> None:
+        """Drop the resources that came and went before they were stored, so that an outage does not pile them up."""
+        while self._newly_gone:
+            path = self._newly_gone.pop()
+            if path in self.values and _is_gone_without_values(self.values[path]) and not may_be_stored(path):
+                del self.values[path]
+                self.awaited.discard(path)
 
     def drop_classes(self, classes: Collection[str]) -> None:
         """Write nothing more about some classes."""
@@ -232,12 +243,16 @@ class StoredResources:
 
     def _is_up_to_date(self, path: str, value: Mapping[str, Any]) -> bool:
         """Whether nothing needs to be written. A resource that came and went before it was stored leaves no trace."""
-        return self.value(path) == value or (path not in self._items and value["gone"] and not value.get("set"))
+        return self.value(path) == value or (path not in self._items and _is_gone_without_values(value))
 
     def _revision(self, path: str) -> int:
         # If another node's value is under this node's key, it comes from a hash collision or an old store. Comparing
         # its revision lets this node overwrite it.
         return self._items[path][1] if path in self._items else self._foreign_revisions.get(path, 0)
+
+
+def _is_gone_without_values(value: Mapping[str, Any]) -> bool:
+    return bool(value["gone"]) and not value.get("set")
 
 
 def _oldest_beyond(paths: Collection[str], limit: int) -> list[str]:

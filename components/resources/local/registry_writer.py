@@ -47,6 +47,7 @@ class RegistryWriter:
         self._stored: StoredResources | None = None
         self._pending_read: PendingRead | None = None
         self.writes: dict[str, PendingWrite] = {}
+        self._doubtful_paths: set[str] = set()  # Those of abandoned or refused writes, until the cache is reloaded.
 
     @property
     def deadline(self) -> float | None:
@@ -66,6 +67,7 @@ class RegistryWriter:
         if self._pending_read is None or message.id != self._pending_read.id:
             return []
         self._pending_read = None
+        self._doubtful_paths.clear()
         is_first_load = self._stored is None
         self._stored = StoredResources(self._node, message.items)
         return [Notify("loaded")] if is_first_load else []
@@ -94,8 +96,17 @@ class RegistryWriter:
 
     def abandon(self, now: float, controller: str) -> None:
         """Stop retrying a controller's write. It may have been applied, so the cache is reloaded."""
-        if self.writes.pop(controller, None) is not None:
-            self.reload(now)
+        if write := self.writes.pop(controller, None):
+            self._reload_after(now, write)
+
+    def _reload_after(self, now: float, write: PendingWrite) -> None:
+        self._doubtful_paths.update(path for path, _ in write.transaction.puts)
+        self.reload(now)
+
+    def _may_be_stored(self, path: str) -> bool:
+        if self._stored is None or self._stored.value(path) or path in self._doubtful_paths:
+            return True
+        return any(path == written for write in self.writes.values() for written, _ in write.transaction.puts)
 
     def handle_write_result(self, now: float, message: Written) -> None:
         """Handle a transaction result."""
@@ -106,7 +117,7 @@ class RegistryWriter:
         if message.succeeded:
             self._stored.apply_committed(write.transaction, message.revision)
         else:
-            self.reload(now)
+            self._reload_after(now, write)
 
     def handle_call_failure(self, now: float, message: CallFailed) -> None:
         """Schedule a retry of a failed registry request."""
@@ -127,6 +138,7 @@ class RegistryWriter:
 
     def write_backlog(self, now: float, supervisor: ControllerSupervisor) -> list[Effect]:
         """Send the next transaction of a controller's backlog."""
+        supervisor.backlog.drop_unstored(self._may_be_stored)
         write = self.writes.get(supervisor.name)
         if write is None:
             if self._stored is None or self._pending_read is not None:

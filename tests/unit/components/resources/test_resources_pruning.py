@@ -40,6 +40,24 @@ def test_the_oldest_gone_resources_are_deleted(rig: Any) -> None:
     assert rig.stored() == {0: "gone", 3: "gone", 4: {"Keep": 7}}
 
 
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_resources_that_come_and_go_during_an_outage_leave_the_backlog(rig: Any, is_abandoned: bool) -> None:
+    """Slot 1 is in a write that has taken effect without a response, so its removal must still be written."""
+    start(rig, 0)
+    rig.registry_responds = False
+    rediscover(rig, 1)
+    rig.registry.respond(rig.pending_registry_calls[0])
+    if is_abandoned:
+        rig.machine.writer.abandon(rig.now, "disks")
+    for slot in range(2, 7):
+        rediscover(rig, slot)
+    backlog = rig.machine.controllers["disks"].backlog
+    assert {value["key"]["Slot"] for value in backlog.values.values()} == {0, 1, 6}
+    rig.registry_responds = True
+    rig.flush_registry()
+    assert rig.stored() == {0: "gone", 1: "gone", 6: {"Keep": 7}}
+
+
 def test_the_order_of_deletion_survives_a_restart(new_rig: Any) -> None:
     rig = start(new_rig(), 0)
     for slot in range(1, 9):
