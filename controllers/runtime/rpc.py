@@ -114,6 +114,7 @@ class ControllerService:
         self.loggers: tuple[str, ...] = ()
         """The loggers that only this controller uses."""
         self._log_level: log_handlers.Level = "default"
+        self._unsupported: list[Violation] = []  # As of the last discovery.
         self._logged_failures: deque[tuple[str, float]] = deque(maxlen=MAX_FINDINGS)
         self._revision = ""
         self._node = node
@@ -242,7 +243,10 @@ class ControllerService:
             found = [item for item in found if getattr(item, "class_name", "") not in self._cluster_classes]
             skipped = [Undiscovered(cls, "this node is not the actor") for cls in self._cluster_classes]
             failures += map(self._inventory.check_undiscovered, skipped)
-        pages = self._iter_pages(found, unsupported, failures, paged)
+        if unsupported != self._unsupported:  # A host's lack of support lasts, so it is logged only once.
+            self._unsupported = unsupported
+            self._log_violations(unsupported)
+        pages = self._iter_pages(found, failures, paged)
         if paged:
             self._pages = pages
         return next(pages)
@@ -652,12 +656,15 @@ class ControllerService:
         """Log an error. `covey plugin why` finds it by the prefix."""
         log.warning("controller %s: %s", self.name, message, extra={log_handlers.TRACEBACK: trace})
 
-    def _iter_pages(
-        self, items: list[Any], violations: list[Violation], failures: list[dict[str, Any]], paged: bool
-    ) -> Iterator[DiscoveryPage]:
+    def _log_violations(self, violations: list[Violation]) -> None:
+        for violation in violations:
+            log.warning("controller %s: %s: %s (%s)", self.name, violation.code, violation.message, violation.hint)
+
+    def _iter_pages(self, items: list[Any], failures: list[dict[str, Any]], paged: bool) -> Iterator[DiscoveryPage]:
         """Validate a discovery page by page, so that neither a message nor a turn of the event loop gets too large."""
         seen: set[ResourceKey] = set()
         found: list[dict[str, Any]] = []
+        violations: list[Violation] = []
         size = 0
         for item in items:
             if paged and (max(len(found), len(violations)) >= MAX_PAGE_RESOURCES or size >= MAX_PAGE_BYTES):
@@ -667,7 +674,7 @@ class ControllerService:
                 found.append(entry)
                 size += len(msgspec.msgpack.encode(entry))
         self._inventory.end_discovery(seen, failures)
-        yield DiscoveryPage(found, [*self._report_violations(violations), *failures])
+        yield DiscoveryPage(found, [*_as_findings(self._unsupported), *self._report_violations(violations), *failures])
 
     def _report_violations(self, violations: list[Violation]) -> list[dict[str, str]]:
         """Log violations and return them as plain data, without endless repetitions of one kind."""
@@ -675,8 +682,7 @@ class ControllerService:
             (violation.code, violation.class_name, violation.attribute): violation for violation in reversed(violations)
         }
         selected = list(dict.fromkeys([*violations[:MAX_FINDINGS], *kinds.values()]))
-        for violation in selected:
-            log.warning("controller %s: %s: %s (%s)", self.name, violation.code, violation.message, violation.hint)
+        self._log_violations(selected)
         # Each duplicate marks a resource that must be left alone, so none may be dropped.
         duplicates = [violation for violation in violations if isinstance(violation, Duplicate)]
         return _as_findings(list(dict.fromkeys([*selected, *duplicates])))

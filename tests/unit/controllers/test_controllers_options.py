@@ -125,7 +125,7 @@ class UnsupportedSlots(Slots):
         raise Unsupported("this machine has no slots", "buy one")
 
 
-async def test_unsupported_host_is_not_a_failure() -> None:
+async def test_unsupported_host_is_not_a_failure_and_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     bound = add_described_classes(bind("slots", UnsupportedSlots), create_controller(UnsupportedSlots).describe())
     executor = Executor("slots", find_plugin_root(__name__))
     service = ControllerService("slots", lambda: 1)
@@ -135,6 +135,8 @@ async def test_unsupported_host_is_not_a_failure() -> None:
     assert response.found == []
     assert [finding["message"] for finding in response.findings] == ["this machine has no slots"]
     assert (status.state, status.reason) == ("running", "")
+    assert await service.discover(Request("test", 1, Role.COMPONENT)) == response
+    assert caplog.text.count("has no slots") == 1
 
 
 YAML = r"""node: {name: n1, adapters: [127.1.0.1/16]}
