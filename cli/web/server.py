@@ -9,6 +9,7 @@ import ssl
 from collections.abc import Callable
 from importlib import resources
 from pathlib import Path
+from typing import Any
 
 import click
 from aiohttp import web
@@ -40,6 +41,9 @@ HEADERS = {
 TOKEN_HEADER = "X-Covey-Token"
 """Carries the token where a proxy uses the Authorization header for its own login."""
 
+SHUTDOWN_SECONDS = 1.0
+"""How long requests may go on at a shutdown, and how long they then have to clean up."""
+
 _TYPES = {".css": "text/css", ".html": "text/html", ".js": "text/javascript", ".svg": "image/svg+xml"}
 
 
@@ -57,7 +61,7 @@ async def serve(
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, tls.reload if tls else lambda: None)
     connections = Connections(settings)
     api = RecordingApi(Recording(recording)) if recording else LiveApi(connections, root)
-    runner = web.AppRunner(application(access, api.routes()), access_log=None, shutdown_timeout=1.0)
+    runner = web.AppRunner(application(access, api.routes()), access_log=None, shutdown_timeout=SHUTDOWN_SECONDS)
     await runner.setup()
     try:
         if recording is None:
@@ -96,10 +100,34 @@ def application(access: Access, routes: list[web.RouteDef]) -> web.Application:
     async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
         response.headers.update(HEADERS)
 
-    app = web.Application(middlewares=[_guard(access)])
+    requests = _OpenRequests()
+    app = web.Application(middlewares=[requests.track, _guard(access)])
+    app.on_shutdown.append(requests.end_all)
     app.add_routes([web.get("/", static), web.get("/static/{name}", static), *routes])
     app.on_response_prepare.append(add_headers)
     return app
+
+
+class _OpenRequests:
+    """Ends the requests before aiohttp would. It logs an InvalidStateError if one ends just as its timeout expires."""
+
+    def __init__(self) -> None:
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    @web.middleware
+    async def track(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Record a request's task, which lasts until the response is sent."""
+        if task := asyncio.current_task():
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        return await handler(request)
+
+    async def end_all(self, app: web.Application) -> None:
+        """Wait briefly for the requests, and cancel those that go on, such as streams."""
+        while self._tasks:
+            _, running = await asyncio.wait(self._tasks, timeout=SHUTDOWN_SECONDS)
+            for task in running:
+                task.cancel()
 
 
 def _offered_tokens(request: web.Request) -> list[str]:

@@ -8,6 +8,7 @@ import ipaddress
 import signal
 import socket
 import ssl
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -273,3 +274,27 @@ async def test_a_browser_that_stops_reading_is_disconnected(monkeypatch: pytest.
     async with TestClient(TestServer(app)) as client, client.get("/"):
         await ended.wait()
     assert len(sent) < 500
+
+
+async def test_a_stream_that_ends_as_the_shutdown_times_out_logs_no_error(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    timeout = 0.05
+    monkeypatch.setattr("covey.cli.web.server.SHUTDOWN_SECONDS", timeout, raising=False)
+    stopping = asyncio.Event()
+
+    async def stream(request: web.Request) -> web.StreamResponse:
+        response = web.StreamResponse()
+        await response.prepare(request)
+        await stopping.wait()
+        # The loop stalls as on a busy host, so this sleep and the timeout expire in the same turn.
+        asyncio.get_running_loop().call_later(timeout / 4, time.sleep, 2 * timeout)
+        await asyncio.sleep(timeout / 2)
+        return response
+
+    server = TestServer(application(Access(parse_address("7480"), TOKEN, []), [web.get("/api/data", stream)]))
+    await server.start_server(shutdown_timeout=timeout)
+    async with TestClient(server) as client, client.get("/api/data"):
+        stopping.set()
+        await server.close()
+    assert "InvalidStateError" not in caplog.text
