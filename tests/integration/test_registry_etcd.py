@@ -277,6 +277,28 @@ async def test_a_changed_password_file_is_used_without_a_restart(folder: Path) -
                 await asyncio.to_thread(check_install, {**section, "prefix": "/read"}, "another")
 
 
+async def test_the_channel_of_a_renewed_certificate_is_closed_once_it_is_unused(folder: Path, etcd: Etcd) -> None:
+    certificate = folder / "ca.pem"
+    certificate.write_text("old")
+    options = Options(endpoints=(etcd.members[0].url,), tls=Tls(ca=str(certificate)))
+    client = connection.Connection(options, ROOT)
+    try:
+        response = await client.txn((), [client.put("key", b"1")])
+        watch = client.watch(response.header.revision)
+        await anext(watch)
+        old = client._current_member()
+        certificate.write_text("new")
+        client._abandon(old)
+        for _ in range(2):
+            await client.read("key")
+        assert old.channel.get_state().name != "SHUTDOWN"
+        await watch.aclose()
+        await client.read("key")
+        assert old.channel.get_state().name == "SHUTDOWN"
+    finally:
+        await client.close()
+
+
 async def test_a_renewed_client_certificate_is_used_without_a_restart(folder: Path) -> None:
     with running_etcd(start=False) as etcd:
         member = etcd.members[0]

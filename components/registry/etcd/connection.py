@@ -76,6 +76,7 @@ class _Member:
         self.methods: dict[str, Any] = {name: call for stub in stubs for name, call in vars(stub).items()}
         self.metadata: tuple[tuple[str, str], ...] | None = None  # None until the channel is authenticated.
         self.authenticating = asyncio.Lock()
+        self.open_calls = 0  # Including watches.
 
 
 class Connection:
@@ -87,7 +88,7 @@ class Connection:
         self._endpoint_index = 0
         self._member: _Member | None = None
         self._members: dict[str, _Member] = {}
-        self._retired: list[_Member] = []  # Closing a channel would cancel the tasks that still use it.
+        self._retired: list[_Member] = []  # Those whose certificates have been renewed.
         self._watches: set[asyncio.Timeout] = set()
 
     @property
@@ -227,6 +228,7 @@ class Connection:
         member = self._current_member()
         create = rpc.WatchCreateRequest(**self.root_range(), start_revision=start - 1)
         call = member.methods["Watch"](metadata=member.metadata or (_HAS_LEADER,))
+        member.open_calls += 1
         try:
             await call.write(rpc.WatchRequest(create_request=create))
             while member is self._member:
@@ -251,6 +253,7 @@ class Connection:
             pass
         finally:
             call.cancel()
+            member.open_calls -= 1
 
     async def _call(self, method: str, request: Any, timeout: float = ATTEMPT_TIMEOUT_SECONDS) -> Any:
         """Try each endpoint until one responds. Raises Fault, TooLarge, RevisionCompacted or EtcdLeaseNotFound."""
@@ -259,7 +262,9 @@ class Connection:
         failures: dict[str, str] = {}
         refreshed, delay = False, RetryDelay(*RETRY_DELAY_SECONDS)
         while True:
+            await self._close_retired()
             member = self._current_member()
+            member.open_calls += 1
             try:
                 metadata = member.metadata or await self._authenticate(member)
                 if method != "LeaseKeepAlive":
@@ -277,6 +282,8 @@ class Connection:
                 failures[member.url] = details.rpartition("last error: ")[2].removeprefix("UNKNOWN: ")
             except IndexError:
                 failures[member.url] = "the stream ended without a response"
+            finally:
+                member.open_calls -= 1
             refreshed = False
             self._abandon(member)
             if now() >= deadline and len(failures) == len(set(self.options.endpoints)):
@@ -332,6 +339,12 @@ class Connection:
                 self._members[url] = _Member(url, pems)
             self._member = self._members[url]
         return self._member
+
+    async def _close_retired(self) -> None:
+        """Close the retired channels that have no calls. Closing another would cancel the tasks that use it."""
+        while idle := [member for member in self._retired if not member.open_calls]:
+            self._retired.remove(idle[0])
+            await idle[0].channel.close()
 
     def _abandon(self, member: _Member) -> None:
         """Move on to the next endpoint, and end the watches, which would not notice that a member hangs.
