@@ -266,6 +266,7 @@ class RegistrySummary(Result, frozen=True, kw_only=True):
     tolerates_now: Maybe[int | None] = UNSET
     primary_name: Maybe[str | None] = UNSET
     leases: Maybe[int] = UNSET
+    watches: Maybe[int] = UNSET  # Those that wait at the primary.
 
 
 class RegistryStatus(RegistrySummary, frozen=True, kw_only=True):

@@ -15,6 +15,8 @@ from math import inf
 from mmap import mmap
 from typing import Any
 
+from msgspec.structs import replace
+
 from ...bus.machine import Abandoned, Asked, Effect, Message, Persisted, Received, Reply, Send
 from ...bus.rpc.deadlines import clamp_wait
 from ...errors import (
@@ -564,7 +566,7 @@ class RegistryMachine:
         report = status.build_report(
             self._now, self.raft, self.store, self.leading, self.read_only_reason, self.damaged, self.repaired
         )
-        self._reply(waiter, report)
+        self._reply(waiter, replace(report, watches=len(self._watchers.waiting)))
 
     def _handle_watch(self, request: messages.Watch, waiter: Waiter) -> None:
         self._require_established_leader()

@@ -144,6 +144,7 @@ async def test_a_large_transaction_of_a_component_is_atomic(registry: Registry) 
 async def test_watches_deliver_every_change_in_order_across_a_restart(registry: Registry) -> None:
     start = (await registry.watch(prefix="/app/"))["to"] + 1
     waiting = asyncio.ensure_future(registry.watch(prefix="/app/", from_revision=start, wait=20.0))
+    await registry.servers.wait_for_status(registry.node, lambda status: status["watches"] > 0)
     await registry.put(key="/other/x", value=1)
     first_revision = (await registry.txn(then=[put("/app/b", 1), put("/app/a", 2)]))["revision"]
     assert [event["key"] for event in (await waiting)["events"]] == ["/app/b", "/app/a"]

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from ....bus.rpc.long_polls import MAX_LONG_POLLS
 from ....bus.server import open_files
 from ....bus.transport.traffic import host_of
 from ....config.utilities.suggestions import format_some
@@ -268,6 +269,11 @@ def _check_leases(survey: Survey) -> Iterator[Finding]:
     yield from check_limit("leases", survey.status.registry.leases or 0, MAX_LEASES, hint)
 
 
+def _check_watches(survey: Survey) -> Iterator[Finding]:
+    hint = "each holder of a lock and each waiter has one; end unused watches, or watch a common prefix"
+    yield from check_limit("registry watches", survey.status.registry.watches or 0, MAX_LONG_POLLS, hint)
+
+
 def _recovery_hint(survey: Survey) -> str:
     """Return the remedy if too many replicas are corrupt for a majority to rebuild them, or ""."""
     registry = survey.status.registry
@@ -467,6 +473,7 @@ DOCTOR_CHECKS = (
     _check_node_states,
     _check_disk_latency,
     _check_leases,
+    _check_watches,
     _check_reachability,
     _check_links,
     _check_networks,

@@ -140,7 +140,8 @@ class EtcdEngine:
         etcd, fault = self._etcd, self._current_fault
         problem = fault.to_problem() if fault else None
         connection = EtcdStatus(list(etcd.options.endpoints), etcd.endpoint, etcd.root, problem)
-        return status.build_report(self._node, self._mirror, self.leading, self.read_only_reason, connection)
+        watches = self._primary.watches.waiting_count if self._primary else 0
+        return status.build_report(self._node, self._mirror, self.leading, self.read_only_reason, connection, watches)
 
     # --- sessions ---
 

@@ -13,7 +13,7 @@ from .mirror import Mirror
 
 
 def build_report(
-    node: int, mirror: Mirror | None, leading: Leading, read_only_reason: str, etcd: EtcdStatus
+    node: int, mirror: Mirror | None, leading: Leading, read_only_reason: str, etcd: EtcdStatus, watches: int
 ) -> RegistryStatus:
     """Return this server's status. A server is offline while it is not connected to etcd."""
     servers = Configuration((node,)) if mirror is None else membership.read_from_store(mirror)
@@ -52,6 +52,7 @@ def build_report(
         repaired=[],
         keys=UNSET if mirror is None else len(mirror),
         leases=UNSET if mirror is None else len(mirror.leases),
+        watches=watches,
         format=UNSET if mirror is None else mirror.format,
         etcd=etcd,
     )

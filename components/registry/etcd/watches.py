@@ -37,6 +37,11 @@ class Watches:
         self._futures: dict[int, asyncio.Future[WatchBatch]] = {}
         self._last_retained = (0, float("-inf"))  # A revision, and when etcd was last seen to retain it.
 
+    @property
+    def waiting_count(self) -> int:
+        """The number of watches that wait for a change."""
+        return len(self._watchers.waiting)
+
     async def watch(self, request: Watch) -> WatchResult:
         """Return the next batch of changes, waiting for one if necessary."""
         prefixes, mirror = check_prefixes(request.prefix), self._mirror

@@ -543,6 +543,7 @@ class RequestRouter:
             phase="writes" if leading.writable else "reads",
             writable=leading.writable,
             closed_because=remote_report.closed_because,
+            watches=remote_report.watches,
             quota_bytes=remote_report.quota_bytes or None,  # An older primary enforces none.
         )
 

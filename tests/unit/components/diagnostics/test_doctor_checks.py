@@ -282,9 +282,16 @@ def test_a_server_that_is_far_behind_is_named() -> None:
     assert finding.message == "the registry server of n3 is far behind"
 
 
-@pytest.mark.parametrize(("leases", "codes"), [(52_000, []), (53_000, ["doctor.limit"])])
-def test_the_limit_on_leases_is_reported_before_it_is_reached(leases: int, codes: list[str]) -> None:
-    status = registry(servers=[server_status(1, "primary"), server_status(2), server_status(3)], leases=leases)
+@pytest.mark.parametrize(
+    ("used", "codes"),
+    [
+        ({"leases": 52_000, "watches": 3_100}, []),
+        ({"leases": 53_000}, ["doctor.limit"]),
+        ({"watches": 3_200}, ["doctor.limit"]),
+    ],
+)
+def test_the_registrys_limits_are_reported_before_they_are_reached(used: dict[str, int], codes: list[str]) -> None:
+    status = registry(servers=[server_status(1, "primary"), server_status(2), server_status(3)], **used)
     findings = run_doctor(Survey(1, {1: "n1", 2: "n2", 3: "n3"}, (health(),), {}, status))
     assert [finding.code for finding in findings] == codes
 

@@ -565,6 +565,7 @@ def test_the_status_describes_a_writable_registry(driver: Any) -> None:
         "history_start": 1,
         "keys": 4,
         "leases": 0,
+        "watches": 0,
         "size_bytes": 1352,
         "quota_bytes": 2**30,
         "format": 1,
