@@ -139,6 +139,11 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "for": 30.0,
         "summary": "A registry server is unavailable, and the loss of another would stop the cluster.",
     },
+    "registry-server-outdated": {
+        "class": "Finding",
+        "event": 'Code == "doctor.server_outdated"',
+        "summary": "A registry server runs a release that is too old for the cluster's groups.",
+    },
     "quorum-lost": {
         "class": "NodeHealth",
         "event": "Quorate == false",

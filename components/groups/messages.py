@@ -25,6 +25,7 @@ VOTED_TOPIC = "groups.voted"  # Published on the coordinator's node when a vote 
 TAKEOVER_SLOT = "/coordinator"  # This is not a valid group name.
 FORGOTTEN_SLOT = "/forgotten"
 FORGETTING_FEATURE = "groups.forgetting"  # Since 0.7.0.
+FORGETTING_KEY = "/groups/forgetting"  # Written before the first batch. Unlike the floor, any primary can report it.
 UNNUMBERED = 0  # The announcement number of a `Fast`, or the number of a `Proposal`, that has not been given one.
 
 ViewId = tuple[int, int]

@@ -22,7 +22,7 @@ from ...bus.rpc.interface import ping
 from ...bus.rpc.retry_delay import RetryDelay
 from ...bus.rpc.service import Request, Seconds, verb
 from ...bus.server.interface import call_broker
-from ...errors import CoveyError, Denied, Refused
+from ...errors import CoveyError, Denied, KeyNotFound, Refused
 from ..interfaces.dcm import call_dcm
 from ..interfaces.groups import (
     AwaitedVote,
@@ -39,12 +39,13 @@ from ..interfaces.groups import (
     VoteTranscript,
 )
 from ..interfaces.liveness import call_liveness
+from ..interfaces.registry import call_registry
 from ..liveness.messages import VIEW_TOPIC, ViewChanged
 from ..registry.client import SystemLog, fetch_leading, parse_leading, read_nodes
 from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
 from .forgetting import CHECK_SUPPORT
 from .machine import MISSED, SYNCED, GroupsMachine
-from .messages import FORGETTING_FEATURE, SERVICE, ClientGone, GroupsMessage, SupportChecked, VoteRules
+from .messages import FORGETTING_FEATURE, FORGETTING_KEY, SERVICE, ClientGone, GroupsMessage, SupportChecked, VoteRules
 from .requests import (
     AwaitVote,
     Broadcast,
@@ -118,6 +119,11 @@ class GroupsEngine:
         result: T = await submit(operation, cause)
         return result
 
+    @property
+    def group_count(self) -> int:
+        """The number of groups in the local replica."""
+        return len(self._machine.replica.groups)
+
     def receive(self, body: bytes, node: int, cause: str) -> None:
         """Handle a message from another node."""
         message = self._decoder.decode(body, node)
@@ -157,7 +163,16 @@ class GroupsEngine:
             self._background.start(self._check_support(), "check the nodes' releases")
 
     async def _check_support(self) -> None:
-        check = partial(call_dcm(self._bus).has_feature, feature=FORGETTING_FEATURE)
+        async def check() -> bool:
+            if not await call_dcm(self._bus).has_feature(feature=FORGETTING_FEATURE):
+                return False
+            registry = call_registry(self._bus)
+            try:
+                await registry.get(key=FORGETTING_KEY)
+            except KeyNotFound:
+                await registry.put(key=FORGETTING_KEY, value=True)
+            return True
+
         retry = RetryDelay(RETRY_SECONDS, REFRESH_SECONDS)
         is_supported = await retry.until_success(check, partial(log.info, "cannot check the nodes' releases: %s"))
         self._driver.feed(SupportChecked(is_supported))
@@ -347,6 +362,11 @@ class GroupsService:
     async def ls(self, request: Request) -> list[GroupSummary]:
         """List non-empty groups as `{name, view, members, sequence, phase}`, where `members` is a count."""
         return await self._engine.submit(ListGroups(), request.cause)
+
+    @verb(Role.COMPONENT)
+    def count(self) -> int:
+        """Return the number of groups, including the empty ones that are not forgotten."""
+        return self._engine.group_count
 
     @verb()
     async def show(self, request: Request, *, name: str) -> GroupDetails:

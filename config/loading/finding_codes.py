@@ -174,6 +174,8 @@ FINDINGS: dict[str, str] = {
     "keys, or raise it with `covey registry quota SIZE` if the servers have the memory.",
     "doctor.limit": "Something that accumulates has reached 80% of a fixed limit, at which covey refuses to add more. "
     "The hint says how to make room.",
+    "doctor.server_outdated": "A registry server runs a release before 0.7.0, and the cluster has forgotten empty "
+    "groups. While that server is the primary, a forgotten name starts again at view and sequence 1. Upgrade it.",
     "doctor.slow_disk": "A registry server's disk takes 100 ms or more to make a write durable. Writes that need this "
     "server take as long, and an election several times as long. Give the state directory a faster or less busy disk.",
     "doctor.server": "A registry server is offline, corrupt or far behind. Another failure may cause quorum loss.",

@@ -19,6 +19,7 @@ from covey.components.diagnostics.doctor import groups as doctor
 from covey.components.groups import client as groups_client
 from covey.components.groups import service as groups_service
 from covey.components.groups.client import Group, GroupEvent, GroupEvents, GroupProposal
+from covey.components.groups.messages import FORGETTING_KEY
 from covey.components.groups.pollers import Pollers
 from covey.components.groups.settings import Settings
 from covey.components.liveness import service as liveness_service
@@ -241,6 +242,7 @@ async def test_the_iteration_of_a_forgotten_groups_member_ends(folder: Path, mon
             async with Group(bus, "second") as second:
                 assert [(event.kind, event.missed) for event in await next_events(second, 1)] == [("joined", 0)]
             assert [(event.kind, event.missed) async for event in slow] == [("failed", 1)]
+        assert await bus.call("registry", "get", key=FORGETTING_KEY)
 
 
 async def test_doctor_warns_of_the_limits(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 from covey.components.alerts.definitions import BUILT_IN_CONDITIONS
 from covey.components.dcm.membership import preflight_probes
-from covey.components.diagnostics.doctor import checks, probes
+from covey.components.diagnostics.doctor import checks, groups, probes
 from covey.components.diagnostics.doctor import handlers as doctor
+from covey.components.groups.settings import Settings
 from covey.testing import Clock, HostedCluster, HostedNode, clock, cluster
 
 __all__ = ["clock", "cluster"]  # fixtures
@@ -53,6 +54,31 @@ def test_built_in_alerts_fire_within_one_period_without_any_probe(
     assert probed == []
 
 
+@pytest.mark.slow
+def test_an_older_node_is_reported_where_it_affects_groups(
+    cluster: Start, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def limit_hints() -> list[str]:
+        return [finding["hint"] for finding in node.call("dcm", "doctor") if finding["code"] == "doctor.limit"]
+
+    (node,) = cluster(1)
+    monkeypatch.setattr(groups, "LIMITS", Settings(max_groups=5))
+    for name in "abcd":
+        node.call("groups", "join", group=name)
+        node.call("groups", "leave", group=name)
+    assert not limit_hints()
+    monkeypatch.setattr(groups, "FORGETTING_FEATURE", "groups.missing")
+    (hint,) = limit_hints()
+    assert "empty groups count" in hint
+
+    monkeypatch.setattr(groups, "FORGETTING_KEY", "/app/forgetting")
+    clock.advance(PERIOD_SECONDS)
+    assert not firing(node)
+    node.call("registry", "put", key="/app/forgetting", value=True)
+    clock.advance(PERIOD_SECONDS)
+    assert firing(node) == {"registry-server-outdated"}
+
+
 def test_the_built_in_conditions_test_only_codes_of_the_brief_report() -> None:
     """Before you list another code here, make the brief `doctor_report` run its check, and test its alert."""
     events = [condition.event for condition in BUILT_IN_CONDITIONS.values() if condition.cls == "Finding"]
@@ -68,6 +94,7 @@ def test_the_built_in_conditions_test_only_codes_of_the_brief_report() -> None:
         "queues_down",
         "quota",
         "rollout",
+        "server_outdated",
     }
 
 

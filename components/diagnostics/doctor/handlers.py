@@ -35,7 +35,7 @@ from ..link_loads import fetch_own_loads
 from . import checks, probes, systemd_unit, udp_paths
 from .black_holes import find_black_holes
 from .confirmation import confirm_failures
-from .groups import check_group_limits
+from .groups import check_group_limits, check_server_releases
 from .node_names import check_node_names
 from .providers import check_providers
 from .queues import check_dispatcher
@@ -102,7 +102,10 @@ class DoctorHandlers:
         findings += drift
         if not checked.get(QUEUE_SERVICE):
             findings += await check_dispatcher(self._local_node.bus, survey)
-        if survey.status.quorate and survey.status.node_state == "online" and not brief:
+        is_working_member = survey.status.quorate and survey.status.node_state == "online"
+        if is_working_member:
+            findings += await check_server_releases(self._local_node.bus, survey)
+        if is_working_member and not brief:
             findings += await check_node_names(self._local_node.bus, self._local_node.nodes, survey.status.view.members)
             findings += await check_settings_limits(self._local_node.bus)
             findings += await check_group_limits(self._local_node.bus)
