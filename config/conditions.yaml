@@ -9,8 +9,9 @@
 # An overlay mount only repeats the figures of the disk beneath it. In a container, `/` is the only view of that disk.
 covey: 1
 conditions:
+  # This replaces the built-in condition, which has no responses.
   resource-unreadable:
-    summary: A resource cannot be read. This replaces the built-in condition, which has no responses.
+    summary: A resource cannot be read.
     class: '*'
     event: 'unreadable()'
     for: 30s

@@ -33,7 +33,7 @@ from ..messages import ConditionsChanged, ResponsesFinished
 from .alert_store import Alert, AlertStore
 from .delivery import Attempt
 from .recipients import DOUBT_SECONDS, RECOVERED_REASON, UNSAVED_REASON
-from .responses import Responder, log_transition
+from .responses import Responder
 
 log = logging.getLogger(__name__)
 
@@ -204,7 +204,7 @@ class LocalAlerts:
             case Notify("respond", attempt):
                 self._responder.respond(attempt)
             case Notify("log_transition", recorded):
-                log_transition(recorded)
+                self._responder.log_transition(recorded)
             case Send(_, ReadStored(id)):
                 items = tuple((path, msgspec.to_builtins(record), 1) for path, record in self._file.records.items())
                 asyncio.get_running_loop().call_soon(self._driver.feed, StoredItems(id, items))

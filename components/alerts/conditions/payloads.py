@@ -14,7 +14,7 @@ from ....config.utilities.display_units import format_quantity
 from ....controllers.commands.subprocesses import as_text
 from ....controllers.schema.classes import Attribute, ClassDescription
 from ....controllers.schema.key_notation import key_text
-from ...resources.model.health_classes import FAILOVER_SERVICE, HEALTH_CLASSES, TIME_BY_INCIDENT
+from ...resources.model.health_classes import FAILOVER_SERVICE, FINDING, HEALTH_CLASSES, TIME_BY_INCIDENT
 from ..definitions import UNRESOLVED, Condition, Record, Transition, Webhook
 
 ALERTMANAGER_MISSED_REMINDERS = 4
@@ -62,7 +62,10 @@ def format_transition(payload: Mapping[str, Any], node_name: str = "", values: M
     # The key or the values of a health class name the node, if one is concerned. A cluster-scoped resource has none.
     if payload["class"] not in HEALTH_CLASSES and payload["node"]:
         resource += f" on node {node_name or payload['node']}"
-    shown = _format_values(payload["values"] if values is None else values)
+    if payload["class"] == FINDING:
+        shown = _format_finding(payload["values"])
+    else:
+        shown = _format_values(payload["values"] if values is None else values)
     details = ": ".join(
         filter(None, (resource, shown, _STATUS_EXPLANATIONS.get(payload["what"]), payload.get("reason")))
     )
@@ -160,6 +163,12 @@ def _pagerduty_event(details: Mapping[str, Any]) -> dict[str, Any]:
         "custom_details": {name: texts[name] for name in ("state", "summary", "class", "key", "values", "reason")},
     }
     return {"event_action": action, "dedup_key": details["dedup_key"], "client": "covey", "payload": event}
+
+
+def _format_finding(values: Mapping[str, Any]) -> str:
+    """Return a finding's message and hint. Its key has the code and the node."""
+    message = values.get("Message") or ""
+    return f"{message} (hint: {values['Hint']})" if values.get("Hint") else message
 
 
 def _format_values(values: Mapping[str, Any]) -> str:

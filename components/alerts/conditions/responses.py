@@ -72,6 +72,14 @@ class Responder:
         # Each response has an executor, which limits its hung threads. It lasts while a call or a thread refers to it.
         self._executors: WeakValueDictionary[str, Executor] = WeakValueDictionary()
 
+    def log_transition(self, recorded: RecordedTransition) -> None:
+        """Log a transition that must not go unnoticed even without responses."""
+        record = recorded.record
+        payload = build_payload(recorded.condition, record, recorded.transition)
+        node_name = self.node.name if record.node == self.node.number else record.node_name
+        level = logging.INFO if payload["what"] == "rearmed" else logging.WARNING
+        log.log(level, "%s", format_transition(payload, node_name))
+
     def respond(self, attempt: Attempt) -> None:
         """Start an attempt, and feed its outcome to the state machine."""
         self._background.start(self._respond(attempt), f"response {attempt.name} to {attempt.record.condition}")
@@ -127,7 +135,7 @@ class Responder:
             await self._bus.publish(response.event, payload)
             return "published"
         if response.log:
-            log.log(logging.getLevelName(response.log.upper()), "%s", format_transition(payload))
+            log.log(logging.getLevelName(response.log.upper()), "%s", format_transition(payload, node_name))
             return "logged"
         raise Failed("this node's covey release does not support the response", "upgrade the node")
 
@@ -220,9 +228,3 @@ def command_environment(node: Node, payload: Mapping[str, Any]) -> dict[str, str
         if "@" not in name:  # A shell cannot read a variable with this character in its name.
             variables[f"COVEY_VALUE_{name}"] = subprocesses.as_text(value)
     return variables
-
-
-def log_transition(recorded: RecordedTransition) -> None:
-    """Log a transition that must not go unnoticed even without responses."""
-    payload = build_payload(recorded.condition, recorded.record, recorded.transition)
-    log.log(logging.INFO if payload["what"] == "rearmed" else logging.WARNING, "%s", format_transition(payload))

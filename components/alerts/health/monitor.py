@@ -40,7 +40,7 @@ from ...resources.model.health_classes import (
 from ...resources.settings import Settings
 from ..conditions.abandoned_alerts import MOVED_REASON, UNDEFINED_REASON, end_alerts_of_departed_nodes, end_own_alerts
 from ..conditions.local_alerts import LocalAlerts
-from ..conditions.responses import Responder, log_transition
+from ..conditions.responses import Responder
 from ..conditions.sent_alerts import SentAlerts
 from ..messages import ConditionsChanged, Undecided
 from .classes import HealthClasses
@@ -99,7 +99,7 @@ class HealthMonitor:
         self._runner = EffectRunner(context.bus, self._machine, background)
         self._responder = Responder(context.bus, background, node, self._runner.feed, note, classes.descriptions)
         self._runner.on("respond", self._responder.respond)
-        self._runner.on("log_transition", log_transition)
+        self._runner.on("log_transition", self._responder.log_transition)
         self._runner.on("bad_condition", lambda body: log.warning("cannot evaluate %(name)s: %(reason)s", body))
         self._definitions: ConditionsChanged | None = None
         self._evaluates_all_findings = False

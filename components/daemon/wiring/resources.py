@@ -24,7 +24,7 @@ from ....controllers.runtime.interface import call_controller
 from ....controllers.schema.classes import ClassDescription, from_wire
 from ....plugins import debugger
 from ...alerts.conditions.abandoned_alerts import adopt_alerts
-from ...alerts.conditions.responses import Responder, log_transition
+from ...alerts.conditions.responses import Responder
 from ...alerts.conditions.transitions import AlertTracker, track_alerts
 from ...alerts.health.classes import HealthClasses, load_descriptions
 from ...alerts.health.monitor import HealthMonitor
@@ -134,7 +134,7 @@ async def main(context: ComponentContext) -> None:
     boot = Boot(context, machine, runner, cluster, background, monitor)
     responder = Responder(context.bus, background, node, runner.feed, monitor.sent_alerts.note)
     runner.on("respond", responder.respond)
-    runner.on("log_transition", log_transition)
+    runner.on("log_transition", responder.log_transition)
     runner.on("bad_condition", lambda body: log.warning("cannot evaluate condition %(name)s: %(reason)s", body))
     contents = ContentStore(context.bus, cluster.variants)
     declared = Enforcement(context, machine, runner, cluster.variants, contents)
