@@ -7,7 +7,7 @@ import logging
 from ...components.daemon.process import console, supervisor
 from ...config.loading.findings import render_findings
 from ...config.log import asks_for_json_log
-from ...errors import CoveyError, InternalError
+from ...errors import CoveyError, InternalError, KeyMode
 from ...plugins import log_handlers
 from ..config.commands import load_with_warnings
 from ..core.options import settings
@@ -35,6 +35,7 @@ def run_daemon(file: str) -> int:
 
 def _load_and_run(file: str) -> int:
     config, warnings = load_with_warnings(file)
+    warnings = [warning for warning in warnings if warning.code != KeyMode.code]  # The repair has its own warning.
     log_handlers.set_node_level(config.log.level)
     if config.log.format == "json":
         console.switch_to_json()  # It has not happened yet if the file is a pipe.

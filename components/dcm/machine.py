@@ -151,6 +151,13 @@ class NodeMachine:
             return ["registry.reads"] if "registry.reads" not in self.ready else [self.reason or "the identity check"]
         return [function for function in self._required_functions() if function not in self.ready]
 
+    @property
+    def leave_step(self) -> str:
+        """What a node that is leaving does at present, for a message."""
+        if "leave" in self._timers:
+            return "stopping its plugins and leaving the view"
+        return f"stopping {self.running[-1]}" if self.running else self.state
+
     def step(self, now: float, input: Input | None = None) -> list[Effect]:
         """Process one input (None: a deadline passed) and return its effects in order."""
         if input is None:

@@ -225,7 +225,8 @@ async def _leave(daemon: Daemon) -> None:
         async with daemon.stop_extensions.timeout(SHUTDOWN_TIMEOUT_SECONDS):
             await daemon.wait_for_state(lifecycle_events.IDLE_STATES)
     except TimeoutError:
-        log.error("the node did not leave within %g s", SHUTDOWN_TIMEOUT_SECONDS)
+        step = daemon.machine.leave_step
+        log.error("the node did not leave within %g s: it was still %s", SHUTDOWN_TIMEOUT_SECONDS, step)
 
 
 async def _recover(local_node: LocalNode, spawner: Spawner) -> None:

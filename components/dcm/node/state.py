@@ -130,6 +130,12 @@ class LocalNode:
         self.raise_if_damaged()
         if self.replica is None:
             hint = "use `covey cluster define`, `node define`, or `node move --to` one that `cluster ls` shows"
+            section = self.settings.config.cluster
+            if section and section.enrol and not self.clusters.names():
+                hint = (
+                    f"it enrols in {section.name} by itself: run `covey cluster wait-for ready`, "
+                    "or see what it waits for with `covey node show`"
+                )
             raise NotDefined("this node is in no cluster", hint)
         return self.replica
 

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 from covey.bus.transport.keys import key_file_problem, load_keys, make_keys
+from covey.cli.node import start
 from covey.components.daemon.process.state_directory import lock_state_directory, repair_directories, repair_modes
 from covey.components.dcm.identity import sources
 from covey.components.dcm.recovery.stopped_node import lock_stopped_node
@@ -43,7 +44,7 @@ def test_only_coveys_own_files_get_their_modes_back(tmp_path: Path) -> None:
     assert repaired == modes | {"other": 0o770, "other/data": 0o660}
 
 
-def test_a_configured_key_is_repaired_only_after_fs_group(tmp_path: Path, caplog) -> None:
+def test_a_configured_key_is_repaired_only_after_fs_group(tmp_path: Path, caplog, monkeypatch) -> None:
     file = tmp_path / "node.yaml"
     file.write_text("node: {name: a, state_dir: ., adapters: [127.0.0.1/8]}\nsecurity: {key: {file: a.key}}")
     key = tmp_path / "a.key"
@@ -52,7 +53,11 @@ def test_a_configured_key_is_repaired_only_after_fs_group(tmp_path: Path, caplog
     with pytest.raises(InvalidFile, match="chmod 600"):
         load_node(file, check_key=key_file_problem)
     apply_fs_group(tmp_path)
-    repair_modes(load_node(file, check_key=key_file_problem))
+    monkeypatch.setattr(start.supervisor, "run", repair_modes)
+    monkeypatch.setattr(start, "log_handlers", Mock())
+    monkeypatch.setattr(start, "print_note", Mock())
+    start.run_daemon(str(file))
+    assert "key_mode" not in str(start.print_note.mock_calls)
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
     assert "had mode 0660" in caplog.text
 

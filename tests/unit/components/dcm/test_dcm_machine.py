@@ -667,3 +667,12 @@ def test_a_clone_is_not_rejoining() -> None:
     node.ignored.add(lifecycle_events.StopComponent)
     node.feed(lifecycle_events.CloneDetected("a clone"))
     assert node.state == "leaving" and not node.machine.is_rejoining
+
+
+def test_a_leaving_node_names_its_step() -> None:
+    node = Node().boot().all_ready()
+    node.ignored = {lifecycle_events.Leave, lifecycle_events.StopComponent}
+    node.feed(lifecycle_events.OfflineRequested("an operator"))
+    assert "leaving the view" in node.machine.leave_step
+    node.feed(lifecycle_events.Left())
+    assert node.machine.leave_step == "stopping controller:gpu"
