@@ -537,6 +537,8 @@ def describe_way_out(services: Sequence[Service], state_dir: str, *, is_on_etcd:
         f"`systemctl stop covey`, `covey registry force {shlex.quote(state_dir or 'STATE_DIR')}` and "
         "`systemctl start covey`. That loses the writes that only they had"
     )
+    if not state_dir:
+        text += ". If no server remains, recover from a backup with `covey registry restore`"
     if services:
         text += ". `covey failover why NAME` then says what a service still waits for"
     if any(service.replication for service in services):

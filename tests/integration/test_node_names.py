@@ -121,3 +121,15 @@ def test_a_replica_keeps_its_node_from_being_renamed_and_is_not_counted_once_tha
     first.call("dcm", "node_undefine", number=3, timeout=60)
     only_n2 = {ledger.copies["n2"].data_id}
     first.wait("commits not to wait for n3", lambda _: set(ledger.copies["n1"].wait_for) == only_n2)
+
+
+def test_a_host_that_has_joined_beside_its_predecessor_is_told_how_to_get_the_name(cluster):
+    first, second = with_commands(cluster(2))
+    first.call("dcm", "node_modify", number=1, name="n2-1")
+    second.call("dcm", "node_offline", wait=True, timeout=60)
+    first.wait("n2 to leave the view", lambda status: status["view"]["members"] == [1])
+    with pytest.raises(NotFound) as caught:
+        first.call("dcm", "node_replace", number=2, timeout=60)
+    assert "`covey node undefine n2` and `covey node modify n2-1 --name n2`" in caught.value.hint
+    first.call("dcm", "node_undefine", number=2, timeout=60)
+    assert first.covey("node", "modify", "n2-1", "--name", "n2").code == 0

@@ -18,6 +18,7 @@ from ..lifecycle.rpc_context import RpcContext
 from ..lifecycle.watcher import Watcher
 from ..network.resolver import resolve_endpoint
 from ..node.cluster_queries import online_members, read_global
+from ..node.defined_name import describe_name_transfer, is_namesake
 from ..node.name_uses import FailoverUses, index_settings, read_settings_by_name
 from ..settings import ENROL_REFUSED_BACKOFF_SECONDS, SERVER_CHANGE_TIMEOUT_SECONDS
 from . import replacement
@@ -83,6 +84,9 @@ class RemovalHandlers:
                 node = await self._define(old, endpoint, token)
             else:
                 hint = "start covey on the new host; if that has no `cluster:` section, give its address and a token"
+                for other in config.node_table().nodes.values():
+                    if is_namesake(other, old.name):
+                        hint = describe_name_transfer(other, old.name)
                 raise NotFound(f"no host is waiting to replace {old.name}", hint)
             await self._watcher.catch_up()
             devices = [each.entry for each in list_mentions(settings.get("fencing", {})) if each.node == old.name]

@@ -1,15 +1,28 @@
-"""The warning for a node file whose `node.name` differs from the node's definition."""
+"""The advice for a node whose definition has another name than its node file or its host."""
 
 from __future__ import annotations
 
 from ..definitions import NodeDefinition
 
 
+def is_namesake(node: NodeDefinition, name: str) -> bool:
+    """Return whether a node has the name that a host gets if `name` is taken."""
+    return node.name == f"{name}-{node.number}"
+
+
+def describe_name_transfer(namesake: NodeDefinition, name: str) -> str:
+    """Return how a node gets the name that was taken when it joined."""
+    return (
+        f"if {namesake.name} replaces {name}, run `covey node undefine {name}` "
+        f"and `covey node modify {namesake.name} --name {name}`"
+    )
+
+
 def ignored_name_warning(configured: str, is_default: bool, defined: NodeDefinition) -> tuple[str, str] | None:
     """Return the message and the hint, if there is a reason to warn. `is_default` means that the file gives no name."""
-    if defined.name == f"{configured}-{defined.number}":
+    if is_namesake(defined, configured):
         message = f"this node is defined as '{defined.name}', because another node had the name '{configured}'"
-        return message, f"write name: {defined.name}"
+        return message, f"{describe_name_transfer(defined, configured)}; otherwise write name: {defined.name}"
     if is_default or defined.name == configured:
         return None
     return (

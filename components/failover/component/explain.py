@@ -21,8 +21,8 @@ from ..model.settings import compare_settings
 from . import backlogs, copies
 
 WITNESS_HINT = (
-    "use three registry servers: a small third host will do as a witness (`covey node define`, then "
-    "`covey registry define-server`), left out of `nodes`"
+    "use three registry servers: a small third host will do as a witness (list it in `cluster.servers`, or run "
+    "`covey node define` and `covey registry define-server`), left out of `nodes`"
 )
 
 RETRY_NOTE = "a class or resource that was only just defined takes a few seconds to be found"

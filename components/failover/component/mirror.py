@@ -58,6 +58,8 @@ MARKERS = (HOLD_KEY, ROSTERS_KEY, SHUTDOWN_KEY, DECLARATIONS_GUARD_KEY)
 UNDEFINED = Definition(resources=())
 """Stands in for the definition of a service that is still being stopped."""
 
+WRITE_TIMEOUT_SECONDS = 3.0
+
 
 class Mirror:
     """Definitions, states and members by name. An older change never replaces a newer one.
@@ -229,19 +231,21 @@ class Mirror:
             {"key": STATES + name, "mod_revision": self._states.revisions.get(name, 0)},
         ]
 
-    async def write(self, name: str, state: State, compare: Sequence[dict[str, Any]]) -> bool:
+    async def write(
+        self, name: str, state: State, compare: Sequence[dict[str, Any]], timeout: float = WRITE_TIMEOUT_SECONDS
+    ) -> bool:
         """Replace a service's state if the comparisons hold. That of an undefined one is deleted once it can be."""
         operation = Operation("put", STATES + name, msgspec.to_builtins(state))
         if name not in self.definitions and not (state.active or state.blocked):
             operation = Operation("delete", STATES + name)
         comparisons = tuple(Comparison(**comparison) for comparison in compare)
-        return (await call_registry(self._bus, timeout=3.0).txn(compare=comparisons, then=(operation,))).succeeded
+        return (await call_registry(self._bus, timeout=timeout).txn(compare=comparisons, then=(operation,))).succeeded
 
     async def begin_generation(self) -> None:
         """Create the key whose revision the rosters name, unless another node has."""
         absent = Comparison(key=ROSTERS_KEY, mod_revision=0)
         put = Operation("put", ROSTERS_KEY, {})
-        await call_registry(self._bus, timeout=3.0).txn(compare=(absent,), then=(put,))
+        await call_registry(self._bus, timeout=WRITE_TIMEOUT_SECONDS).txn(compare=(absent,), then=(put,))
 
     async def require_version(self, version: int, subject: str) -> None:
         """Raise Refused unless every node that may take part in failover understands a version of the values."""

@@ -45,7 +45,7 @@ from .hazards import collect_hazards, inspect_host, inspect_settings, inspect_un
 from .history import new_event, read_history, record_event
 from .hold_plan import steps_after_hold
 from .longest_pause import explain_longest_pause
-from .mirror import Mirror
+from .mirror import WRITE_TIMEOUT_SECONDS, Mirror
 from .requirements import suggest_requirement
 from .restart_pauses import RestartPauses, check_restartable, is_owner_ready
 from .section import FailoverSection
@@ -652,7 +652,7 @@ class FailoverService:
     async def _change(
         self, request: covey.Request, what: str, name: str, change: Callable[[Situation], State], **about: Any
     ) -> Service:
-        has_changed = await self._store(name, change)
+        has_changed = await self._store(name, change, max(request.budget, WRITE_TIMEOUT_SECONDS))
         await self._audit(request, what, service=name, **about)
         if has_changed:
             detail = f"to {about['to']}" if "to" in about else "for a restart" if "restart" in about else ""
@@ -661,7 +661,9 @@ class FailoverService:
         mirror = await self._load()  # The change may have removed all that was left of an undefined service.
         return _row(mirror, mirror.situation(name))
 
-    async def _store(self, name: str, change: Callable[[Situation], State]) -> bool:
+    async def _store(
+        self, name: str, change: Callable[[Situation], State], timeout: float = WRITE_TIMEOUT_SECONDS
+    ) -> bool:
         """Change a service's state by compare-and-swap, and return whether the new one differs."""
         while True:
             mirror = await self._load(name)
@@ -669,7 +671,7 @@ class FailoverService:
             state = change(situation)
             if state == situation.state:
                 return False
-            if await mirror.write(name, state, mirror.unchanged(name)):
+            if await mirror.write(name, state, mirror.unchanged(name), timeout):
                 return True
 
     async def _wait_until(self, name: str, holds: Callable[[Situation], bool]) -> Service:

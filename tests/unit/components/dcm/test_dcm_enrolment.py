@@ -116,10 +116,10 @@ def test_a_refusal_describes_a_node_that_has_lost_its_address() -> None:
         definition_to_replace(application, MemberFacts([node(1), node(2, addresses=())], {1}))
 
 
-def test_the_hint_for_a_renamed_node_does_not_suggest_the_taken_name() -> None:
+def test_the_hint_for_a_renamed_node_frees_the_taken_name_first() -> None:
     message, hint = ignored_name_warning("web", True, node(5, name="web-5"))
     assert "another node had the name 'web'" in message
-    assert hint == "write name: web-5"
+    assert hint.endswith("undefine web` and `covey node modify web-5 --name web`; otherwise write name: web-5")
 
 
 def test_only_a_name_in_the_node_file_is_reported_as_ignored() -> None:
