@@ -408,10 +408,11 @@ class GroupsMachine:
         self._effects.append(Publish(CONTACT_TOPIC, {"frozen": frozen}))
 
     def local_members(self) -> set[str]:
-        """Return the local clients that are members of any group."""
+        """Return the local clients that are members of any group, or are joining one."""
         this_boot = (self._node, self.proposer.boot_id)
         groups = self.replica.groups.values()
-        return {m.client for group in groups for m in group.members.values() if (m.node, m.boot_id) == this_boot}
+        members = {m.client for group in groups for m in group.members.values() if (m.node, m.boot_id) == this_boot}
+        return members | self.proposer.joining_clients()
 
     def check_invariants(self) -> None:
         """Raise AssertionError when one of the machine's invariants does not hold."""

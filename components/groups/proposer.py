@@ -144,9 +144,18 @@ class Proposer:
         """Propose the failure of a disconnected client in every group that it has joined or is joining."""
         key = (self._node, self.boot_id, client)
         for name in sorted(self._replica.groups.keys() | self._busy_queues.keys()):
-            pending = self.pending_membership(name, client)
-            if pending == "joining" or (pending is None and key in self._replica.get(name).members):
+            may_be_member = key in self._replica.get(name).members
+            queue = self._busy_queues.get(name)
+            # A pending leave does not count, because it is withdrawn if it times out. A failure never is.
+            for item in queue.items if queue else ():
+                if item.client == client and item.op in ("join", "failed"):
+                    may_be_member = item.op == "join"
+            if may_be_member:
                 self.add(now, name, Proposal(UNNUMBERED, "failed", client), request=None, cause="")
+
+    def joining_clients(self) -> set[str]:
+        """Return the clients that have an unsettled join."""
+        return {item.client for queue in self._busy_queues.values() for item in queue.items if item.op == "join"}
 
     # --- sending -------------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import deque
 from functools import partial
 from typing import Any, TypeVar
 
@@ -80,6 +81,9 @@ PING_TIMEOUT_SECONDS = 20.0
 MAX_QUEUED_MESSAGES = 20_000
 """Maximum messages queued for the local broker. Further ones are dropped and retried."""
 
+MAX_GONE_CLIENTS = 1000
+"""Disconnected clients that are remembered, since the event of a disconnection can overtake the client's join."""
+
 
 class GroupsEngine:
     """Feeds bus events to the state machine and performs its effects."""
@@ -96,6 +100,8 @@ class GroupsEngine:
         self._log = SystemLog(context.bus)
         self._primary = 0  # The node of the registry primary, or 0 while it is unknown.
         self._view: tuple[int, int] = (0, 0)  # The id of the membership view, or (0, 0) while it is unknown.
+        self._gone_clients: deque[str] = deque(maxlen=MAX_GONE_CLIENTS)
+        self._must_check_members = asyncio.Event()
         self.synced = asyncio.Event()
 
     async def run(self) -> None:
@@ -107,6 +113,7 @@ class GroupsEngine:
                 tasks.create_task(self._watch_primary())
                 tasks.create_task(self._watch_views())
                 tasks.create_task(self._watch_clients())
+                tasks.create_task(self._check_late_joins())
                 tasks.create_task(self._poll_missed_events())
                 self._driver.feed()
         finally:
@@ -118,6 +125,14 @@ class GroupsEngine:
         submit = self._driver.long_poll if isinstance(operation, Poll) else self._driver.request
         result: T = await submit(operation, cause)
         return result
+
+    async def join(self, operation: JoinGroup, cause: str) -> JoinResult:
+        """Submit a join. If a client of that name has disconnected, make sure that this is a new one."""
+        try:
+            return await self.submit(operation, cause)
+        finally:
+            if operation.client in self._gone_clients:
+                self._must_check_members.set()
 
     @property
     def group_count(self) -> int:
@@ -199,9 +214,17 @@ class GroupsEngine:
             async for event in events:
                 # A retained event (`welcome`) repeats an old state. `party` is the released name for the client.
                 if event.body["state"] == "gone" and not event.welcome:
+                    self._gone_clients.append(event.body["party"])
                     self._driver.feed(ClientGone(event.body["party"]))
                 if event.missed:  # A disconnection may be among the missed events.
                     await self._fail_disconnected_members()
+
+    async def _check_late_joins(self) -> None:
+        while True:
+            await self._must_check_members.wait()
+            self._must_check_members.clear()
+            await self._fail_disconnected_members()
+            await asyncio.sleep(RETRY_SECONDS)  # Listing the clients is too costly for each join.
 
     async def _poll_missed_events(self) -> None:
         """Query the primary and the view while they are unknown or the groups are frozen: events can be missed."""
@@ -268,7 +291,7 @@ class GroupsService:
         operation = JoinGroup(
             group, self._local_client(request), _encode_value(state), request.role >= Role.COMPONENT, voted
         )
-        return await self._engine.submit(operation, request.cause)
+        return await self._engine.join(operation, request.cause)
 
     @verb(Role.OPERATOR)
     async def leave(self, request: Request, *, group: str) -> GroupPosition:

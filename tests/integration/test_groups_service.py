@@ -21,6 +21,7 @@ from covey.components.groups import service as groups_service
 from covey.components.groups.client import Group, GroupEvent, GroupEvents, GroupProposal
 from covey.components.groups.messages import FORGETTING_KEY
 from covey.components.groups.pollers import Pollers
+from covey.components.groups.requests import JoinGroup
 from covey.components.groups.settings import Settings
 from covey.components.liveness import service as liveness_service
 from covey.components.registry import service as registry_service
@@ -243,6 +244,20 @@ async def test_the_iteration_of_a_forgotten_groups_member_ends(folder: Path, mon
                 assert [(event.kind, event.missed) for event in await next_events(second, 1)] == [("joined", 0)]
             assert [(event.kind, event.missed) async for event in slow] == [("failed", 1)]
         assert await bus.call("registry", "get", key=FORGETTING_KEY)
+
+
+async def test_a_member_fails_if_its_exit_has_overtaken_its_join(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    service = Mock(wraps=groups_service.GroupsService)
+    monkeypatch.setattr(groups_service, "GroupsService", service)
+    async with node(folder, 1, free_port(), (), MAINS) as one, client(one) as bus:
+        await one.until("registry.writes")
+        (engine,) = service.call_args.args
+        async with Group(bus, "job") as watcher:
+            async with client(one) as other:
+                name = (await other.call("groups", "join", group="job"))["member"]["member"]
+            assert (await next_events(watcher, 3))[-1].kind == "failed"
+            await engine.join(JoinGroup("job", name), "")
+            assert [event.kind for event in await next_events(watcher, 2)] == ["joined", "failed"]
 
 
 async def test_doctor_warns_of_the_limits(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 from covey import errors
-from covey.bus.machine import Address, Received, Send
+from covey.bus.machine import Address, Asked, Received, Send
 from covey.bus.sim.simulation import Link, Operation
 from covey.components.groups.machine import GroupsMachine
+from covey.components.groups.messages import ClientGone
 from covey.components.groups.requests import AwaitVote, Broadcast, JoinGroup, LeaveGroup, Poll
 from covey.components.groups.settings import Settings
 from support.groups.world import Cluster
@@ -101,6 +102,19 @@ def test_a_full_cluster_makes_room_at_once_when_all_nodes_support_that() -> None
     call(cluster, JoinGroup("b", "p"))
     with pytest.raises(errors.Refused, match="limit of 2 groups"):
         call(cluster, JoinGroup("c", "p"))
+
+
+def test_a_member_that_exits_fails_although_its_leave_is_withdrawn() -> None:
+    cluster = start(**EAGER)
+    call(cluster, JoinGroup("job", "p"))
+    machine = cluster.world.machine(2, "groups")
+    # The effects of these steps are lost.
+    machine.step(cluster.world.now, Asked(10**6, LeaveGroup("job", "p")))
+    machine.step(cluster.world.now, ClientGone("p"))
+    machine.proposer.fail_all(errors.Frozen("the coordinator is silent"))
+    machine.step(cluster.world.now)
+    cluster.world.run(10.0)
+    assert not kept_groups(cluster)
 
 
 def test_a_reused_name_counts_on_after_all_nodes_have_restarted() -> None:

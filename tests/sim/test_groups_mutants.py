@@ -149,7 +149,13 @@ def report_no_effect_on_timeout(patch: pytest.MonkeyPatch) -> None:
 
 def ignore_pending_joins_of_dead_clients(patch: pytest.MonkeyPatch) -> None:
     """Fail a disconnected client only in the groups where it is already a member."""
-    patch.setattr(Proposer, "pending_membership", lambda self, group, client: None)
+    original = Proposer.add
+
+    def mutant(self: Any, now: float, group: str, proposal: Any, request: int | None, cause: str) -> None:
+        if proposal.op != "failed" or self.pending_membership(group, proposal.client) != "joining":
+            original(self, now, group, proposal, request, cause)
+
+    patch.setattr(Proposer, "add", mutant)
 
 
 def let_messages_overtake(patch: pytest.MonkeyPatch) -> None:
