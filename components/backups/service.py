@@ -63,6 +63,8 @@ class BackupService:
         bus, local = self._context.bus, await self._context.refresh()
 
         async def query(number: int, name: str, schedule: Schedule) -> NodeReport:
+            if number == local.node:  # On a busy host a call could time out, and its backups would seem to be missing.
+                return await self.report(name=name, directory=schedule.directory)
             peer = call_backups(bus, node=number, timeout=REPORT_TIMEOUT_SECONDS)
             try:
                 return await peer.report(name=name, directory=schedule.directory)

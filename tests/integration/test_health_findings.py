@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from covey.components.alerts.definitions import BUILT_IN_CONDITIONS
@@ -77,6 +78,20 @@ def test_an_older_node_is_reported_where_it_affects_groups(
     node.call("registry", "put", key="/app/forgetting", value=True)
     clock.advance(PERIOD_SECONDS)
     assert firing(node) == {"registry-server-outdated"}
+
+
+@pytest.mark.slow
+def test_an_alert_of_waiting_jobs_stays_open_during_the_hold(
+    cluster: Start, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (node,) = cluster(1)
+    findings = [checks.Finding("doctor.jobs_waiting", "warning", None, "jobs wait", "")]
+    monkeypatch.setattr(checks, "BRIEF_CHECKS", (lambda survey: findings,))
+    clock.advance(3 * PERIOD_SECONDS)
+    findings.clear()
+    monkeypatch.setattr("covey.components.cluster_file.drift.handlers.describe_hold", AsyncMock(return_value="held"))
+    clock.advance(2 * PERIOD_SECONDS)
+    assert firing(node) == {"jobs-waiting"}
 
 
 def test_the_built_in_conditions_test_only_codes_of_the_brief_report() -> None:

@@ -106,6 +106,7 @@ class DriftHandlers:
             checked = [number for number in names if number in with_resources]
             results = await asyncio.gather(*map(self._reporter.check_declared, checked))
             differences = [(number, each) for number, result in zip(checked, results, strict=True) for each in result]
+            differences += await self._find_hold(with_resources)
         else:
             differences, _ = await self._compare(names, dict.fromkeys(with_resources, "last_discovery"))
         findings = [
@@ -151,21 +152,20 @@ class DriftHandlers:
         """Return the differences in the order of the nodes, and the reports of the nodes that responded."""
         nonce = os.urandom(NONCE_BYTES)
         requests = (self._request_report(number, nonce, resources.get(number, "skip")) for number in names)
-        responses, hold = await asyncio.gather(asyncio.gather(*requests), self._describe_hold(resources))
+        responses, hold = await asyncio.gather(asyncio.gather(*requests), self._find_hold(resources))
         results = dict(zip(names, responses, strict=True))
         reports = {number: result for number, result in results.items() if isinstance(result, Report)}
         differences = [(number, result) for number, result in results.items() if isinstance(result, Difference)]
         differences = sorted([*differences, *compare_reports(reports, names)], key=lambda pair: pair[0])
-        if hold:
-            own_number = self._local_node.require_replica().node.number
-            differences.append((own_number, Difference("hold", hold, "see `covey cluster resume --plan`")))
-        return differences, reports
+        return [*differences, *hold], reports
 
-    async def _describe_hold(self, resources: Mapping[int, ResourceCheck]) -> str:
-        """Return "" if the registry cannot be read, because the check of the declared resources reports that."""
+    async def _find_hold(self, with_resources: Collection[int]) -> list[tuple[int, Difference]]:
+        """Return the hold, if any. The check of the declared resources reports a registry that cannot be read."""
         with suppress(CoveyError):
-            return await describe_hold(self._local_node.bus) if resources else ""
-        return ""
+            if with_resources and (hold := await describe_hold(self._local_node.bus)):
+                own_number = self._local_node.require_replica().node.number
+                return [(own_number, Difference("hold", hold, "see `covey cluster resume --plan`"))]
+        return []
 
     async def _request_report(self, number: int, nonce: bytes, resources: ResourceCheck) -> Report | Difference:
         """Return a node's report, or a difference in the state `unknown` that says why there is none."""

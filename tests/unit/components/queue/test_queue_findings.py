@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from covey.components.alerts.health.listings import finding_listing
+from covey.components.interfaces.health import Finding
 from covey.components.interfaces.queue import QueueStats, Stats
 from covey.components.queue.findings import check_queues
 
@@ -41,3 +42,9 @@ def test_each_limit_is_reported_before_it_is_reached() -> None:
     queues = [queue(f"q{number}", workers=4) for number in range(800)]
     assert [finding.code for finding in check_queues(Stats(queues, 80, 100, False))] == 3 * ["doctor.limit"]
     assert not check_queues(Stats(queues[1:], 79, 100, False))
+
+
+def test_the_hold_does_not_resolve_the_alert_of_waiting_jobs() -> None:
+    listing = finding_listing([Finding("doctor.held", "warning", None, "", "")], {})
+    assert "held" in listing.why_unknown("doctor.jobs_waiting/a")
+    assert not listing.why_unknown("doctor.jobs_failed/a")

@@ -1,0 +1,20 @@
+"""The reports from which doctor judges a schedule."""
+
+from __future__ import annotations
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from covey.components.backups import service
+from covey.components.backups.interface import NodeReport
+from covey.errors import Timeout
+
+
+async def test_a_node_counts_its_own_backups_while_calls_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    context = AsyncMock()
+    context.refresh.return_value = Mock(node=1, nodes={1: {"name": "a"}, 2: {"name": "b"}}, servers=[1])
+    context.bus.registry.ls.return_value = [Mock(key="often", value_as=lambda _: Mock(every=60.0))]
+    monkeypatch.setattr(service, "call_backups", Mock(return_value=Mock(report=AsyncMock(side_effect=Timeout("late")))))
+    backups = service.BackupService(context)
+    monkeypatch.setattr(backups, "report", AsyncMock(return_value=NodeReport(1, "a", age_seconds=5.0)))
+    assert [finding.code for finding in await backups.findings()] == ["doctor.backup_single_copy"]
