@@ -156,7 +156,7 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
         one.call("resources", "condition_ls")
     )
     assert not any(row["fired"] for row in one.call("resources", "condition_ls"))
-    end = r"slow resolved: Tank n(\d)-[ac] on node \d: the plugin was purged"
+    end = r"slow resolved: Tank n(\d)-[ac] on node n\1: the plugin was purged"
     block_until(
         lambda: sorted(re.findall(end, one.covey("log", "show").out + two.covey("log", "show").out)) == ["1", "2"],
         "one end of each alert",
