@@ -25,7 +25,10 @@ SOURCES = sorted(
     path.relative_to(ROOT)
     for path in [*ROOT.glob("*.py"), *(p for package in PACKAGES for p in (ROOT / package).rglob("*.py"))]
 )
-LAYERS = {"errors": -1, "config": 0, "plugins": 1, "bus": 1, "controllers": 2, "components": 3, "cli": 4, "testing": 4}
+LAYERS = {
+    "capabilities": -1, "errors": -1, "config": 0, "plugins": 1, "bus": 1, "controllers": 2, "components": 3, "cli": 4,
+    "testing": 4,
+}  # fmt: skip
 COMPONENT_PACKAGES = (
     "interfaces", "registry", "liveness", "groups", "client", "sections", "resources", "alerts", "declared", "dcm",
     "cluster_file", "backups", "diagnostics", "daemon", "tracing", "queue", "failover",
@@ -261,6 +264,7 @@ def test_top_level_stays_small() -> None:
         "bench",
         ".ci",
         "__init__.py",
+        "capabilities.py",
         "errors.py",
         "testing.py",
         "py.typed",
