@@ -34,3 +34,183 @@ class Version(Capability):
     """A capability of every node that announces at least this number for a protocol or a format."""
 
     number: int
+
+
+def list_features(table: type) -> tuple[str, ...]:
+    """Return the names that a component announces: those of the features in its table."""
+    return tuple(row.name for row in vars(table).values() if isinstance(row, Feature))
+
+
+class BusCapability:
+    """The broker and its clients. A broker announces its features to each client in the `Welcome`."""
+
+    CANCEL = Feature("0.3.0", "cancel")
+    """A caller can cancel its request, with the control message `cancel` or the method `bus.cancel`."""
+    WORKERS = Feature("0.3.0", "workers")
+    """A bus service can be balanced across nodes, and the broker reports its pools of workers."""
+    UNCOMPRESSED = Feature("0.5.0", "uncompressed")
+    """A client can ask for bodies without compression."""
+    BINDING = Feature("0.6.0", "cluster")
+    """A client can bind its connection to one cluster."""
+
+    READ_ONLY = Capability("0.2.0")
+    """A client can ask for the read-only role."""
+    SYNC = Capability("0.2.0")
+    """The broker answers the control message `sync`, and gives each client a channel on the feed socket."""
+    TAP_BUFFER = Capability("0.2.0")
+    """`tap_attach` takes `buffer`."""
+    ECHO = Capability("0.3.0")
+    """The method `echo`."""
+    LATENCY_SIDES = Capability("0.3.0")
+    """`latencies` takes `side`."""
+    GRANTS = Capability("0.4.0")
+    """The method `grant_of`, which tells what an application may do."""
+    INVITATIONS = Capability("0.4.0")
+    """A broker that has declined a balanced request tells the caller's broker when a worker is free."""
+    TALLIES = Capability("0.4.0")
+    """A subscription is confirmed with a `Tally`, from which the subscriber counts the events that it misses."""
+    TAP_STATUS = Capability("0.5.0")
+    """The method `tap_status`."""
+    PACING = Capability("0.6.0")
+    """A link between nodes paces what it sends. The methods `links` and `link_backlogs` report on its queue."""
+    HEADERS = Capability("0.7.0")
+    """Messages carry headers, and a tap can select an OpenTelemetry trace by them."""
+
+
+class RegistryCapability:
+    """The registry."""
+
+    QUOTA = Feature("0.3.0", "quota")
+    """The primary enforces a quota, and the status has the size and the quota."""
+    LEASES = Version("0.2.0", 2)
+    """Leases and locks, with this format of the log and the method `newest_format`."""
+
+    ENGINES = Capability("0.2.0")
+    """The etcd engine, the method `engines`, and `engine` in the status."""
+    STALE_BACKUPS = Capability("0.3.0")
+    """`backup` takes `consistency`."""
+    ROLLBACK_HOLD = Capability("0.4.0")
+    """`accept_rollback` takes `hold`."""
+
+
+class GroupsCapability:
+    """Groups."""
+
+    FORGETTING = Feature("0.7.0", "groups.forgetting")
+    """Empty groups are forgotten, and a group that reuses a name counts its versions from a floor."""
+
+
+class DcmCapability:
+    """The DCM, with the cluster file and the diagnostics that it serves."""
+
+    CONTROLLERS = Feature("0.3.0", "controllers")
+    """The section `controllers` of the cluster file."""
+    APPLICATIONS = Feature("0.4.0", "applications")
+    """The section `applications` of the cluster file."""
+    LABELS = Feature("0.6.0", "labels")
+    """The node keeps the labels in definitions, and understands selectors."""
+    OWNERS = Feature("0.6.0", "owners")
+    """Entries of the settings have owners, and the methods take `owner` and `take_over`."""
+    QUEUES = Feature("0.7.0", "covey-queue")
+    """Job queues. The DCM announces them, so that a node without that plugin does not seem to need an upgrade."""
+
+    DEFINE_IF_ABSENT = Capability("0.2.0")
+    """`cluster_define` takes `if_absent`."""
+    FORCED_PLUGIN_CHANGES = Capability("0.2.0")
+    """The methods that reload, restart, block and unblock plugins take `force`."""
+    LOCATE = Capability("0.2.0")
+    """The method `locate`, by which a node tells another its new addresses."""
+    WAKE = Capability("0.2.0")
+    """The method `component_wake`."""
+    DRIFT = Capability("0.3.0")
+    """The method `drift_report`."""
+    ENROLLING = Capability("0.3.0")
+    """The status has the field `enrolling`."""
+    FEATURES = Capability("0.3.0")
+    """The methods `features` and `version`."""
+    HISTORY = Capability("0.3.0")
+    """The node records each change of the settings as a version."""
+    ROUTE_TRIALS = Capability("0.3.0")
+    """The method `network_try`."""
+    STOP_EXTENSIONS = Capability("0.3.0")
+    """The method `stop_extensions`."""
+    SUPPORT_REPORT = Capability("0.3.0")
+    """The method `support_report`."""
+    CONDITIONAL_APPLY = Capability("0.4.0")
+    """An apply takes `if_version`, `ask`, `confirmed` and `undefine`."""
+    CONTRIBUTIONS = Capability("0.4.0")
+    """The method `contributions`."""
+    FORCED_NODE_CHANGES = Capability("0.4.0")
+    """`node_modify` takes `force`."""
+    READINESS = Capability("0.4.0")
+    """The method `readiness`."""
+    VERSION_DUMPS = Capability("0.4.0")
+    """`cluster_dump` takes `version`."""
+    BRIEF_HEALTH = Capability("0.5.0")
+    """The method `health_brief`."""
+    HAZARDS = Capability("0.5.0")
+    """An apply can `ask` about a hazard."""
+    UNFINISHED = Capability("0.5.0")
+    """The result of an apply has the field `unfinished`."""
+    ERASE = Capability("0.6.0")
+    """The method `cluster_erase`, which deletes a cluster that has no quorum."""
+    NODE_USES = Capability("0.6.0")
+    """The method `node_uses`."""
+
+
+class ResourcesCapability:
+    """The Resource Manager, with the alerts and the declared resources that it serves."""
+
+    DECLARATIONS = Feature("0.3.0", "resources")
+    """The section `resources` of the cluster file."""
+    WEBHOOKS = Feature("0.3.0", "webhooks")
+    """A response can have `webhook`, `repeat` and `retry_for`."""
+    ALERT_ROUTING = Feature("0.4.0", "responses.2")
+    """A response can have `built_in_conditions`, and its webhook a `routing_key`."""
+    SILENCES = Feature("0.4.0", "silences")
+    """Silences, and the method `condition_silences`."""
+    ROLLOUTS = Feature("0.4.0", "rollouts")
+    """The node takes turns, and has the method `rollout_status`.
+
+    It also understands the hold, contents, approvals, pending removals, and format 4 of class descriptions.
+    """
+    PARKING = Feature("0.5.0", "rollouts.2")
+    """The node understands parked and unchecked changes and `Syntax`, and takes turns for removals and secrets."""
+    RESTORE = Feature("0.6.0", "rollouts.3")
+    """The node undoes the removals of any restorable class, gives attributes back, and checks skipped changes later."""
+    REMOVAL_TABLE = Feature("0.7.0", "rollouts.4")
+    """The node follows `components/declared/model/removal_table.py`, and reads format 4 of an actor's journal."""
+    CLASS_FORMAT_5 = Feature("0.6.0", "descriptions.5")
+    """Format 5 of class descriptions."""
+    CLASS_FORMAT_6 = Feature("0.7.0", "descriptions.6")
+    """Format 6 of class descriptions."""
+    ACTORS = Feature("0.6.0", "actors")
+    """Cluster-scoped classes, and the method `actors`. No node acts for such a class until all have this."""
+
+    ACTION_RUNS = Capability("0.2.0")
+    """Actions can be detached, listed and followed: the methods `detach_local`, `actions_local` and `action_wait`."""
+    BUILT_IN_CONDITIONS = Capability("0.2.0")
+    """`condition_ls` takes `built_in`."""
+    CLASS_VERSIONS = Capability("0.2.0")
+    """Nodes can have different versions of a class. Rows have `class_version`; `class` and `watch` take `of_node`."""
+    DEADLINES = Capability("0.2.0")
+    """Resources have their own timeouts, which the methods `deadline` and `deadline_local` return."""
+    UNDECIDED = Capability("0.2.0")
+    """The method `undecided_local`. A node that has it also evaluates conditions on every class, and newer syntax."""
+    FORCED_CHANGES = Capability("0.3.0")
+    """Changes of a resource that failover manages take `force`."""
+    HEALTH_CLASSES = Capability("0.3.0")
+    """The health classes, with the methods `health_local` and `health_alerts_local`."""
+    CHANGE_ROLES = Capability("0.4.0")
+    """A forwarded change carries the caller's role, which the receiving node checks against the class."""
+    FAILING_RESPONSES = Capability("0.4.0")
+    """The rows of `condition_ls` have the field `failing`."""
+    DIFFS = Capability("0.5.0")
+    """The method `declared_diffs`."""
+
+
+class BackupsCapability:
+    """Scheduled backups."""
+
+    SCHEDULES = Feature("0.3.0", "backups")
+    """The section `backups` of the cluster file."""
