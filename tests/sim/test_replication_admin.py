@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from covey.components.failover.component import explain
-from covey.components.failover.guard.runner import PROMOTION_SECONDS
+from covey.components.failover.guard.downtime import PROMOTION_SECONDS
 from covey.components.failover.model.replication import Replication
 from support.failover.replication_world import World
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from ...interfaces.failover import ONLY_A_STOP, VERSION, State
 from ...interfaces.shutdown import SHUTDOWN
-from ..model.messages import FOUND_ACTIVE, ORDERED, Member, Mode, Status
+from ..model.messages import FOUND_ACTIVE, NO_RENEWAL, ORDERED, Member, Mode, Status
 from ..model.placement import Situation
 
 PREPARE_TIMEOUT_SECONDS = 1.0
@@ -48,7 +48,7 @@ class Cause(NamedTuple):
     is_failure: bool = False
 
 
-LOST_LOCK = Cause("its lease was not renewed in time", is_failure=True)
+LOST_LOCK = Cause(NO_RENEWAL, is_failure=True)
 
 
 class ServiceMachine:

@@ -218,6 +218,10 @@ class Failures:
         """Forget the failures that have left the window."""
         self._recent = [(at, ref, problem) for at, ref, problem in self._recent if now < at + definition.failure_window]
 
+    def next_expiry_at(self, definition: Definition) -> float | None:
+        """Return when the oldest failure leaves the window."""
+        return self.times[0] + definition.failure_window if self._recent else None
+
     def retain(self, resources: Collection[ResourceRef]) -> None:
         """Forget the failures of all other resources."""
         retained = [(at, ref, problem) for at, ref, problem in self._recent if ref in resources]

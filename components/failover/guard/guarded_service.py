@@ -200,7 +200,8 @@ class GuardedService:
     def _is_misconfigured(self) -> bool:
         """Whether all that is left of a failed stop is unreadable, has never worked, or has an unrunnable stop."""
         active = set(self.runner.active)
-        return bool(active) and active <= self.runner.unreadable.union(self._unrunnable_stops, self.runner.additions)
+        misconfigured = self.runner.inventory.unreadable.union(self._unrunnable_stops, self.runner.additions)
+        return bool(active) and active <= misconfigured
 
     async def close(self) -> None:
         """End the worker, and remove the cgroup unless the service is left running."""
@@ -322,7 +323,8 @@ class GuardedService:
         """Corrected settings may name another address or path, so those of the start still verify the stop."""
         if step.corrected:
             return self._newer_sources().get(step.ref) or self._used.source(step.ref)
-        if step.ref in self._corrections and (step.operation == "stop" or step.ref in self.runner.unreadable):
+        uses_correction = step.operation == "stop" or step.ref in self.runner.inventory.unreadable
+        if uses_correction and step.ref in self._corrections:
             return self._corrections[step.ref]
         return self._used.source(step.ref)
 

@@ -203,6 +203,9 @@ RECOVERED = "recovered"
 ORDERED = "it was ordered to"
 """The `stop_cause` that a guard reports for a *stop* order. Its component knows the reason for that order."""
 
+NO_RENEWAL = "its lease was not renewed in time"
+"""The `stop_cause` once the deadline of the order has passed."""
+
 FOUND_ACTIVE = "it was found active, but may not run here"
 """The `stop_cause` of resources that this guard has not started."""
 
@@ -265,6 +268,20 @@ class Order(msgspec.Struct, frozen=True):
     assignment: Assignment | None = None
     has_spare: bool = False
     has_other_owner: bool = False
+
+    def is_before_deadline(self, now: float) -> bool:
+        return self.deadline is not None and now < self.deadline
+
+    def allows_start(self, now: float) -> bool:
+        return self.mode == "run" and self.is_before_deadline(now)
+
+    def reason_to_stop(self, now: float) -> str:
+        """Return why this order does not let a running service go on, or ""."""
+        if self.mode == "leave":
+            return ""
+        if not self.is_before_deadline(now):
+            return NO_RENEWAL
+        return ORDERED if self.mode == "stop" else ""
 
 
 Source = dict[str, Any]

@@ -2,8 +2,7 @@
 
 import pytest
 from covey.components.failover.component.machine import ServiceMachine
-from covey.components.failover.guard.runner import NO_RENEWAL
-from covey.components.failover.model.messages import FOUND_ACTIVE, ORDERED, Member, Status
+from covey.components.failover.model.messages import FOUND_ACTIVE, NO_RENEWAL, ORDERED, Member, Status
 from covey.components.failover.model.placement import Situation
 from covey.components.interfaces.failover import Definition, ResourceRef, State
 

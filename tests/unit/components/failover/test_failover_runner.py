@@ -253,7 +253,7 @@ def test_an_added_check_restarts_nothing_until_it_has_passed_once():
 def test_an_unreadable_probe_leads_to_a_stop_only_if_the_resource_was_never_seen_stopped():
     runner = Runner(Definition((SERVER,)), Order("keep", deadline=100.0))
     assert complete(runner, 0, "unreadable", "stopped") == ["probe server", "stop server"]
-    assert runner.unreadable == {SERVER}
+    assert runner.inventory.unreadable == {SERVER}
     settle(runner, 0)
     runner = runner.replacement(runner.definition)
     complete(runner, 1, "unreadable")

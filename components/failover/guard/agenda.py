@@ -1,0 +1,97 @@
+"""The probes and starts of one service, which run one at a time. Pure: no I/O.
+
+Stops and recurring checks can overlap, and so have schedules of their own: see `stopping.py` and `monitoring.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ...interfaces.failover import Definition, ResourceRef
+from ..model.steps import Step
+
+STANDBY_PROBE_SECONDS = 30.0
+"""The time between probes of a stopped service."""
+
+MISSING_PROBE_SECONDS = 5.0
+"""The time between probes while a resource is missing."""
+
+
+class Agenda:
+    """The step in progress, and the probes that follow it. A *round* probes each resource once."""
+
+    def __init__(self, probes: Iterable[ResourceRef]) -> None:
+        self.pending: Step | None = None
+        """The probe or start whose result is awaited."""
+        self.next_round_at = 0.0
+        """When a stopped service is probed again."""
+        self._probes = list(probes)
+        """The resources that have yet to be probed in this round."""
+        self._start_began_at: float | None = None
+        """When the first action of the service's start in progress began."""
+
+    @property
+    def is_idle(self) -> bool:
+        return self.pending is None and not self._probes
+
+    def reset(self, probes: Iterable[ResourceRef] = ()) -> None:
+        """Begin again with these probes. The result of the step in progress no longer matters."""
+        self.pending = None
+        self._probes = list(probes)
+        self._start_began_at = None
+
+    def begin(self, now: float, step: Step) -> None:
+        """Await the result of a step."""
+        self.pending = step
+        if step.operation == "start" and self._start_began_at is None:
+            self._start_began_at = now
+
+    def finish(self, step: Step) -> bool:
+        """Note that a step has ended, and return whether its result was awaited."""
+        if step is not self.pending:
+            return False
+        self.pending = None
+        return True
+
+    # --- probes -----------------------------------------------------------------------------------------------
+
+    def take_probe(self) -> Step | None:
+        """Remove the next probe from the round, and return it."""
+        return Step("probe", self._probes.pop(0)) if self._probes else None
+
+    def repeat_probe(self, ref: ResourceRef) -> None:
+        self._probes.insert(0, ref)
+
+    def schedule_round(self, now: float, *, has_missing: bool) -> None:
+        self.next_round_at = now + (MISSING_PROBE_SECONDS if has_missing else STANDBY_PROBE_SECONDS)
+
+    def begin_round_if_due(self, now: float, resources: Iterable[ResourceRef], *, has_missing: bool) -> None:
+        if self.is_idle and now >= self.next_round_at:
+            self._probes = list(resources)
+            self.schedule_round(now, has_missing=has_missing)
+
+    # --- starts -----------------------------------------------------------------------------------------------
+
+    @property
+    def pending_start(self) -> Step | None:
+        """The start action in progress."""
+        is_start = self.pending is not None and self.pending.operation == "start"
+        return self.pending if is_start else None
+
+    def start_deadline(self, definition: Definition) -> float | None:
+        """Return when the start in progress has used up the service's `start_timeout`."""
+        if self._start_began_at is None or definition.start_timeout is None:
+            return None
+        return self._start_began_at + definition.start_timeout
+
+    def overdue_step(self, now: float, definition: Definition) -> Step | None:
+        """Return the step that is in progress after the `start_timeout`."""
+        deadline = self.start_deadline(definition)
+        if deadline is None or now < deadline:
+            return None
+        return self.pending
+
+    def stood_still(self, seconds: float) -> None:
+        """Leave the last `seconds` out of the `start_timeout`."""
+        if self._start_began_at is not None:
+            self._start_began_at += seconds
