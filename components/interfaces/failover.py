@@ -67,19 +67,20 @@ OTHER_UNIT_SUFFIXES = (".socket", ".mount", ".timer")
 
 
 class ResourceRef(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A resource that a service runs or checks. Without a `running` expression, its attributes decide.
-
-    A `replicated` resource has an instance on each node. To start it is to promote it. A requirement's `check` is a
-    command that must succeed too.
-    """
+    """A resource that a service runs or checks."""
 
     cls: str = msgspec.field(name="class")
     key: str
     start: str = "Start"
+    """The action that starts it."""
     stop: str = "Stop"
+    """The action that stops it."""
     running: str = ""
+    """An expression that is true while it runs. Without one, its attributes decide."""
     replicated: bool = False
+    """Whether it has an instance on each node. To start such a resource is to promote the instance."""
     check: tuple[str, ...] = ()
+    """For a requirement: a command that must succeed too."""
 
     def __str__(self) -> str:
         return f"{self.cls} {self.key}"
@@ -92,31 +93,47 @@ class ResourceRef(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A service as stored, with durations in seconds. See failover's `ServiceEntry` for the fields.
-
-    `resources` are those that covey starts and stops, and `checks` those that it only monitors. The condition of each
-    entry of `requires` is its `running` expression. Only the first resource can be replicated.
-    A service with a `selector` has only `NO_NODE` in `nodes`, so use `ServiceRecords.allows`.
-    """
+    """A service as stored, with durations in seconds. Failover's `ServiceEntry` is the form that users write."""
 
     resources: tuple[ResourceRef, ...]
+    """What covey starts in this order, and stops in reverse. Only the first resource can be replicated."""
     nodes: tuple[str, ...] = ()
+    """The nodes that may run the service, by preference. Empty if all may.
+
+    A service with a `selector` has only `NO_NODE` here, so use `ServiceRecords.allows`.
+    """
     stop_timeout: float = 4.0
+    """How long stopping all resources can take."""
     lease: float | None = None
+    """The time after which another node takes over from a silent one. Use `ttl`, which has the default."""
     monitor: float = 2.0
+    """The time between checks of the running resources."""
     restarts: int = 3
+    """How often the service is restarted on a node before it moves."""
     failure_window: float = 600.0
+    """How long a failure counts."""
     failback: bool = False
+    """Whether the service moves back when a preferred node returns."""
     fence: tuple[str, ...] = ()
+    """A command that fences a node."""
     fence_timeout: float = 60.0
+    """The time after which that command is killed."""
     checks: tuple[ResourceRef, ...] = ()
+    """The `check_only` resources, which are monitored but never started or stopped."""
     requires: tuple[ResourceRef, ...] = ()
+    """What a node needs to run the service. The condition of each entry is its `running` expression."""
     failures: int | None = None
+    """How many checks in a row must fail before a restart. With None, that depends on the kind of failure."""
     kill: bool = True
+    """Whether the processes are killed if a stop fails or would outlast the lease."""
     copies: int | None = None
+    """How many instances must have a write. Use `min_copies`, which has the default."""
     max_lag: int = 1024 * 1024
+    """How many bytes an asynchronous replica may be behind and still take over."""
     start_timeout: float | None = None
+    """How long starting all resources, or the restart of a required unit, can take before the service moves."""
     selector: dict[str, str] | None = None
+    """The labels that a node must have, in place of a list of `nodes`."""
 
     @property
     def replicated(self) -> ResourceRef | None:
@@ -170,29 +187,33 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Roster(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The copies of a replicated service for which commits wait, as data ids by node. See `replication.py`.
-
-    Those in `synced` hold every acknowledged write, or were within `max_lag` if writes are not `synchronous`. Those in
-    `joining` have yet to catch up. `origin` identifies the database. `term` rises with each claim, and `serial` with
-    each change. A copy whose term is below `kept_before` may have writes that an operator gave up, and is never
-    overwritten. `generation` is the revision of `ROSTERS_KEY` when the roster was made.
-
-    `confirmed` has, by node, the last offset that all members were seen to have while that node was one of them.
-    `led_since` is the term since which no other node than the owner has claimed the service, or 0 if that is unknown.
-    `shutdown` is the position at which the owner has stopped its primary for `failover restart`.
-    """
+    """The copies of a replicated service for which commits wait. Failover's `replication.py` has the rules."""
 
     generation: int
+    """The revision of `ROSTERS_KEY` when the roster was made. A restore changes that, and so voids the roster."""
     origin: str
+    """Identifies the database."""
     synchronous: bool
+    """Whether a write is acknowledged only after the replicas have it."""
     term: int
+    """Rises with each claim of the service."""
     synced: dict[str, str]
+    """The data ids, by node, of the copies that hold every acknowledged write.
+
+    If writes are not `synchronous`, these are the copies that were within `max_lag`.
+    """
     joining: dict[str, str] = {}
+    """The data ids, by node, of the members that have yet to catch up."""
     serial: int = 0
+    """Rises with each change of the roster."""
     kept_before: int = 0
+    """A copy whose term is below this may have writes that an operator gave up, and is never overwritten."""
     confirmed: dict[str, int] = {}
+    """By node, the last offset that all members were seen to have while that node was one of them."""
     led_since: int = 0
+    """The term since which no other node than the owner has claimed the service, or 0 if that is unknown."""
     shutdown: tuple[int, int] | None = None
+    """The position at which the owner has stopped its primary for `failover restart`."""
 
     @property
     def members(self) -> dict[str, str]:
@@ -205,49 +226,66 @@ ONLY_A_STOP = "an operator asked only for a stop"
 class State(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the cluster must remember about a service.
 
-    A node *claims* the service by recording itself as the `owner`, with the `token` of its lock and the `fingerprint`
-    of the resources that it may start. `active` lasts from then until the owner confirms the stop.
-
-    `unguarded` means that the owner's guard may have been told not to stop it. `blocked` has the failed stops by node.
-    A new `epoch` makes all nodes probe again and forget failures. `target` is a requested move. `terms` are those of
-    the definition when the owner took the lock. `resources` are those that may be active, which stay known when the
-    definition is changed or removed. `stopped` is set by an operator. `escalate` means that the failed stop may be
-    resolved by fencing. `fenced` is the node that was fenced for one; no other is, until the service has shown that it
-    can run or stop. `paused_for` is the node that paused it for a restart, and is to resume it. It did so at
-    `paused_at`, in seconds since the Unix epoch. `proven` names the resources that have worked on some node. `restart`
-    is set by an operator, until the owner has stopped the service. Only a replicated service has a `roster`.
-
-    `failure` says why the owner's run has ended, unless that was planned. `moved` describes the last move that has
-    followed a failure, at `moved_at`. `fence_waiver` says why a failed stop has no `escalate`.
-
-    `exempt` is the target of a move that does not wait for that node's declarations, because the command has checked
-    them or was forced. The next claim ends that, while with `failback` the `target` stays.
+    A lease expires without a trace, so it cannot tell whether the service has stopped. Therefore a node that has the
+    lock *claims* the service here before it starts anything, and *confirms* the stop afterwards.
     """
 
     owner: str = ""
+    """The node that has made the last claim. It stays here after the stop: see `is_owned_by`."""
     token: int = 0
+    """The token of the lock under which the owner has made its claim."""
     fingerprint: str = ""
+    """Identifies the list of resources that the owner may start."""
     active: bool = False
+    """True from the claim until the owner confirms the stop, is fenced, or is declared down by an operator."""
     unguarded: bool = False
+    """Whether a pause may have told the owner's guard not to stop the service, even when the lease expires."""
     blocked: dict[str, str] = {}
+    """The error of each failed stop, by node. No node starts the service while there is one."""
     paused: bool = False
+    """Whether the service is to be left as it is: not monitored, started, stopped or moved."""
     epoch: int = 0
+    """Raising this makes all nodes probe again and forget their failures."""
     target: str = ""
+    """The node to which the service is to move or return, or ""."""
     terms: tuple[float, float] | None = None
+    """The lease and the stop time when the owner took the lock. They apply until it releases the lock."""
     resources: tuple[ResourceRef, ...] = ()
+    """The resources that may be active. They stay known here when the definition is changed or removed."""
     stopped: bool = False
+    """Whether an operator wants the service to run nowhere. It may not have stopped yet."""
     escalate: bool = False
+    """Whether the failed stop in `blocked` may be resolved by fencing its node."""
     fenced: str = ""
+    """The node that was fenced for a failed stop, or "".
+
+    The stop might fail on every node. So no other is fenced for one until the service has shown that it can run or
+    stop.
+    """
     paused_for: str = ""
+    """The node that has paused the service for its own restart, and is to resume it. Otherwise ""."""
     paused_at: float = 0.0
+    """When the pause for a restart began, in seconds since the Unix epoch."""
     proven: tuple[str, ...] = ()
+    """The names of the resources that have worked on some node; see `Definition.additions`."""
     restart: bool = False
+    """True from an operator's `failover restart` until the owner has stopped the service."""
     roster: Roster | None = None
+    """Which copies of the data are complete. Only a replicated service has one."""
     failure: str = ""
+    """Why the owner's run has ended, unless that was planned."""
     moved: str = ""
+    """Describes the last move that has followed a failure."""
     moved_at: float = 0.0
+    """When that move happened, in seconds since the Unix epoch."""
     fence_waiver: str = ""
+    """Why `escalate` is not set for a failed stop."""
     exempt: str = ""
+    """The target of a move that does not wait for that node's declarations, or "".
+
+    The command has checked the declarations, or was forced. The next claim clears this field, even where `failback`
+    keeps the `target`.
+    """
 
     def is_exempt(self, node: str) -> bool:
         """Return whether a node may take the service without its declarations. A cancelled move exempts no node."""
@@ -256,6 +294,10 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     def is_owned_by(self, node: str) -> bool:
         """Return whether a node has claimed the service, and has not confirmed its stop."""
         return self.active and self.owner == node
+
+    def is_unguarded_on(self, node: str) -> bool:
+        """Return whether a pause may have left the service running on a node, without a deadline."""
+        return self.unguarded and self.owner == node
 
     def awaits_stop_on(self, node: str) -> bool:
         """Return whether a node has yet to confirm a stop. After a failed stop, only the blocked nodes have."""
@@ -433,7 +475,8 @@ class ServiceRecords:
         state = self.state
         status = self._report(node)
         is_found = (status.phase, status.fingerprint, status.epoch) == ("found", state.fingerprint, state.epoch)
-        return is_found and state.unguarded and state.owner == node and state.fingerprint != self.definition.fingerprint
+        is_edited = state.fingerprint != self.definition.fingerprint
+        return is_found and is_edited and state.is_unguarded_on(node)
 
     def _report(self, node: str) -> StatusSummary:
         return self.members.get(node, MemberSummary()).services.get(self.name, StatusSummary())
@@ -463,19 +506,18 @@ class ServiceResource(Result, frozen=True):
 
 
 class ServiceInstance(Result, frozen=True):
-    """A node's instance of a replicated resource. It is `in_sync` if the registry records its data as complete.
-
-    It `serves` as a primary on which clients can commit, or as a replica that streams and replays. The lag of a
-    replica includes what it has yet to replay. None means unknown.
-    """
+    """A node's instance of a replicated resource. In any field, None means unknown."""
 
     node: str
     role: Annotated[str, one_of(*ROLES)]
     in_sync: bool | None
+    """Whether the registry records its data as complete."""
     can_take_over: bool | None
     lag_bytes: int | None
+    """How far a replica is behind, including what it has yet to replay."""
     note: str
     serves: Maybe[bool | None] = UNSET
+    """Whether it is a primary on which clients can commit, or a replica that streams and replays."""
 
 
 class ServiceReplication(Result, frozen=True):
@@ -491,39 +533,45 @@ class ServiceReplication(Result, frozen=True):
 
 
 class Service(Result, frozen=True, kw_only=True):
-    """A service and where it runs. `reason` explains any state but *running*, and a lack of copies.
-
-    `stalled` means that it counts as down while it is *starting* or *stopping*, because it has failed or is too slow.
-    `moved` describes a move after a failure in the last ten minutes, and `recovered` a restart in place or the stop of
-    a second copy. Their times are `moved_at` and `recovered_at`. `unprotected` says why no other node could take
-    it over, unless that is on purpose. `pending_fencing` says what delays the fencing of a node for a failed stop.
-    An `outdated` entry has what a node without quorum last knew. With a `selector`, `nodes` are those that match it.
-    """
+    """A service and where it runs."""
 
     name: str
     state: Annotated[str, one_of(*SERVICE_STATES)]
     node: str | None
     reason: str
+    """Explains any state but *running*, and a lack of copies."""
     paused: bool
     paused_for: Maybe[str | None] = UNSET
+    """The node for whose restart the service is paused."""
     failures: int
+    """The number of recent failures on `node`."""
     token: int | None
+    """The lock's token while a node has claimed the service."""
     nodes: list[str]
+    """The nodes that the definition lists, or those that match its `selector`."""
     resources: list[ServiceResource]
     lease_s: float
     stop_timeout_s: float
     enabled: Maybe[bool] = UNSET
+    """False while an operator or a shutdown of the cluster keeps the service stopped."""
     pending_restart: Maybe[list[str]] = UNSET
+    """The resources whose settings have changed since they were started."""
     stalled: Maybe[bool] = UNSET
+    """Whether it counts as down while it is *starting* or *stopping*, because it has failed or is too slow."""
     instances: Maybe[list[ServiceInstance]] = UNSET
     replication: Maybe[ServiceReplication] = UNSET
     moved: Maybe[str] = UNSET
+    """Describes a move after a failure in the last ten minutes."""
     moved_at: Maybe[Time | None] = UNSET
     recovered: Maybe[str] = UNSET
+    """Describes a restart in place, or the stop of a second copy, in the last ten minutes."""
     recovered_at: Maybe[Time | None] = UNSET
     unprotected: Maybe[str] = UNSET
+    """Why no other node could take the service over, unless that is on purpose."""
     pending_fencing: Maybe[str] = UNSET
+    """What delays the fencing of a node for a failed stop."""
     outdated: Maybe[bool] = UNSET
+    """Whether this entry has only what a node without quorum last knew."""
     selector: Maybe[dict[str, str]] = UNSET
 
 

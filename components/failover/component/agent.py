@@ -36,20 +36,27 @@ KEEP_SECONDS = 5.0
 
 @dataclass
 class Shared:
-    """What the agents of a node have in common. `contact` is when the registry last answered."""
+    """What the agents of a node have in common."""
 
     me: str
+    """This node's name."""
     bus: covey.Connection
     mirror: Mirror
     link: GuardLink
     changed: Callable[[], None]
+    """Wakes the manager, so that it acts on a change and reports it."""
     history: History
     plans: dict[str, Plan]
+    """The plan of each service, for the guard."""
     refresh_plan: Callable[[str], Awaitable[None]]
+    """Brings the plan of a service up to date."""
     fencer: Fencer
     contact: float = 0.0
+    """When the registry last responded."""
     leaving: bool = False
+    """Whether the node is giving up its services."""
     expelled: bool = False
+    """Whether it does so because it is no longer in the view."""
 
 
 class Agent:
@@ -124,8 +131,9 @@ class Agent:
         if situation.replication and not situation.generation:
             await shared.mirror.begin_generation()
         retiring = shared.leaving or defined is None
-        if retiring and name not in shared.plans and shared.link.report and shared.link.latest(name) is None:
-            return False  # the guard has never heard of it
+        is_unknown_to_guard = shared.link.report is not None and shared.link.latest(name) is None
+        if retiring and is_unknown_to_guard and name not in shared.plans:
+            return False
         token = self._lock.token if self._lock else None
         self._machine.guard_version = shared.link.version
         self._machine.leaving = shared.leaving
@@ -133,7 +141,8 @@ class Agent:
         decision = self._machine.decide(now, situation, shared.link.status(name), token, retiring=retiring)
         if mode := decision.mode or (self._order and self._order.mode):
             state = situation.state
-            if self._order and self._order.paused and state.unguarded and state.owner == shared.me:
+            was_paused = self._order is not None and self._order.paused
+            if was_paused and state.is_unguarded_on(shared.me):
                 # After a registry outage, the end of a pause can arrive while `contact` is still old. No other node
                 # starts an unguarded service, so the deadline may count from now.
                 self._resumed_at = now

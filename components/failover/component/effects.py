@@ -31,9 +31,10 @@ class Prediction(NamedTuple):
 def predict(before: Situation, situation: Situation) -> Iterator[Prediction]:
     """Yield the effects of a change from one situation to another, such as a new definition or a node in standby."""
     state = situation.state
+    awaits_operator = state.paused or situation.stop_reason or state.blocked
     if state.active and not situation.defined:
         yield Prediction(state.owner, "stop", state.owner in situation.members, "it is removed")
-    elif not situation.defined or state.paused or situation.stop_reason or state.blocked:
+    elif not situation.defined or awaits_operator:
         return
     elif situation.held and (hazards := list(_predict_during_hold(_after_probes(before), _after_probes(situation)))):
         yield from hazards
@@ -106,7 +107,8 @@ def _predict_for_owner(before: Definition, situation: Situation) -> Iterator[Pre
     machine.guard_version = situation.members.get(owner, Member(version=machine.guard_version)).version
     reports = owner in situation.members
     probed = _after_probes(situation)
-    must_leave = reports and (situation.members[owner].leaving or (probed.status(owner) or Status()).unmet)
+    status = probed.status(owner) or Status()
+    must_leave = reports and (situation.members[owner].leaving or status.unmet)
     if must_leave or machine.decide(0.0, situation, None, state.token).mode == "stop":
         yield _predict_hand_over(probed, reports)
         return

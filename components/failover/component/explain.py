@@ -58,7 +58,9 @@ def is_owner_lost(situation: Situation) -> bool:
 def old_terms(situation: Situation) -> str:
     """Return a note if the owner's lock predates the defined lease or stop time, or ""."""
     state = situation.state
-    if not (state.active and situation.holder and state.terms) or state.terms == situation.definition.terms:
+    if not state.active or not situation.holder:
+        return ""
+    if state.terms is None or state.terms == situation.definition.terms:
         return ""
     lease, stop = state.terms
     return f"{situation.name} keeps its lease of {lease:g} s and its stop time of {stop:g} s until it moves"
@@ -289,7 +291,8 @@ def row(situation: Situation, essential: Collection[str] | None = None, absent_s
     )
     if (replication := situation.replication) is None:
         return service
-    runs = state == "paused" or (status is not None and status.phase == "running" and not status.failing)
+    is_healthy = status is not None and status.phase == "running" and not status.failing
+    runs = state == "paused" or is_healthy
     return msgspec.structs.replace(
         service,
         reason="; ".join(filter(None, [reason, *copies.reasons(replication)])),

@@ -99,10 +99,11 @@ def node_parameters(device: Device, metadata: Metadata, node: str) -> dict[str, 
     parameters = {"nodename": node} if "nodename" in metadata.parameters else {}
     plug = metadata.plug_parameter
     is_required = any(plug in names for names in metadata.required)
+    needs_plug = is_required or len(device.nodes) > 1
     is_set = not {"plug", "port"}.isdisjoint(device.parameters)
     if isinstance(device.nodes, dict):
         parameters[plug] = device.nodes[node]
-    elif plug and not is_set and (is_required or len(device.nodes) > 1):
+    elif plug and needs_plug and not is_set:
         parameters[plug] = node
     return parameters
 

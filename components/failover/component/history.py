@@ -31,8 +31,11 @@ FLUSH_TIMEOUT_SECONDS = 0.5
 
 def describe_change(before: Status, after: Status) -> Iterator[tuple[str, str]]:
     """Yield the event and the detail of each notable difference between two statuses of a node."""
-    if after.problem and (after.failures > before.failures or (after.failures and before.problem != after.problem)):
-        yield from [("failed", after.problem)] if after.phase != "blocked" else []
+    # The count of failures does not rise if an old one has left the window at the same time.
+    has_other_problem = bool(after.failures) and before.problem != after.problem
+    has_new_failure = after.failures > before.failures or has_other_problem
+    if has_new_failure and after.problem and after.phase != "blocked":
+        yield "failed", after.problem
     if after.unstarted and after.unstarted != before.unstarted:
         yield "failed", after.unstarted
     if after.unmet and not before.unmet:

@@ -52,26 +52,33 @@ LOST_LOCK = Cause(NO_RENEWAL, is_failure=True)
 
 
 class ServiceMachine:
-    """The decisions of the node `me`, with one method for each situation.
-
-    `leaving` is set while the node leaves, and `expelled` if it does so because it is no longer in the view. `cause` is
-    that of the last order to stop a running service.
-    """
+    """The decisions of the node `me`, with one method for each situation."""
 
     def __init__(self, me: str) -> None:
         self.guard_version = VERSION
+        """The version of this node's guard, which may have outlived an upgrade."""
         self.leaving = False
+        """Whether the node is giving up its services."""
         self.expelled = False
+        """Whether it does so because it is no longer in the view."""
         self.cause = Cause("")
+        """The cause of the last order to stop a running service."""
         self._me = me
-        self._handover_token: int | None = None  # A hand-over is never called off under the token that began it.
+        self._handover_token: int | None = None
+        """The token of the lock under which a hand-over has begun. It is never called off under that token."""
         self._mode: Mode | None = None
+        """The mode of the last order."""
         self._healthy_since: float | None = None
+        """Since when the service has run without a failing check, while the state names a `fenced` node."""
         self._successor_since: float | None = None
+        """Since when this node has waited for a successor to load its controllers."""
         self._stopped_since: float | None = None
+        """Since when the service has been stopped under a *stop* order."""
         self._was_blocked = False
         self._has_reported_stop = False
-        self._has_unseen_run = False  # The lock is an earlier daemon's, and this one has not seen the service run.
+        """Whether the registry has a report of this node in which the service is not active."""
+        self._has_unseen_run = False
+        """Whether the lock was adopted from a previous process, and this one has not seen the service run."""
 
     def decide(
         self, now: float, situation: Situation, status: Status | None, token: int | None, *, retiring: bool = False
@@ -113,18 +120,22 @@ class ServiceMachine:
         state = situation.state
         if self._me in state.blocked:
             return self._while_blocked(situation, status, token)
-        if self._was_blocked and not situation.defined and not state.active:
+        is_gone = not situation.defined and not state.active
+        if self._was_blocked and is_gone:
             return self._leave_alone(status, token, retiring)  # The block was all that was left of the service.
         self._was_blocked = False
-        if state.paused and (state.unguarded or not state.is_owned_by(self._me)):
-            if state.is_owned_by(self._me) and (updated := _update_roster(situation)) != state:
+        is_owner = state.is_owned_by(self._me)
+        must_guard = is_owner and not state.unguarded  # See invariant 4.
+        if state.paused and not must_guard:
+            if is_owner and (updated := _update_roster(situation)) != state:
                 return Decision("leave", "write", updated)
             return self._leave_alone(status, token, retiring)
         if status is not None and status.phase == "blocked" and status.epoch == state.epoch:
             return self._record_failed_stop(situation, status)
         if token is None and situation.holder == self._me:
             return Decision(None, "adopt")
-        if situation.held and not (state.paused or self.leaving or situation.shutting_down):
+        overrides_hold = state.paused or self.leaving or situation.shutting_down
+        if situation.held and not overrides_hold:
             return self._while_held(situation, status, token)
         if token is not None:
             return self._with_lock(now, situation, status, token, retiring)
@@ -195,9 +206,12 @@ class ServiceMachine:
         return Decision("stop")
 
     def _is_chosen(self, situation: Situation, status: Status) -> bool:
+        """Return whether this node should take the service's lock."""
+        if situation.holder:
+            return False
         has_probed = status.fingerprint == situation.definition.fingerprint
         can_adopt = situation.is_edited_during_pause(self._me) and self._can_change_in_place(situation)
-        return (has_probed or can_adopt) and not situation.holder and situation.choice == self._me
+        return (has_probed or can_adopt) and situation.choice == self._me
 
     def _stand_by(self, situation: Situation, status: Status, is_chosen: bool, retiring: bool) -> Decision:
         """The service is stopped here."""
@@ -206,22 +220,30 @@ class ServiceMachine:
             # A resource that was left running during a pause may still run, even if it can no longer be found.
             is_verified = not (state.unguarded and status.missing)
             if is_verified:
-                is_planned = state.unguarded or situation.stop_reason or situation.held
-                cause = self.cause.text if status.stop_cause == ORDERED else status.stop_cause
-                failure = cause or f"{self._me} was restarted"
-                ended = state.ended("" if is_planned else failure)
-                if state.unguarded and not (situation.stop_reason or situation.definition.failback):
-                    # It has stopped during a pause, as for a reboot of this host, and is to start here again.
-                    ended = replace(ended, target=state.target or self._me)
-                return Decision("keep", "write", ended)
+                return Decision("keep", "write", self._confirm_stop(situation, status))
             if not situation.defined:  # Nothing would probe an undefined service again.
                 return Decision("keep", "write", state.blocking(self._me, status.missing, ()))
         if retiring:
-            is_done = self._is_stopped_by_order(status) and (situation.defined or not status.has_replica)
+            must_stop_replica = not situation.defined and status.has_replica
+            is_done = self._is_stopped_by_order(status) and not must_stop_replica
             return Decision("stop", "finish" if is_done else "wait")
         if is_chosen:
             return self._seek_lock(situation)
         return Decision("keep")
+
+    def _confirm_stop(self, situation: Situation, status: Status) -> State:
+        """Return the state that ends this node's claim, after the service has stopped without a hand-over."""
+        state = situation.state
+        is_planned = state.unguarded or situation.stop_reason or situation.held
+        cause = self.cause.text if status.stop_cause == ORDERED else status.stop_cause
+        failure = cause or f"{self._me} was restarted"
+        ended = state.ended("" if is_planned else failure)
+        if situation.stop_reason or situation.definition.failback:
+            return ended
+        if state.unguarded:
+            # The service has stopped during a pause, as for a reboot of this host, and is to start here again.
+            return replace(ended, target=state.target or self._me)
+        return ended
 
     def _seek_lock(self, situation: Situation) -> Decision:
         can_proceed = situation.fence_target or not situation.obstacle(self._me)
@@ -308,7 +330,8 @@ class ServiceMachine:
     def _write_claim(self, situation: Situation, claim: State) -> Decision:
         """Record this node as the owner, after fencing a previous one that has not confirmed its stop."""
         state = situation.state
-        if state.active and state.owner != self._me and situation.can_fence(state.owner):
+        has_other_owner = state.active and state.owner != self._me
+        if has_other_owner and situation.can_fence(state.owner):
             return Decision("keep", "fence", node=state.owner)
         return Decision("keep", "write", claim)
 
@@ -369,7 +392,7 @@ class ServiceMachine:
         """Return why the service cannot stay on this node, or ""."""
         # A primary whose address has failed can still serve some clients, so it is stopped only for a successor.
         is_last_primary = _has_primary(status) and not situation.spares(self._me)
-        if status.failed and not status.retry and not is_last_primary:
+        if status.failure(retrying=True) and not is_last_primary:
             return f"it failed ({status.failed})"
         if status.missing:
             return f"a resource is not available ({status.missing})"

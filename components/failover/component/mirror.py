@@ -142,9 +142,15 @@ class Mirror:
             watch.poll = BUSY_POLL_SECONDS if is_used else IDLE_POLL_SECONDS
             changed()
 
+    def _holder(self, name: str) -> str:
+        """Return who has a service's lock, or "". Failover stores its node's name as the lock's value."""
+        if name not in self.holders:
+            return ""
+        value = self.holders[name].value
+        return value if isinstance(value, str) and value else "another program"
+
     def situation(self, name: str, awaited: tuple[str, ...] = ()) -> Situation:
-        holder = self.holders[name].value if name in self.holders else ""
-        holder = holder if isinstance(holder, str) and (holder or name not in self.holders) else "another program"
+        holder = self._holder(name)
         definition = self.definitions.get(name, UNDEFINED)
         state = self.states.get(name, State())
         formers = {other for ref in definition.resources for other in self.users(ref)} - {name}

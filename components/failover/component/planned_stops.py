@@ -20,7 +20,10 @@ def check_move(situation: Situation, target: str) -> None:
     _check_successor(situation, target)
     roster = replication.roster
     unfit = _unfit_reason(situation, owner)
-    if unfit and roster and roster.synchronous and len(roster.synced) <= situation.definition.min_copies:
+    if roster is None or not roster.synchronous:
+        return
+    needs_every_copy = len(roster.synced) <= situation.definition.min_copies
+    if unfit and needs_every_copy:
         raise _refusal(situation, f"commits would wait for {owner}, which would not start as a replica: {unfit}")
 
 

@@ -440,7 +440,9 @@ class FailoverService:
             before = mirror.situation(service.name)
             after = (await self._load()).situation(service.name)
             _check_not_fenced(service, before.state, after.state)
-            was_to_move = before.defined and set(before.ranking) - {node} and not (after.held or after.state.stopped)
+            had_other_node = before.defined and any(other != node for other in before.ranking)
+            must_not_start = after.held or after.state.stopped
+            was_to_move = had_other_node and not must_not_start
             if was_to_move and service.state not in ("running", "failing", "paused"):
                 message = f"{node} is in standby, but {service.name} is {service.state}: {service.reason}"
                 raise covey.Failed(message, f"`covey failover unstandby {node}` lets it return")
@@ -553,14 +555,16 @@ class FailoverService:
 
         def change(situation: Situation) -> State:
             state = situation.state
-            unconfirmed = {state.owner} if name and state.active and not situation.defined else set()
+            is_left_over = state.active and not situation.defined
+            unconfirmed = {state.owner} if name and is_left_over else set()
             if not force and (silent := sorted((state.blocked.keys() | unconfirmed) - situation.members.keys())):
                 message = f"{situation.name} may still be running on {silent[0]}, which does not report"
                 raise covey.Refused(message, "bring that node back, or make sure that it is down and use --force")
-            if force and (state.owner not in situation.members or (state.blocked and not situation.defined)):
-                state = state.ended(
-                    f"{state.owner} was lost"
-                )  # a lock that the owner still holds must expire all the same
+            will_not_probe = bool(state.blocked) and not situation.defined
+            cannot_confirm_stop = state.owner not in situation.members or will_not_probe
+            if force and cannot_confirm_stop:
+                # A lock that the owner still holds must expire all the same.
+                state = state.ended(f"{state.owner} was lost")
             return replace(state.unblocked(), target="", fenced="", epoch=state.epoch + 1)
 
         names = [name] if name is not None else _service_names(await self._load())
@@ -607,7 +611,9 @@ class FailoverService:
         state = situation.state
         spares = situation.spares(node)
         is_asynchronous = state.roster is not None and not state.roster.synchronous
-        if not (is_asynchronous and spares and _has_started(situation)) or situation.held:
+        if not is_asynchronous or not spares:
+            return
+        if not _has_started(situation) or situation.held:
             return
 
         def has_ended(later: Situation) -> bool:
@@ -766,7 +772,9 @@ def _has_started(situation: Situation) -> bool:
     """Whether the service runs, possibly without an addition that has never started."""
     state, node, _ = explain.summary(situation)
     status = situation.status(node)
-    return state == "running" or (state == "failing" and status is not None and not status.failing)
+    if state == "failing":
+        return status is not None and not status.failing
+    return state == "running"
 
 
 def _is_being_fenced(situation: Situation) -> bool:

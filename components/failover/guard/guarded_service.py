@@ -163,7 +163,8 @@ class GuardedService:
             if (text := getattr(status, field)) and (before is None or text != getattr(before, field)):
                 log.warning("%s: %s", self._name, text)
         problem = status.instance.problem if status.instance else ""
-        if problem and not (before and before.instance and before.instance.problem == problem):
+        logged_problem = before.instance.problem if before and before.instance else ""
+        if problem and problem != logged_problem:
             log.warning("%s: its instance: %s", self._name, problem)
         if before is None or before.phase != status.phase:
             cause = f", because {status.stop_cause}" if status.phase == "stopping" else ""
@@ -258,7 +259,8 @@ class GuardedService:
         cleared = runner.phase == "blocked" and order.epoch != runner.failures.epoch
         claimed = order.mode != "run" or order.fingerprint == self._wanted.definition.fingerprint
         needs_new_worker = self._needs_new_plan() or bool(self._workers.stuck)
-        return (runner.phase == "stopped" or cleared) and claimed and needs_new_worker
+        is_inactive = runner.phase == "stopped" or cleared
+        return is_inactive and claimed and needs_new_worker
 
     def _follow_plan(self) -> None:
         runner = self.runner

@@ -106,8 +106,8 @@ class ServiceWorkers:
         if link is self._abandoned and link.ended:
             # The controller of another service may be to blame, so the step must not count as failed.
             return await self._own_link(plan).perform(step, source)
-        is_stopping = step.operation in ("stop", "verify")
-        if is_stopping and result.unloadable and self._shared is not None and not self._shared.ended:
+        cannot_stop = step.operation in ("stop", "verify") and result.unloadable
+        if cannot_stop and self._shared is not None and not self._shared.ended:
             # The controller's files may have been broken since the shared worker loaded them.
             return await self._shared.perform(step, source)
         return result

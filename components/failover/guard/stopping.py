@@ -43,18 +43,26 @@ def kill_time(order: Order) -> float | None:
 
 @dataclass
 class _Progress:
-    """A resource whose stop has begun. Its next step is `operation`, at `due_at`."""
+    """A resource whose stop has begun."""
 
     ref: ResourceRef
     began_at: float
     operation: Literal["stop", "verify"] = "stop"
+    """The step that is in progress or comes next."""
     due_at: float = 0.0
+    """The earliest time for the next step."""
     pending: Step | None = None
+    """The step whose result is awaited."""
     stop_succeeded_at: float | None = None
+    """When the stop action succeeded. From then on, the resource has the `stop_timeout` to become inactive."""
     needs_kill: bool = False
+    """Whether the stop has failed, so that the next step waits for a kill."""
     killed: bool = False
+    """Whether a kill has been ordered since this resource's stop began."""
     retried: bool = False
+    """Whether the stop action has had its one repetition after the kill."""
     corrected: bool = False
+    """Whether the stop action uses the newer settings, because it has failed with those of the start."""
 
 
 class StopSequence:

@@ -48,22 +48,27 @@ SYSTEMCTL_TIMEOUT_SECONDS = 1.0
 
 @dataclass(frozen=True)
 class Targets:
-    """What a kill hits: the processes in `cgroups` and below `keeper`, and the users of the mounts at `mount_points`.
-
-    `units` are stopped at the same time. 0 stands for a keeper or worker that does not exist. `roots` are
-    further processes, which are killed with their descendants. Unless they `must_exit`, it is enough that the
-    processes never run again: what a replicated service's processes still write reaches only this node's copy.
-    A service without a cgroup has a `tag`, which finds what `on_change` has started.
-    """
+    """What a kill hits."""
 
     cgroups: Collection[Path] = ()
+    """The processes in these cgroups are killed."""
     keeper: int = 0
+    """The id of the keeper whose descendants are killed, or 0 without one."""
     worker: int = 0
+    """The id of the service's worker, or 0 without one."""
     units: Collection[str] = ()
+    """The systemd units that are stopped at the same time, so that systemd does not restart them."""
     mount_points: Collection[str] = ()
+    """The users of these mounts are killed."""
     roots: Collection[psutil.Process] = ()
+    """Further processes, which are killed with their descendants."""
     must_exit: bool = True
+    """False if it is enough that the processes never run again.
+
+    That holds for a replicated service: what its processes still write reaches only this node's copy.
+    """
     tag: str = ""
+    """For a service without a cgroup: finds the processes that `on_change` has started."""
 
 
 def service_cgroup(guard_directory: Path, service: str) -> Path | None:

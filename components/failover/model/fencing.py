@@ -173,8 +173,10 @@ class FenceMachine:
         stranded = [each for each in wanted if self.me in each.ranking]
         if any(each.state.paused_for for each in stranded):
             return target.attempt()  # A paused service is a `refusal`, so the devices only report their status.
+        if not stranded or target.refusal:
+            return None
         is_leaving = any(each.members[target.node].leaving for each in stranded if target.node in each.members)
-        if not stranded or is_leaving or target.departed or target.refusal:
+        if is_leaving or target.departed:  # The absence is planned.
             return None
         if target.node not in self._removed_at:  # This node has never seen it online, so it may only be booting.
             return None

@@ -86,86 +86,109 @@ class Recovery(msgspec.Struct, frozen=True):
 
 
 class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One node's instance of a replicated resource. See `covey.InstanceStatus` for the first fields.
-
-    The role is *absent* if the node does not have the resource. `activity` is a long call in progress. A `diverged`
-    copy cannot follow the current primary. `settled` means that the position was read since the last primary has gone.
-    A `kept` copy is left to an operator. `replay_lags` means that a replica has not applied what it stored seconds ago.
-
-    Only a primary has the other fields, which name its replicas by data id. It obeys the roster whose term and serial
-    are `applied`, and the `caught_up` replicas have all that it acknowledged before. The `current` ones keep up, and
-    the `lagging` ones are members that do not. `lapsed` means that it was found not to wait for a member. `lags` are in
-    bytes, and like `position` may be some seconds old. Commits really wait for the `awaited` replicas.
-    """
+    """One node's instance of a replicated resource. `covey.InstanceStatus` has more on the fields of the same name."""
 
     role: Literal["unknown", "absent", "stopped", "replica", "primary"] = "unknown"
+    """*absent* if the node does not have the resource, and *unknown* if the instance cannot be read."""
     data_id: str = ""
+    """Identifies this copy of the data, and changes whenever it may have lost a write. Empty without data."""
     origin: str = ""
+    """Identifies the database. It is the same for all copies."""
     term: int = 0
+    """The highest term in which this copy has followed or been the primary."""
     position: tuple[int, int] | None = None
+    """The timeline and the offset of the end of its log, or None if unknown. It may be some seconds old."""
     synchronous: bool = False
+    """Whether the resource's class makes commits wait for replicas."""
     streaming: bool = False
+    """Whether a replica receives from a primary."""
     activity: str = ""
+    """Describes a long call in progress."""
     problem: str = ""
+    """Why the instance cannot be read, is left alone, has failed a call or admits no session yet."""
     diverged: bool = False
+    """Whether the copy cannot follow the current primary."""
     settled: bool = False
+    """Whether the position was read since the last primary has gone."""
     applied: tuple[int, int] | None = None
+    """On a primary: the term and the serial of the roster that it obeys."""
     caught_up: tuple[str, ...] = ()
+    """On a primary: the data ids of the replicas that have all that it acknowledged before it obeyed that roster."""
     current: tuple[str, ...] = ()
+    """On a primary: the data ids of the replicas that keep up."""
     lagging: tuple[str, ...] = ()
+    """On a primary: the data ids of the roster's members that do not keep up."""
     lapsed: bool = False
+    """On a primary: whether it was found not to wait for a member."""
     lags: dict[str, int] = {}
+    """On a primary: how many bytes each replica is behind, by data id. This may be some seconds old."""
     awaited: tuple[str, ...] = ()
+    """On a primary: the data ids of the replicas for which commits really wait."""
     replayed: int | None = None
+    """The offset up to which a replica has applied its log."""
     replay_lags: bool = False
+    """Whether a replica has not applied what it stored seconds ago."""
     shutdown: tuple[int, int] | None = None
+    """The position at which a stopped instance was shut down cleanly as a primary."""
     promoted_by_hand: bool = False
+    """Whether the copy was promoted without failover, and so may have writes that no other copy has."""
     kept: bool = False
+    """Whether the guard leaves the copy to an operator. `problem` says why."""
     refusing: str = ""
+    """Why clients cannot commit on a primary, if a move would not help."""
     unfit: str = ""
+    """Why the instance could not be restarted, reconfigured or used as the primary."""
     alerts: tuple[str, ...] = ()
+    """Other faults that will stop writes or lose data unless somebody acts."""
 
 
 class Status(StatusSummary, frozen=True):
-    """A service on one node, as of `fingerprint` and `epoch`.
-
-    `problem` is the last failure, `failures` the number of recent ones, and `stop_seconds` the duration of the
-    last stop. `failing` describes a check that has failed or is overdue, and `killed` why the last stop needed a
-    kill. `adopted` resources were started by somebody else, and `outdated` ones with settings that have changed since.
-    `digests` has an entry for each resource, to compare between nodes. `stop_cause` says why the last stop began.
-    `waiting` says what keeps the node from probing.
-
-    `proven` names the resources of a running service that have worked, and `unstarted` says why an addition has not.
-    `stalled` says why a start or stop in progress counts as an outage. `misconfigured` means that a stop has failed for
-    a reason that is no fault of the host, and `recovered` that it has succeeded with corrected settings. `prepared`
-    means that a node that is expected to take the service over has loaded its controllers.
-    `recovery` is the last one that this guard has made, and `interruption` the cause of a restart that is unfinished.
-
-    During a *hold-down*, the node meets requirements that it has lost before, but not yet for `hold_down` seconds.
-    """
+    """A service on one node, as of `fingerprint` and `epoch`."""
 
     problem: str = ""
+    """Describes the last failure."""
     failures: int = 0
+    """The number of failures within the `failure_window`."""
     stop_seconds: float = 0.0
+    """How long the last stop of the whole service took."""
     failing: str = ""
+    """Describes a check that has failed or is overdue."""
     killed: str = ""
+    """Why the last stop needed a kill."""
     adopted: tuple[str, ...] = ()
+    """The active resources that somebody else has started."""
     outdated: tuple[str, ...] = ()
+    """The resources whose settings have changed since they were started."""
     digests: dict[str, Digests] = {}
+    """The digests of each resource's settings, to compare between nodes."""
     stop_cause: str = ""
+    """Why the last stop began. The text completes "because"."""
     hazards: tuple[Hazard, ...] = ()
+    """What undermines the service's guarantees on this node."""
     slow_start: SlowStart | None = None
+    """A start action that has been in progress for some time."""
     waiting: Wait | None = None
+    """What keeps the node from probing."""
     proven: tuple[str, ...] = ()
+    """The resources of a running service that have worked."""
     unstarted: str = ""
+    """Why an addition has not worked; see `Definition.additions`."""
     stalled: str = ""
+    """Why the start or stop in progress counts as an outage."""
     misconfigured: bool = False
+    """Whether a stop has failed for a reason that is no fault of the host."""
     recovered: bool = False
+    """Whether a failed stop has succeeded with corrected settings."""
     prepared: bool = False
+    """Whether a node that is expected to take the service over has loaded its controllers."""
     instance: Instance | None = None
+    """The node's instance, if the service is replicated."""
     recovery: Recovery | None = None
+    """The last recovery that this guard has made."""
     hold_down: float = 0.0
+    """For how many seconds the node must meet requirements that it had lost before a failback, or 0 if it has."""
     interruption: str = ""
+    """The cause of a restart in place that is unfinished."""
 
     @property
     def has_replica(self) -> bool:
@@ -177,14 +200,13 @@ class Status(StatusSummary, frozen=True):
 
 
 class Member(MemberSummary, frozen=True):
-    """What a node publishes while it takes part in failover. `uid` is the daemon's user.
-
-    `generation` is that of the rosters when the report was made. A restore brings back reports of an earlier one.
-    """
+    """What a node publishes while it takes part in failover."""
 
     services: dict[str, Status] = {}
     uid: int | None = None
+    """The daemon's user."""
     generation: int = 0
+    """That of the rosters when the report was made. A restore brings back reports of an earlier generation."""
     has_watchdog: bool = False
 
 
@@ -214,60 +236,74 @@ Mode = Literal["run", "keep", "stop", "leave"]
 
 
 class Assignment(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What the guard needs to know of a `Roster`. Without an `origin`, it leaves the instance as it is.
-
-    `data_id` is this node's entry, if it has one. `vacant` means that no node may run the primary. A replica follows
-    the node `primary` at `address`. The node that `leads` gets the other fields: the data ids of all other members,
-    those of the ones whose place depends on synchronous commits, and the rest of `covey.PrimarySettings`.
-
-    The node that leads is promoted only if its copy reaches the offset `confirmed`. A node that is no member is not
-    overwritten if it has writes before that offset that the primary lacks. `led_since` and `shutdown` are those of the
-    roster.
-    """
+    """What one node's guard needs to know of a `Roster`."""
 
     origin: str = ""
+    """Identifies the database. Without it, the guard leaves the instance as it is."""
     term: int = 0
+    """See `Roster.term`."""
     data_id: str = ""
+    """This node's entry in the roster, if it has one."""
     kept_before: int = 0
+    """See `Roster.kept_before`."""
     vacant: bool = False
+    """Whether no node may run the primary at present."""
     primary: str = ""
+    """For a replica: the node to follow."""
     address: str = ""
+    """For a replica: the address of that node."""
     leads: bool = False
+    """Whether this node's instance is to be the primary."""
     serial: int = 0
+    """For the primary: see `Roster.serial`."""
     replicas: tuple[str, ...] = ()
+    """For the primary: the data ids of all other members."""
     synced: tuple[str, ...] = ()
+    """For the primary: the data ids of the members whose place in the roster depends on synchronous commits."""
     wait_for: tuple[str, ...] = ()
+    """For the primary: the data ids of the replicas that must have a write before it is acknowledged."""
     peers: dict[str, str] = {}
+    """For the primary: the address of each node that may have an instance."""
     max_lag: int | None = None
+    """For an asynchronous primary: how many bytes a member may be behind."""
     confirmed: int = 0
+    """An offset up to which writes must not be lost.
+
+    The node that leads is promoted only if its copy reaches this offset. The copy of a node that is no member is not
+    overwritten if it has writes before this offset that the primary lacks.
+    """
     led_since: int = 0
+    """For a replica: see `Roster.led_since`."""
     shutdown: tuple[int, int] | None = None
+    """For the primary: see `Roster.shutdown`."""
 
 
 class Order(msgspec.Struct, frozen=True):
-    """What the guard is to do with a service.
-
-    It must begin to stop at `deadline`. Another node may start it at `expires`, which is set only under a lock.
-    `fingerprint` identifies the resources that the state allows it to start. While `paused`, a failed stop is not
-    followed by a kill. `proven` is that of the state. A `witness` neither owns the service nor is one of its `nodes`,
-    or has yet to catch up with its labels.
-    `expected` means that the service is about to be handed over to this node. Without an `assignment`, a replica is
-    stopped. `has_spare` means that another node's copy could serve instead of this one.
-    `has_other_owner` means that another node has claimed the service.
-    """
+    """What the guard is to do with a service."""
 
     mode: Mode
     epoch: int = 0
+    """See `State.epoch`."""
     deadline: float | None = None
+    """When the guard must begin to stop the service."""
     expires: float | None = None
+    """When another node may start the service. It is set only under a lock."""
     fingerprint: str = ""
+    """Identifies the resources that the state allows the guard to start."""
     paused: bool = False
+    """Whether the service is paused. A failed stop is then not followed by a kill."""
     proven: tuple[str, ...] = ()
+    """See `State.proven`."""
     witness: bool = False
+    """Whether the node neither owns the service nor may take it: it is not in `nodes`, or has yet to catch up."""
     expected: bool = False
+    """Whether the service is about to be handed over to this node."""
     assignment: Assignment | None = None
+    """What to do with the instance of a replicated service. Without it, a replica is stopped."""
     has_spare: bool = False
+    """Whether another node's copy could serve instead of this one."""
     has_other_owner: bool = False
+    """Whether another node has claimed the service."""
 
     def is_before_deadline(self, now: float) -> bool:
         return self.deadline is not None and now < self.deadline

@@ -27,35 +27,41 @@ ACTIVITY = {
 
 @dataclass(frozen=True)
 class Situation(ServiceRecords):
-    """What is known about one service. `holder` has its lock; `awaited` are online nodes that may yet report.
-
-    `formers` are other services under which some of its resources may still be active. Its lock does not cover them.
-    `unfenceable` says why a node must not be fenced for a failed stop; it is None while that is unknown.
-    `fenceable` are the nodes that have a fence device. `restart_overdue` means
-    that a pause for a restart has lasted longer than a restart should. While the cluster is `held` after a restore, the
-    definition and the state may be out of date, so they cause no start, stop or fencing. `addresses` and
-    `generation` are those of `Replication`. `recent_move` is the state's `moved`, unless that was long ago.
-    `recent_recovery` is the last recovery, with the same limit.
-    The cluster is `shutting_down` from `covey cluster offline` until shortly after its quorum has returned.
-    `other_clusters` has the cluster of each node that is in another one.
-    `declarations_revision` identifies the declared resources, and is 0 if there have never been any.
-    """
+    """What is known about one service."""
 
     members: dict[str, Member] = field(default_factory=dict)
+    """The reports of the nodes that take part in failover."""
     holder: str = ""
+    """The node that has the service's lock, or ""."""
     awaited: tuple[str, ...] = ()
+    """The online nodes, while it is worth waiting for those of them that do not report yet."""
     formers: tuple[str, ...] = ()
+    """Other services under which some of the resources may still be active. This service's lock does not cover them."""
     unfenceable: dict[str, str] | None = None
+    """Why a node must not be fenced for a failed stop, by node. None while that is unknown."""
     fenceable: frozenset[str] = frozenset()
+    """The nodes that have a fence device."""
     restart_overdue: bool = False
+    """Whether a pause for a node's restart has lasted longer than a restart should."""
     held: bool = False
+    """Whether the cluster is held after a restore.
+
+    The definition and the state may then be out of date, so they cause no start, stop or fencing.
+    """
     addresses: dict[str, str] = field(default_factory=dict)
+    """See `Replication.addresses`."""
     generation: int = 0
+    """See `Replication.generation`."""
     recent_move: str = ""
+    """The state's `moved`, unless that was long ago."""
     other_clusters: dict[str, str] = field(default_factory=dict)
+    """The cluster of each node that is in another one."""
     shutting_down: bool = False
+    """True from `covey cluster offline` until shortly after the quorum has returned."""
     recent_recovery: Event | None = None
+    """The last recovery, unless that was long ago."""
     declarations_revision: int = 0
+    """Identifies the declared resources. It is 0 if there have never been any."""
 
     def allowed_nodes(self, default: Iterable[str] = ()) -> list[str]:
         """Return the service's `nodes` by preference, or the `default` if it may run on all."""
@@ -220,15 +226,19 @@ class Situation(ServiceRecords):
         """The node that should take the free lock, or "". Where the service is already active, it is adopted."""
         ranking = [] if self.stop_reason else self.ranking
         found = [node for node in ranking if self._phase(node) == "found"]
-        return self.state.owner if self.state.owner in found else next(iter(found or ranking), "")
+        if self.state.owner in found:
+            return self.state.owner
+        return next(iter(found or ranking), "")
 
     def successor(self, node: str) -> str:
         """Return the node to which a healthy holder should hand the service, or ""."""
         best = next(iter(self.ranking), node)
         wanted = best == self.state.target or self.definition.failback
-        if not wanted or best == node or self.state.blocked or self.unfit(best):
+        if not wanted or best == node:
             return ""
-        if self.is_behind(best):
+        if self.state.blocked:
+            return ""
+        if self.unfit(best) or self.is_behind(best):
             return ""
         return "" if self.obstacle(best, ignoring=node) else best
 
@@ -283,7 +293,8 @@ class Situation(ServiceRecords):
         if silent and state.fingerprint != self.definition.fingerprint:
             return f"it has not been probed on {', '.join(silent)} yet"
         if state.active and state.owner not in (node, ignoring):
-            if state.unguarded and (not self.can_fence(state.owner) or state.owner in self.members):
+            will_be_fenced = state.owner not in self.members and self.can_fence(state.owner)
+            if state.unguarded and not will_be_fenced:
                 return f"it was left running on {state.owner} during a pause, and {state.owner} has not stopped it"
             if state.owner in self.members:
                 return f"{state.owner} has not confirmed the stop yet"

@@ -71,24 +71,27 @@ class Comparison(NamedTuple):
 
 @dataclass(frozen=True)
 class Replication:
-    """What is known about the instances of one service.
-
-    `instances` are the reports by node, and `addresses` has all nodes of the cluster. `holder` has the service's lock.
-    `generation` changes with a restore of the registry, whose roster is outdated; it is 0 until it has been stored.
-    `upgraded` means that all nodes run version 4 of failover or a later one. All nodes must make the same choice, so
-    confirmed offsets, handicaps and promotions by hand count only then. `is_shut_down` means that the whole cluster is
-    being shut down.
-    """
+    """What is known about the instances of one service."""
 
     definition: Definition
     state: State
     instances: dict[str, Instance]
+    """The reports by node."""
     addresses: dict[str, str]
+    """The address of each node of the cluster."""
     holder: str = ""
+    """The node that has the service's lock, or ""."""
     standby: Collection[str] = ()
+    """The nodes that an operator has excluded."""
     generation: int = 0
+    """Changes with a restore of the registry, whose roster is outdated. It is 0 until it has been stored."""
     upgraded: bool = True
+    """Whether all of the service's nodes that report have `FailoverCapability.CONFIRMED_OFFSETS`.
+
+    All nodes must make the same choice, so confirmed offsets, handicaps and promotions by hand count only then.
+    """
     is_shut_down: bool = False
+    """Whether the whole cluster is being shut down."""
 
     @property
     def must_stop(self) -> bool:

@@ -104,7 +104,8 @@ def interpret(ref: ResourceRef, description: Values, values: Values, operation: 
     if not ref.running:
         return state
     outcome, reason = evaluate_running(ref, description, values)
-    if outcome == "stopped" and (is_unit(ref) or is_agent(ref)) and state[0] != "stopped":
+    has_reliable_state = is_unit(ref) or is_agent(ref)
+    if outcome == "stopped" and has_reliable_state and state[0] != "stopped":
         return "failed", reason  # It is active, although not in the state that the expression asks for.
     return outcome, reason
 

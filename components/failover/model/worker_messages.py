@@ -38,41 +38,49 @@ class Interrupt(msgspec.Struct, frozen=True, tag=True):
 
 
 class Observation(msgspec.Struct, frozen=True):
-    """What a read has shown besides the state.
-
-    `cgroups` are those of a systemd unit, and `wanted_by` start it. `daemons` are the unit and those of its parts that
-    can start processes again after a kill. `restarts` is systemd's count of automatic restarts.
-    """
+    """What a read of a resource has shown besides its state."""
 
     cgroups: tuple[str, ...] = ()
+    """The cgroups of a systemd unit."""
     digests: Digests | None = None
+    """The digests of the resource's settings."""
     hazards: tuple[Hazard, ...] = ()
+    """What undermines the guarantees for this resource."""
     wanted_by: tuple[str, ...] = ()
+    """The units that start this one."""
     start_timeout: float | None = None
+    """How many seconds the resource's start may take, or None if that is unknown."""
     daemons: tuple[str, ...] = ()
+    """The unit and those of its parts that can start processes again after a kill."""
     restarts: int | None = None
+    """systemd's count of automatic restarts."""
     mount_point: str = ""
+    """Where the resource mounts a file system, whose users a kill must hit."""
 
 
 class Result(msgspec.Struct, frozen=True, tag=True):
-    """The result of a step.
-
-    `timed_out` means that the controller's code may still be running, and `unloadable` that the step was not attempted.
-    `unrunnable` means that the resource's settings name a program that cannot be run. A read of a replicated
-    resource has its `instance`, and says whether the class is `synchronous`. `fork` is that of `covey.Diverged`.
-    """
+    """The result of a step."""
 
     number: int
+    """That of the `Perform` to which this responds."""
     outcome: Outcome
     reason: str = ""
+    """Explains an unwanted outcome."""
     observation: Observation | None = None
     timed_out: bool = False
+    """Whether the call has timed out, so that the controller's code may still be running."""
     unloadable: bool = False
+    """Whether the controller could not be loaded, so that the step was not attempted."""
     unrunnable: bool = False
+    """Whether the resource's settings name a program that cannot be run."""
     instance: covey.InstanceStatus | None = None
+    """What a read of a replicated resource has shown."""
     synchronous: bool = False
+    """Whether the class of that resource makes commits wait for replicas."""
     diverged: bool = False
+    """Whether the controller has raised `covey.Diverged`."""
     fork: int | None = None
+    """The offset from which a diverged copy has writes that the primary lacks."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, tag=True):
