@@ -53,6 +53,11 @@ class Inspection(Result, frozen=True):
     hazards: dict[str, tuple[Hazard, ...]] = {}
     digests: dict[str, dict[str, Digests]] = {}
 
+    @property
+    def takes_part(self) -> bool:
+        """False for a node that lacks the plugin, or has blocked it."""
+        return self.version != 0
+
 
 class DeviceProblem(Result, frozen=True):
     """Why a device cannot work. `path` leads from the section `fencing` to the value at fault."""

@@ -1,6 +1,6 @@
 """What the core knows of the failover plugin: some registry keys and their values, methods, and files of its guard.
 
-The core reads keys and files where it needs an answer while the component has no process, or is of an older release.
+The core reads keys and files where it needs an answer while the component has no process, or lacks a method.
 Nodes are identified by name. Everything else is private to `components/failover/`, whose README explains the protocol.
 """
 
@@ -18,19 +18,91 @@ from msgspec import UNSET
 
 from ...bus.rpc.interface import Interface
 from ...bus.rpc.results import Maybe, Result, Time, one_of
+from ...capabilities import Capability, Version
 from ...config.labels import format_labels, matches
 from ...config.utilities.procfs import read_host_boot_id
 from .hold import ServiceStep
 from .label_states import LabelState
 from .shutdown import Remainder
 
-# Registry keys and locks
+# Versions
 
 VERSION = 7
-"""The version of the registry values and of the guard's protocol. Each only adds fields, which older ones drop.
+"""The version of the registry values and of the guard's protocol. Each only adds fields.
 
-A node advertises the feature `failover.N` for each version N that it understands.
+A node drops the fields that it does not know. It advertises the feature `failover.N` for each version N that it
+understands, and reports the version of its guard, which may have outlived an upgrade.
 """
+
+
+class FailoverVersion(Version):
+    """A capability that came with a `VERSION`."""
+
+    @property
+    def name(self) -> str:
+        """The feature that nodes advertise for this version."""
+        return f"failover.{self.number}"
+
+    def is_in(self, version: int) -> bool:
+        """Return whether a node or a guard of a version has this capability."""
+        return version >= self.number
+
+
+class FailoverCapability:
+    """What each release has added to failover; see `capabilities.py`. Release 0.5.0 went from version 3 to 5."""
+
+    COMPONENT = Capability("0.2.0")
+    """The node has the failover component at all. Its first version is 1."""
+
+    ENFORCED_STOPS = FailoverVersion("0.3.0", 2)
+    """The guard verifies a stop and kills what is left, subject to the setting `kill`."""
+    CHECK_SETTINGS = FailoverVersion("0.3.0", 2)
+    """The settings `check_only`, `requires` and `failures`."""
+    STOP_AND_STANDBY = FailoverVersion("0.3.0", 2)
+    """The node obeys `failover stop` and `failover standby`."""
+    RESTART_PAUSES = FailoverVersion("0.3.0", 2)
+    """The node keeps `State.paused_for`, so a service can be paused while a daemon restarts."""
+    APPEND_IN_PLACE = FailoverVersion("0.3.0", 2)
+    """The owner records `State.resources`, and starts appended resources without a hand-over."""
+    INSPECT = Capability("0.3.0")
+    """The method `inspect`."""
+
+    EDIT_IN_PLACE = FailoverVersion("0.4.0", 3)
+    """The owner makes any change of the resources without a hand-over."""
+    PREPARED_MOVES = FailoverVersion("0.4.0", 3)
+    """A successor loads its controllers before a move, and reports that as `prepared`."""
+    RESTART = FailoverVersion("0.4.0", 3)
+    """The node obeys `failover restart`."""
+    FENCE_DEVICES = FailoverVersion("0.4.0", 3)
+    """The section `fencing`."""
+    OTHER_UNITS = FailoverVersion("0.4.0", 3)
+    """Socket, mount and timer units can be resources."""
+    REPLICATION = FailoverVersion("0.4.0", 3)
+    """The setting `replicated`, and the controller postgresql."""
+    CHECK_LEVEL = FailoverVersion("0.4.0", 3)
+    """The setting `check_level` of an OCF agent."""
+
+    CONFIRMED_OFFSETS = FailoverVersion("0.5.0", 4)
+    """The choice of a primary respects `Roster.confirmed`, handicaps and promotions by hand."""
+    REQUIREMENT_CHECKS = FailoverVersion("0.5.0", 5)
+    """A requirement may have a `check`, and may omit `when`."""
+
+    START_TIMEOUT = FailoverVersion("0.6.0", 6)
+    """The setting `start_timeout`."""
+    HOLD_DOWN = FailoverVersion("0.6.0", 6)
+    """A node whose requirements flap ranks lower for a failback."""
+    SELECTORS = FailoverVersion("0.6.0", 6)
+    """A service's `nodes` may be a selector of labels."""
+    TRY_CHECKS = Capability("0.6.0")
+    """The method `try_checks`."""
+
+    BACKLOGS = FailoverVersion("0.7.0", 7)
+    """The node reports the declarations that it has yet to apply, ranks nodes by them, and keeps `State.exempt`."""
+    REJOIN_IN_PLACE = FailoverVersion("0.7.0", 7)
+    """A node that drops out of the view keeps its services until their deadlines, instead of stopping them."""
+
+
+# Registry keys and locks
 
 PREFIX = "/failover/"
 """Every node watches this prefix, and starts the component once it has a key."""
@@ -63,7 +135,7 @@ REACTION_SECONDS = 0.2
 """Seconds set aside for the guard to notice a deadline."""
 
 OTHER_UNIT_SUFFIXES = (".socket", ".mount", ".timer")
-"""The types of systemd units besides services that can be resources, since version 3."""
+"""The types of systemd units besides services that can be resources; see `FailoverCapability.OTHER_UNITS`."""
 
 
 class ResourceRef(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -406,6 +478,10 @@ class MemberSummary(msgspec.Struct, frozen=True, omit_defaults=True):
     services: Mapping[str, StatusSummary] = {}
     leaving: bool = False
     version: int = 1
+    """The `VERSION` of the node's guard."""
+
+    def has(self, capability: FailoverVersion) -> bool:
+        return capability.is_in(self.version)
 
 
 @dataclass(frozen=True)
@@ -450,7 +526,7 @@ class ServiceRecords:
             return "it is offline, unreachable or not running the failover component"
         if self.members[node].leaving:
             return "it is leaving"
-        if selector and self.members[node].version < 6:  # Labels came with 0.6.0.
+        if selector and not self.members[node].has(FailoverCapability.SELECTORS):
             return "its older release does not know labels"
         if self.is_catching_up(node):
             awaited = self.labels[node].awaited.get(self.name) or self.labels[node].waiting_for

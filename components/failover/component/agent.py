@@ -28,7 +28,7 @@ FRESH_PLAN_SECONDS = 5.0
 """How long the plan that was made for a hand-over is used without another look at the controllers."""
 
 PROBE_TIMEOUT_SECONDS = 15.0
-"""How long the start of new resources waits for online nodes that do not report, such as those of an older release."""
+"""How long the start of new resources waits for online nodes that do not report, such as those of release 0.1.0."""
 
 KEEP_SECONDS = 5.0
 """Seconds for which resources that were found active may stay so without a lock, after contact with the registry."""

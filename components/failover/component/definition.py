@@ -10,7 +10,7 @@ from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, field_validator
 
 from ....config.fields.label_types import Selector, validate_selector
 from ....config.labels import NO_NODE
-from ...interfaces.failover import Definition, ResourceRef
+from ...interfaces.failover import Definition, FailoverCapability, ResourceRef
 
 MAX_SERVICES = 100
 MAX_RESOURCES = 32
@@ -44,9 +44,9 @@ class RequirementEntry(_Reference):
     when: Annotated[Annotated[str, Field(min_length=1)] | None, PUBLIC] = Field(
         default=None, description="Expression that must be true. Default: it runs, or a unit restarts.", examples=["Up"]
     )
-    check: Annotated[tuple[covey.Verbatim, ...], covey.Setting(public="0", since="failover.5")] = Field(
-        default=(), description="A program and its arguments that must succeed too, within 5 s."
-    )
+    check: Annotated[
+        tuple[covey.Verbatim, ...], covey.Setting(public="0", since=FailoverCapability.REQUIREMENT_CHECKS.name)
+    ] = Field(default=(), description="A program and its arguments that must succeed too, within 5 s.")
 
     def ref(self) -> ResourceRef:
         """Return the stored form."""
@@ -59,7 +59,7 @@ class ResourceEntry(_Reference):
     start: _Word = Field(default="Start", description="The action that starts it.")
     stop: _Word = Field(default="Stop", description="The action that stops it, and succeeds if it is stopped.")
     running: str = Field(default="", description="Expression that is true while it runs.", examples=["'Count > 0'"])
-    check_only: Annotated[bool, covey.Setting(since="failover.2")] = Field(
+    check_only: Annotated[bool, covey.Setting(since=FailoverCapability.CHECK_SETTINGS.name)] = Field(
         default=False, description="Check it while the service runs, but never start or stop it."
     )
 
@@ -87,14 +87,18 @@ class ReplicatedEntry(_Reference):
 class ServiceEntry(StrictModel):
     """A service, which runs on one node at a time."""
 
-    replicated: Annotated[ReplicatedEntry | None, covey.Setting(since="failover.3")] = Field(
+    replicated: Annotated[ReplicatedEntry | None, covey.Setting(since=FailoverCapability.REPLICATION.name)] = Field(
         default=None, description="Runs as a replica on all `nodes`, and is promoted before the `resources` start."
     )
     resources: tuple[ResourceEntry, ...] = Field(
         default=(), min_length=1, max_length=MAX_RESOURCES, description="Started in this order and stopped in reverse."
     )
-    requires: Annotated[tuple[RequirementEntry, ...], covey.Setting(since="failover.2")] = Field(
-        default=(), max_length=MAX_REQUIREMENTS, description="A node may run the service only while all of these hold."
+    requires: Annotated[tuple[RequirementEntry, ...], covey.Setting(since=FailoverCapability.CHECK_SETTINGS.name)] = (
+        Field(
+            default=(),
+            max_length=MAX_REQUIREMENTS,
+            description="A node may run the service only while all of these hold.",
+        )
     )
     nodes: Annotated[tuple[covey.Verbatim, ...] | Selector, PUBLIC] = Field(
         default=(),
@@ -105,7 +109,8 @@ class ServiceEntry(StrictModel):
         default=_DEFAULT.stop_timeout, description="Time that stopping all resources can take."
     )
     start_timeout: Annotated[
-        Annotated[covey.Duration, covey.between("1s", "1d")] | None, covey.Setting(public=True, since="failover.6")
+        Annotated[covey.Duration, covey.between("1s", "1d")] | None,
+        covey.Setting(public=True, since=FailoverCapability.START_TIMEOUT.name),
     ] = Field(
         default=None,
         description="Time that starting all resources, or the restart of a required unit, can take before the service "
@@ -117,12 +122,13 @@ class ServiceEntry(StrictModel):
     monitor: Annotated[covey.Duration, covey.between("100ms", "1h"), PUBLIC] = Field(
         default=_DEFAULT.monitor, description="Time between checks of the running resources."
     )
-    failures: Annotated[Annotated[int, Field(ge=1, le=100)] | None, covey.Setting(public=True, since="failover.2")] = (
-        Field(
-            default=None,
-            description="Consecutive failed checks before a restart. Default: one if a resource has stopped, and "
-            "otherwise as many as fail in 10 s.",
-        )
+    failures: Annotated[
+        Annotated[int, Field(ge=1, le=100)] | None,
+        covey.Setting(public=True, since=FailoverCapability.CHECK_SETTINGS.name),
+    ] = Field(
+        default=None,
+        description="Consecutive failed checks before a restart. Default: one if a resource has stopped, and "
+        "otherwise as many as fail in 10 s.",
     )
     restarts: Annotated[int, PUBLIC] = Field(
         default=_DEFAULT.restarts, ge=0, le=100, description="Restarts on a node before it moves."
@@ -131,7 +137,7 @@ class ServiceEntry(StrictModel):
         default=_DEFAULT.failure_window, description="How long a failure counts."
     )
     failback: bool = Field(default=False, description="Move it back when a preferred node returns.")
-    kill: Annotated[bool, covey.Setting(since="failover.2")] = Field(
+    kill: Annotated[bool, covey.Setting(since=FailoverCapability.ENFORCED_STOPS.name)] = Field(
         default=True, description="Kill its processes if a stop fails or would outlast the lease."
     )
     fence: Annotated[tuple[covey.Verbatim, ...], covey.Setting(public="0")] = Field(

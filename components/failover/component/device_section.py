@@ -12,7 +12,7 @@ import msgspec
 from pydantic import Field
 
 from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import DEVICES
+from ...interfaces.failover import DEVICES, FailoverCapability
 from ...interfaces.registry import call_registry
 from ..interface import DeviceProblem, call_failover
 from ..model.messages import Device
@@ -93,7 +93,7 @@ class FencingSection(covey.Section):
             draft.error((), f"there would be {len(draft.after)} devices; the limit is {MAX_DEVICES}")
             return
         changed = {name: msgspec.convert(draft.after[name], Device) for name in draft.changed if name in draft.entries}
-        for name in sorted(draft.after.keys() - changed.keys()):  # An earlier release may have accepted these.
+        for name in sorted(draft.after.keys() - changed.keys()):  # Release 0.4.0 accepted more literal secrets.
             for parameter, value in msgspec.convert(draft.after[name], Device).parameters.items():
                 if covey.is_literal_secret(parameter, value):
                     draft.warn(f"every local user can read `{parameter}` of the device {name}; use {{file: PATH}}")
@@ -103,7 +103,7 @@ class FencingSection(covey.Section):
         mirror = await Mirror(self._bus).load()
         await mirror.load_cluster()
         try:
-            await mirror.require_version(3, "the section `fencing`")
+            await mirror.require_version(FailoverCapability.FENCE_DEVICES.number, "the section `fencing`")
         except covey.Refused as error:
             draft.error((), error.message, error.hint)
             return

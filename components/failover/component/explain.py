@@ -11,7 +11,7 @@ import covey
 import msgspec
 
 from ....config.labels import explain_no_match, format_labels
-from ...interfaces.failover import Service, ServiceResource
+from ...interfaces.failover import FailoverCapability, Service, ServiceResource
 from ...interfaces.health import Severity
 from ...interfaces.hold import HELD
 from ...interfaces.shutdown import SHUTDOWN
@@ -598,7 +598,7 @@ def _safety_hazards(situation: Situation, node: str) -> list[Hazard]:
     definition = situation.definition
     status = situation.status(node)
     hazards = list(status.hazards) if status else []
-    if situation.members[node].version == 1 and not definition.fence:
+    if not situation.members[node].has(FailoverCapability.ENFORCED_STOPS) and not definition.fence:
         hazards.append(OLD_RELEASE)
     if lacks_fence_device(situation, node):
         hazards.append(NO_FENCE_DEVICE)

@@ -252,7 +252,7 @@ class Fencer:
             return ""
         try:
             return await call_dcm(self._bus).node_other_cluster(number=mirror.nodes[node].number, wait=seconds)
-        except covey.NoVerb:  # The daemon is of an older release, and has not been restarted since the upgrade.
+        except covey.NoVerb:  # The daemon predates 0.6.0, and has not been restarted since the upgrade.
             return ""
 
     async def _has_departed(self, mirror: Mirror, node: str) -> bool:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ...interfaces.failover import Definition
+from ...interfaces.failover import Definition, FailoverCapability
 from ..model.fencing import Target
 from ..model.placement import Situation
 
@@ -48,7 +48,7 @@ def _limits(situation: Situation, owner: Target) -> Iterator[Limit]:
     terms = _terms(situation)
     yield Limit(_less_return(_time_to_deadline(terms)), "its `lease`")
     member = situation.members[owner.node]
-    if member.version < 7:  # Up to release 0.6.0, a node that drops out stops its services.
+    if not member.has(FailoverCapability.REJOIN_IN_PLACE):
         yield Limit(0.0, f"the older release on {owner.node}")
     for service in owner.owned:
         if not service.state.paused:

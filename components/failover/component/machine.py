@@ -17,7 +17,7 @@ from typing import Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from ...interfaces.failover import ONLY_A_STOP, VERSION, State
+from ...interfaces.failover import ONLY_A_STOP, VERSION, FailoverCapability, State
 from ...interfaces.shutdown import SHUTDOWN
 from ..model.messages import FOUND_ACTIVE, NO_RENEWAL, ORDERED, Member, Mode, Status
 from ..model.placement import Situation
@@ -362,11 +362,14 @@ class ServiceMachine:
         return Decision("stop", "write", replace(situation.state, restart=False, roster=roster))
 
     def _can_change_in_place(self, situation: Situation) -> bool:
-        """Two services that exchange resources would wait for each other, unless they stop first."""
+        """Return whether the owner can change over to the defined resources without a hand-over."""
         state = situation.state
         if situation.definition.extends(state.resources):
-            return self.guard_version >= 2
-        return self.guard_version >= 3 and bool(state.resources) and not situation.formers
+            return FailoverCapability.APPEND_IN_PLACE.is_in(self.guard_version)
+        if not FailoverCapability.EDIT_IN_PLACE.is_in(self.guard_version):
+            return False
+        # Two services that exchange resources would wait for each other, unless they stop first.
+        return bool(state.resources) and not situation.formers
 
     def _cause_to_hand_over(self, now: float, situation: Situation, status: Status | None) -> Cause | None:
         state = situation.state
@@ -417,7 +420,7 @@ class ServiceMachine:
             return False
         if self._successor_since is None:
             self._successor_since = now
-        can_prepare = situation.members[successor].version >= 3
+        can_prepare = situation.members[successor].has(FailoverCapability.PREPARED_MOVES)
         return status.prepared or not can_prepare or now >= self._successor_since + PREPARE_TIMEOUT_SECONDS
 
     def _hand_over(self, now: float, situation: Situation, status: Status | None) -> Decision:
@@ -474,7 +477,7 @@ def _has_primary(status: Status | None) -> bool:
 
 
 def _is_being_edited(situation: Situation) -> bool:
-    """Whether the owner has yet to change over to the defined resources. A node of version 1 records none."""
+    """Whether the owner has yet to change over to the defined resources. A node of 0.2.0 records none."""
     state = situation.state
     definition = situation.definition
     return state.fingerprint != definition.fingerprint or state.resources not in ((), definition.resources)

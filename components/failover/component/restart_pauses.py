@@ -14,6 +14,7 @@ from functools import partial
 
 import covey
 
+from ...interfaces.failover import FailoverCapability
 from ..model.placement import Situation
 from . import explain
 from .history import new_event, record_event
@@ -36,7 +37,9 @@ def check_restartable(situation: Situation, *, affected: bool) -> None:
         raise covey.Refused(message, f"see `covey failover why {name}`")
     if state == "running" and situation.successor(node):
         raise covey.Refused(f"the service {name} is about to move", f"see `covey failover why {name}`")
-    older = sorted(each for each, member in situation.members.items() if member.version == 1)
+    older = sorted(
+        each for each, member in situation.members.items() if not member.has(FailoverCapability.RESTART_PAUSES)
+    )
     if state == "running" and affected and older:
         hint = f"upgrade it, or run `covey failover pause {name}` first and resume it afterwards"
         raise covey.Refused(f"{older[0]} runs an older release, which cannot keep {name} paused for a restart", hint)

@@ -14,7 +14,18 @@ from msgspec.structs import asdict, replace
 
 from ...interfaces.cluster_file import Effect
 from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import SERVICES, STANDBY, STATES, VERSION, Definition, Dependent, Service, State, has_guard
+from ...interfaces.failover import (
+    SERVICES,
+    STANDBY,
+    STATES,
+    VERSION,
+    Definition,
+    Dependent,
+    FailoverCapability,
+    Service,
+    State,
+    has_guard,
+)
 from ...interfaces.hold import HELD, ServiceStep
 from ...interfaces.limits import check_limit
 from ...interfaces.registry import call_registry
@@ -263,7 +274,8 @@ class FailoverService:
             raise covey.Denied("force requires the admin role")
         node = await self._node_name(to)
         if force:
-            await covey.require_feature(self._bus, "failover.7", "`failover move --force`", component="failover")
+            feature = FailoverCapability.BACKLOGS.name
+            await covey.require_feature(self._bus, feature, "`failover move --force`", component="failover")
         else:
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(BACKLOG_WAIT_SECONDS, request.budget / 2 or BACKLOG_WAIT_SECONDS)):
@@ -347,7 +359,7 @@ class FailoverService:
     @covey.verb(covey.Role.OPERATOR)
     async def stop(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
         """Stop a service and keep it stopped, and wait until its node has confirmed that or is unreachable."""
-        await (await self._load(name)).require_version(2, "`failover stop`")
+        await (await self._load(name)).require_version(FailoverCapability.STOP_AND_STANDBY.number, "`failover stop`")
 
         def change(situation: Situation) -> State:
             _check_managed(situation)
@@ -378,7 +390,7 @@ class FailoverService:
     @covey.verb(covey.Role.OPERATOR)
     async def restart(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
         """Stop a service and start it on the same node with the current settings, and wait until it runs."""
-        await (await self._load(name)).require_version(3, "`failover restart`")
+        await (await self._load(name)).require_version(FailoverCapability.RESTART.number, "`failover restart`")
         node = ""
         see_why = f"see `covey failover why {name}`"
 
@@ -411,7 +423,7 @@ class FailoverService:
     async def standby(self, request: covey.Request, *, name: str | int, wait: bool = True) -> list[Service]:
         """Keep all services off a node, given by name or number, and wait until they have left. It keeps its vote."""
         node = await self._node_name(name)
-        await (await self._load()).require_version(2, "`failover standby`")
+        await (await self._load()).require_version(FailoverCapability.STOP_AND_STANDBY.number, "`failover standby`")
         mirror = await self._load()
         moving = [each for each in _service_names(mirror) if _is_active_on(mirror.situation(each), node)]
         if paused := [each for each in moving if mirror.states[each].paused]:

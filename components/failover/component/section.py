@@ -11,7 +11,7 @@ import covey
 import msgspec
 
 from ....config.labels import LABELS_FEATURE
-from ...interfaces.failover import OTHER_UNIT_SUFFIXES, SERVICES, STATES, Definition, ResourceRef
+from ...interfaces.failover import OTHER_UNIT_SUFFIXES, SERVICES, STATES, Definition, FailoverCapability, ResourceRef
 from ...interfaces.registry import call_registry
 from ...interfaces.resource_states import is_unit, state_attribute
 from ...interfaces.resources import call_resources
@@ -71,16 +71,16 @@ class FailoverSection(covey.Section):
         definition = entry.definition()
         units = [ref.key for ref in definition.resources + definition.watched if is_unit(ref)]
         if any(unit.endswith(OTHER_UNIT_SUFFIXES) for unit in units):
-            yield "failover.3", "a socket, mount or timer unit"
+            yield FailoverCapability.OTHER_UNITS.name, "a socket, mount or timer unit"
         if not all(ref.running for ref in definition.requires):
-            yield "failover.5", "a requirement without `when`"
+            yield FailoverCapability.REQUIREMENT_CHECKS.name, "a requirement without `when`"
         if definition.selector:
             yield LABELS_FEATURE, "a selector in `nodes`"
 
     async def require_feature(self, bus: covey.Client, feature: str, subject: str) -> None:
         if feature == LABELS_FEATURE:  # Any node may rewrite the definitions of nodes, even one without failover.
             await super().require_feature(bus, feature, subject)
-            feature = "failover.6"
+            feature = FailoverCapability.SELECTORS.name
         await (await Mirror(self._bus).load()).require_version(int(feature.removeprefix("failover.")), subject)
 
     async def check(self, draft: covey.SectionDraft) -> None:
@@ -109,7 +109,7 @@ class FailoverSection(covey.Section):
         else:
             new = {name: definitions[name] for name in changed}
             inspections = await inspect_nodes(self._bus, mirror, new)
-            responding = [node for node, each in inspections.items() if each and each.version]
+            responding = [node for node, each in inspections.items() if each and each.takes_part]
             failed_trials = await try_new_checks(self._bus, draft, mirror, new, responding)
         await self._announce_effects(draft, mirror, inspections, failed_trials)
         fenceable = {node for device in (await draft.entries_of(FencingSection)).values() for node in device.nodes}
@@ -400,7 +400,8 @@ def _check_nodes(
         if inspection is None:
             hazards = [Hazard("takeover", "nothing was checked, since the node does not respond")]
         else:
-            hazards = [OLD_RELEASE] if inspection.version == 1 and not definition.fence else []
+            cannot_enforce = inspection.takes_part and not FailoverCapability.ENFORCED_STOPS.is_in(inspection.version)
+            hazards = [OLD_RELEASE] if cannot_enforce and not definition.fence else []
             hazards += inspection.hazards.get(name, ())
             for optional in (False, True):
                 hazards += compare_settings(digests[node], digests.get(reference, {}), reference, optional=optional)

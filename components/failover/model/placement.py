@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from ...interfaces.failover import ONLY_A_STOP, ServiceRecords
+from ...interfaces.failover import ONLY_A_STOP, FailoverCapability, FailoverVersion, ServiceRecords
 from ...interfaces.shutdown import SHUTDOWN
 from .messages import Event, Member, Mode, Order, Status
 from .replication import Replication
@@ -36,7 +36,7 @@ class Situation(ServiceRecords):
     awaited: tuple[str, ...] = ()
     """The online nodes, while it is worth waiting for those of them that do not report yet."""
     formers: tuple[str, ...] = ()
-    """Other services under which some of the resources may still be active. This service's lock does not cover them."""
+    """Other services under which some of its resources may still be active. Its lock does not cover them."""
     unfenceable: dict[str, str] | None = None
     """Why a node must not be fenced for a failed stop, by node. None while that is unknown."""
     fenceable: frozenset[str] = frozenset()
@@ -85,7 +85,8 @@ class Situation(ServiceRecords):
         statuses = {node: member.services.get(self.name, Status()) for node, member in current.items()}
         instances = {node: status.instance for node, status in statuses.items() if status.instance}
         hosts = self.definition.nodes or self.members
-        upgraded = all(member.version >= 4 for node, member in self.members.items() if node in hosts)
+        hosting = [member for node, member in self.members.items() if node in hosts]
+        upgraded = all(member.has(FailoverCapability.CONFIRMED_OFFSETS) for member in hosting)
         return Replication(
             self.definition,
             self.state,
@@ -181,8 +182,14 @@ class Situation(ServiceRecords):
     def _ranks_by_backlog(self) -> bool:
         if not self.state.owner:
             return False  # The place of a first start would depend on which node reports first.
-        # A node of 0.6.0 would rank the nodes differently, and two nodes could then wait for each other.
-        return all(member.version >= 7 for member in self.members.values())
+        return self._may_rank_by(FailoverCapability.BACKLOGS)
+
+    def _may_rank_by(self, capability: FailoverVersion) -> bool:
+        """Return whether all nodes that report have a capability that affects the ranking.
+
+        A node without it would rank the nodes differently, and two nodes could then wait for each other.
+        """
+        return all(member.has(capability) for member in self.members.values())
 
     def backlog(self, node: str) -> list[str] | None:
         """Return declarations of the service that a node has yet to apply, or None until it has compared them."""
@@ -191,7 +198,7 @@ class Situation(ServiceRecords):
         reported = self.labels[node].backlog
         if reported.revision == self.declarations_revision:
             return reported.services.get(self.name)
-        will_report = self.members.get(node, Member()).version >= 7  # Backlogs came with 0.7.0.
+        will_report = self.members.get(node, Member()).has(FailoverCapability.BACKLOGS)
         return None if will_report else []
 
     def lost_by_move(self, node: str) -> list[str]:
@@ -211,13 +218,10 @@ class Situation(ServiceRecords):
         return self.backlog(node) != []
 
     def hold_down(self, node: str) -> float:
-        """Return for how many seconds a node must have met its requirements before a failback, or 0 if it has.
-
-        A node of version 5 would rank the nodes differently, and two nodes could then wait for each other.
-        """
+        """Return for how many seconds a node must have met its requirements before a failback, or 0 if it has."""
         if not self.definition.failback or self.state.is_owned_by(node):
             return 0.0
-        if any(member.version < 6 for member in self.members.values()):
+        if not self._may_rank_by(FailoverCapability.HOLD_DOWN):
             return 0.0
         return self._report(node).hold_down
 
@@ -262,7 +266,7 @@ class Situation(ServiceRecords):
             return "the cluster is held"
         if self.stop_reason:
             return ONLY_A_STOP
-        if not state.escalate:
+        if not state.escalate:  # A node before 0.5.0 stores no `fence_waiver`.
             return state.fence_waiver or "a node of an older release has ruled that out"
         if len(state.blocked) > 1:
             return "the stop has failed on several nodes"
