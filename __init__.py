@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from .components.client.connection import connect as connect
     from .components.client.context import ComponentContext as ComponentContext
     from .components.client.features import require_feature as require_feature
+    from .components.client.operations.cluster import Cluster as Cluster
+    from .components.client.operations.nodes import Nodes as Nodes
     from .components.client.queues.api import Job as Job
     from .components.client.queues.api import Queue as Queue
     from .components.client.queues.blocking import SyncJob as SyncJob
@@ -126,6 +128,8 @@ _HOMES: dict[str, str] = {
     "RetryDelay": "bus.rpc.retry_delay",
     "Event": "bus.rpc.subscription",
     **dict.fromkeys(("Connection", "connect"), "components.client.connection"),
+    "Cluster": "components.client.operations.cluster",
+    "Nodes": "components.client.operations.nodes",
     "ComponentContext": "components.client.context",
     "Finding": "components.interfaces.health",
     "require_feature": "components.client.features",

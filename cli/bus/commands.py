@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...components.client.operations.node_numbers import node_number
 from ...config.utilities.node_names import NodeFormatter
 from ..core.command_types import CommandGroup
-from ..core.node_names import NODE, node_number
+from ..core.node_names import NODE
 from ..core.options import DURATION
 from ..core.output import Block, Fields, Table, to_plain
 from ..core.session import Session, run_query

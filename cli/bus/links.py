@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from ...config.utilities.control_characters import one_line
 from ...config.utilities.node_names import NodeFormatter
-from ..core.output import Table, one_line
+from ..core.output import Table
 from ..core.session import Session
 
 if TYPE_CHECKING:

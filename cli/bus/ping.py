@@ -7,10 +7,10 @@ from typing import Any
 
 import click
 
+from ...components.client.operations.node_numbers import node_number
 from ...config.utilities.node_names import NodeFormatter
 from ...errors import CoveyError, NoService, UsageError
 from ..core.command_types import standalone_command
-from ..core.node_names import node_number
 from ..core.output import Block
 from ..core.session import Session, run_query
 from ..tap.brokers import fetch_names

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ...config.utilities.control_characters import one_line
 from ...config.utilities.routine import is_long_poll
-from ..core.output import Block, Table, one_line
+from ..core.output import Block, Table
 from ..core.session import Session
 from ..tap.brokers import Brokers, Histograms, Measurement
 from ..tap.latency import latency_rows

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
+from ...config.utilities.control_characters import one_line
 from ...config.utilities.node_names import NodeFormatter
 from ...config.utilities.suggestions import closest_match
-from ..core.output import Block, Table, fields_of, one_line
+from ..core.output import Block, Table, fields_of
 from ..core.session import Session
 from ..tap.brokers import TIMEOUT_SHARE, Brokers, fetch_names
 from ..tap.processes import is_built_in

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, TypedDict
 
 import click
 
+from ...components.client.operations.hazards import guarding
+from ...components.client.operations.node_numbers import number_by_name
+from ...components.client.operations.waiting import poll_until
 from ...errors import CoveyError, InvalidFile, MoveFailed
-from ..core.hazards import guarding
-from ..core.node_names import number_by_name
 from ..core.output import Block, Table, print_note
 from ..core.session import Session, run_query
-from ..core.waiting import poll_until
 
 if TYPE_CHECKING:
     from ...components.dcm.move.balance_file import BalanceFile

@@ -25,9 +25,9 @@ def check(file: str, strict: bool) -> int:
     response or other name that only the cluster can have is a warning. Exits with code 10 on errors. Use - to read
     standard input.
     """
+    from ...components.client.operations.sources import Sources
     from ...components.cluster_file.offline_check import OfflineCheck
     from ...config.loading.findings import render_findings
-    from .sources import Sources
 
     text, name = read_text(file), input_name(file)
     sources = Sources(text, file)

@@ -8,14 +8,17 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...components.client.operations.hazards import check_safety, guarding
+from ...components.client.operations.operation import NOT_IN_CLUSTER_HINT
+from ...components.client.operations.waiting import poll_until
 from ...errors import CoveyError, NoVerb
 from ..core.command_types import CommandGroup
-from ..core.hazards import announce, guarding, if_safe_option
+from ..core.hazards import count_down, if_safe_option
 from ..core.imports import permanent_imports
 from ..core.options import Converter
 from ..core.output import Block, Fields, Table
-from ..core.session import NOT_IN_CLUSTER_HINT, Session, run_query
-from ..core.waiting import confirm_subject, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
+from ..core.session import Session, run_query
+from ..core.waiting import confirm_subject, ignored_wait_option, should_wait, wait_option, yes_option
 from ..registry.commands import render_registry_status
 from . import check, drift, history, resume, rollout, secret
 from .balance import parse_local_time, run_balance
@@ -57,7 +60,8 @@ def status() -> int:
     with the reason.
     """
     with permanent_imports():
-        from .overview import Overview, fetch_overview, render_overview
+        from ...components.client.operations.overview import Overview, fetch_overview
+        from .overview import render_overview
 
     async def request(session: Session) -> Overview:
         status = await session.dcm().cluster_status()
@@ -172,7 +176,9 @@ def undefine(name: str, force: bool, if_safe: bool, yes: bool) -> int:
 
     async def request(session: Session) -> UndefinedCluster:
         numbers = await _node_numbers(session)
-        await announce(await _find_abandoned_services(session, numbers), if_safe)
+        hazards = await _find_abandoned_services(session, numbers)
+        check_safety(hazards, if_safe)
+        await count_down(hazards)
         async with guarding(session, if_safe, "services", numbers), session.allowing_for_stops(*numbers):
             return await session.dcm().cluster_undefine(which=name, force=force)
 
@@ -475,7 +481,9 @@ def wait_for(predicate: str) -> int:
     for the local daemon to start; it exits with code 9 if there still is none.
     """
     if predicate == "converged":
-        return run_query(rollout.wait_until_converged, render_status, timeout=60)
+        from ...components.client.operations.rollouts import wait_until_converged
+
+        return run_query(wait_until_converged, render_status, timeout=60)
     if predicate == "ready":
         return run_query(_wait_for_ready, render_status, timeout=60, await_daemon=True)
 

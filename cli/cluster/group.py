@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...components.client.operations.node_numbers import node_number
 from ...errors import Refused
 from ..core.command_types import CommandGroup
-from ..core.node_names import lookup_node_names, node_number
+from ..core.node_names import lookup_node_names
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Stream, Table, format_cell
 from ..core.session import Session, run_in_session, run_query

@@ -2,42 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...config.utilities.suggestions import format_some
 from ..core.command_types import standalone_command
 from ..core.hazards import if_safe_option
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..core.waiting import yes_option
-from .confirmation import SettingsChange, if_version_option
+from .confirmation import create_change, if_version_option
 from .node_changes import undefine_option
 from .rollout import rollout_wait_option
-from .settings_file import (
-    ACTION_SIGNS,
-    TIMEOUT_SECONDS,
-    name_source,
-    newer_options,
-    render_changes,
-    run_change,
-    take_warnings,
-)
+from .settings_file import TIMEOUT_SECONDS, render_changes, run_change
 
 if TYPE_CHECKING:
     from ...components.interfaces.cluster_file import (
-        Applied,
-        Change,
-        ChangeSummary,
-        Conditions,
-        RolledBack,
         VersionDiff,
         VersionSummary,
     )
-
-MAX_NAMED_CHANGES = 5
 
 
 class VersionNumber(click.IntRange):
@@ -65,6 +50,8 @@ def history(owner: str | None) -> int:
     Each change, by `covey cluster apply` or by a single command, makes a version. The last 100 are kept. The author is
     unknown for settings that an older release stored. ROLLOUT shows how a change of declared resources has ended.
     """
+    from ...components.client.operations.questions import name_changes
+    from ...components.client.operations.settings_change import newer_options
 
     async def request(session: Session) -> list[VersionSummary]:
         with newer_options(owner=owner) as options:
@@ -73,7 +60,7 @@ def history(owner: str | None) -> int:
     def render(data: list[VersionSummary]) -> list[Block]:
         columns = ["version", "at", "by", "command", "changes"]
         rows = [
-            [row.version, row.at, row.by, row.command or None, _name_changes(row.changes, row.count)] for row in data
+            [row.version, row.at, row.by, row.command or None, name_changes(row.changes, row.count)] for row in data
         ]
         if any(summary.owners for summary in data):
             columns.insert(-1, "owners")
@@ -98,6 +85,7 @@ def diff(old: int, new: int | None, owner: str | None) -> int:
 
     With one VERSION, show what has changed since then.
     """
+    from ...components.client.operations.settings_change import newer_options, take_warnings
 
     async def request(session: Session) -> VersionDiff:
         with newer_options(owner=owner) as options:
@@ -144,30 +132,12 @@ def rollback(
 
     With --owner, only that owner's entries change. You can then leave out VERSION, to undo its last change.
     """
+    from ...components.client.operations.questions import rollback_question
+    from ...components.client.operations.settings_change import prepare_rollback
+
     if version is None and owner is None:
         raise click.UsageError("Missing argument 'VERSION'. Only --owner makes it optional.")
 
-    async def send(session: Session, plan: bool, conditions: Conditions) -> RolledBack:
-        nonlocal version
-        with newer_options(owner=owner) as options:
-            result = await session.dcm().cluster_rollback(version=version, plan=plan, **conditions, **options)
-        version = result.version  # The call that follows a plan must apply the same version.
-        return take_warnings(session, result)
-
-    def describe(planned: Applied) -> str:
-        changes = sorted(planned.changes, key=lambda change: change.action != "delete")
-        count = max(MAX_NAMED_CHANGES, sum(change.action == "delete" for change in changes))
-        question = f"Roll back to {name_source(planned)} ({_name_changes(changes, len(changes), count)})?"
-        if kept := [f"{each.cls} {each.key}" for each in planned.cancelled_removals or ()]:
-            question = f"This cancels the removal of {format_some(kept)}. {question}"
-        if planned.owners and owner is None:
-            question = f"This affects the entries of {', '.join(planned.owners)}. {question}"
-        return question if changes else ""
-
-    change = SettingsChange(send, ["change"], describe, yes, if_version, if_safe)
+    describe = partial(rollback_question, owner=owner)
+    change = create_change(prepare_rollback(version, owner), ["change"], describe, yes, if_version, if_safe)
     return run_change(change, plan, undefine, wait)
-
-
-def _name_changes(changes: Sequence[Change | ChangeSummary], count: int, limit: int = MAX_NAMED_CHANGES) -> str:
-    named = [f"{ACTION_SIGNS[each.action]}{each.section}/{each.name}" for each in changes[:limit]]
-    return ", ".join(named) + (f" and {count - len(named)} more" if count > len(named) else "")

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from ...components.client.operations.operation import TIMEOUT_HINT
+from ...components.client.operations.waiting import poll_until
 from ...components.diagnostics.readiness import (
     CALL_TIMEOUT_SECONDS,
     Obstacle,
@@ -14,8 +16,7 @@ from ...components.diagnostics.readiness import (
 )
 from ...components.interfaces.health import ClusterStatus
 from ..core.output import print_warning
-from ..core.session import TIMEOUT_HINT, Session
-from ..core.waiting import poll_until
+from ..core.session import Session
 
 FAILED_PLUGIN_HINT = "a failed plugin may never become ready; see `covey plugin why NAME` on its node"
 

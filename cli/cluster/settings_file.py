@@ -7,27 +7,24 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
-from ...errors import BadArguments, Refused, UsageError
+from ...errors import UsageError
 from ..core.file_arguments import input_name, read_text
 from ..core.imports import permanent_imports
 from ..core.output import Block
 from ..core.session import Session, run_query
-from .confirmation import SettingsChange, deletion_question, effects_table
+from .confirmation import create_change, effects_table, run_confirmed
 from .node_changes import apply_and_undefine, render_node_changes
-from .outcome import list_removed
 from .rollout import render_rollout_outcome, run_with_rollout
 
 if TYPE_CHECKING:
-    from ...components.interfaces.cluster_file import Applied, Change, Conditions, VersionDiff
+    from ...components.client.operations.settings_change import SettingsChange
+    from ...components.interfaces.cluster_file import Applied, Change
 
-WithWarnings = TypeVar("WithWarnings", bound="Applied | VersionDiff")
 
 TIMEOUT_SECONDS = 60.0
-ACTION_SIGNS = {"create": "+", "update": "~", "delete": "-"}
 _UNSET = object()
 
 
@@ -44,36 +41,12 @@ def apply_file(
 ) -> int:
     """Apply or plan a file, and print the changes."""
     with permanent_imports():
-        from .sources import Sources
+        from ...components.client.operations.questions import deletion_question
+        from ...components.client.operations.settings_change import prepare_apply
 
-    text, name = read_text(file), input_name(file)
-    sources = Sources(text, file)
-
-    async def send(session: Session, plan: bool, conditions: Conditions) -> Applied:
-        arguments = await sources.send(session)
-        with newer_options(take_over=take_over or None) as options:
-            result = await session.dcm().cluster_apply(
-                text=text, file=name, plan=plan, prune=prune, **conditions, **arguments, **options
-            )
-        if undefine and result.kept.get("resources"):
-            session.warnings.append("the declarations that the file omits are kept; add --prune to undefine them")
-        return take_warnings(session, result)
-
-    change = SettingsChange(send, ["deletion"] if prune else [], deletion_question, yes, if_version, if_safe)
+    send = prepare_apply(read_text(file), file, input_name(file), prune=prune, take_over=take_over, undefine=undefine)
+    change = create_change(send, ["deletion"] if prune else [], deletion_question, yes, if_version, if_safe)
     return run_change(change, plan, undefine, wait)
-
-
-@contextmanager
-def newer_options(**options: object) -> Iterator[dict[str, Any]]:
-    """Yield the options that are not None, as arguments of a call. Raise Refused if an older daemon rejects them."""
-    given = {name: value for name, value in options.items() if value is not None}
-    try:
-        yield given
-    except BadArguments:
-        if not given:
-            raise
-        flags = " or ".join("--" + name.replace("_", "-") for name in given)
-        raise Refused(f"this node runs an older release without {flags}", "use an upgraded node") from None
 
 
 def run_change(change: SettingsChange, plan: bool, undefine: bool, wait: bool) -> int:
@@ -84,19 +57,13 @@ def run_change(change: SettingsChange, plan: bool, undefine: bool, wait: bool) -
         return apply_and_undefine(change, _render_result, plan, wait)
     if plan:
         return run_query(change.plan, _render_result, timeout=TIMEOUT_SECONDS)
-    return change.run(lambda: run_with_rollout(change.commit, _render_result, wait, TIMEOUT_SECONDS))
-
-
-def take_warnings(session: Session, result: WithWarnings) -> WithWarnings:
-    """Move the warnings of a result to the session, which prints them."""
-    import msgspec
-
-    session.warnings += result.warnings or ()
-    return msgspec.structs.replace(result, warnings=msgspec.UNSET)
+    return run_confirmed(change, lambda: run_with_rollout(change.commit, _render_result, wait, TIMEOUT_SECONDS))
 
 
 def render_changes(changes: list[Change]) -> Iterator[Block]:
     """Render each change with the fields that differ."""
+    from ...components.client.operations.questions import ACTION_SIGNS
+
     for change in changes:
         yield f"{ACTION_SIGNS[change.action]} {change.section}/{change.name}"
         yield from _describe_owner(change)
@@ -115,16 +82,10 @@ def _describe_owner(change: Change) -> Iterator[str]:
         yield f"    no longer owned by {change.previous_owner}"
 
 
-def name_source(data: Applied) -> str:
-    """Return a phrase for what was applied."""
-    from ...components.interfaces.cluster_file import RolledBack
-
-    if not isinstance(data, RolledBack):
-        return "the file"
-    return f"version {data.version} for the owner {data.owner}" if data.owner else f"version {data.version}"
-
-
 def _render_result(data: Applied) -> Iterator[Block]:
+    from ...components.client.operations.outcome import list_removed
+    from ...components.client.operations.questions import ACTION_SIGNS, name_source
+
     source = name_source(data)
     yield from render_changes(data.changes)
     for section, names in data.kept.items():
@@ -188,6 +149,7 @@ def _format_value(value: Any) -> str:
 
 def dump_file(version: int | None, owner: str | None, directory: Path | None) -> int:
     """Print the cluster's settings, or a version of them, as a file. Its contents go into `directory`, if given."""
+    from ...components.client.operations.settings_change import newer_options
     from .sources import expand_dump
 
     async def request(session: Session) -> dict[str, Any]:

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...components.client.operations.hazards import IDLE_STATES, predict_labels, relabelling
 from ...errors import CoveyError, Denied, InvalidFile, NotOnline, NoVerb, Refused
 from ..core.command_types import standalone_command
-from ..core.hazards import IDLE_STATES, if_safe_option, predict_labels, relabelling
+from ..core.hazards import if_safe_option
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..plugin.options import RESTART_TIMEOUT_SECONDS, force_argument, force_option

@@ -10,9 +10,6 @@ import click
 
 from ...errors import InvalidFile
 
-MAX_TEXT_BYTES = 16 * 1024 * 1024
-"""A text is sent in one bus message, whose size is limited."""
-
 
 class NamedPath(click.Path):
     """Like `click.Path`, but refuses `-` instead of using a file of that name."""
@@ -60,13 +57,6 @@ def read_input(file: str, size: int = -1) -> bytes:
 
 def read_text(file: str) -> str:
     """Like `read_input`, for a text."""
-    from ...config.loading.yaml_text import encoding_of
+    from ...config.loading.yaml_text import MAX_TEXT_BYTES, decode_text
 
-    name, data = input_name(file), read_input(file, MAX_TEXT_BYTES + 1)
-    if len(data) > MAX_TEXT_BYTES:
-        raise InvalidFile(f"{name} is larger than {MAX_TEXT_BYTES >> 20} MiB", "split it into smaller files")
-    mark, encoding = encoding_of(data)
-    try:
-        return data.removeprefix(mark).decode(encoding)
-    except ValueError:
-        raise InvalidFile(f"cannot read {name}: not valid UTF-8", "save it as UTF-8") from None
+    return decode_text(read_input(file, MAX_TEXT_BYTES + 1), input_name(file))

@@ -1,50 +1,15 @@
-"""Announces the hazards of a command before it acts, or with `--if-safe` refuses it.
-
-A *hazard* is a lasting outage that is not the command's purpose: the registry loses its quorum, a failover service has
-nowhere to run, or the commits of a replicated service wait.
-"""
+"""The option `--if-safe`, and the countdown before a command causes a hazard."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Sequence
 
 import click
 
-from ...errors import CoveyError, Failed, NoService, Refused, UnknownNode, WrongCluster
 from .output import print_note, print_warning
-from .session import Session
-
-if TYPE_CHECKING:
-    from ...components.failover.interface import FailoverMethods
-    from ...components.interfaces.cluster_file import Effect
-    from ...components.interfaces.health import ClusterStatus
-
-Loss = Literal["node", "server", "services", "standby"]
-"""What a command takes from a node: everything, its registry server, its part in failover, or only its services."""
 
 COUNTDOWN_SECONDS = 10.0
-
-PREDICT_TIMEOUT_SECONDS = 5.0
-"""After this the effects count as unknown, since a command must also work in a cluster that does not."""
-
-PENDING_TIMEOUT_SECONDS = 2.0
-"""How long a question that may lack a quorum can delay a node's return or departure."""
-
-MAX_NODES_ASKED = 5
-
-LOCK_NAME = "covey.restart"
-"""Held while a node restarts or leaves, so that two commands at the same time do not each rely on the other's node."""
-
-LOCK_TTL_SECONDS = 10.0
-"""A node that has left cannot release the lock, so the next command waits this long."""
-
-IDLE_STATES = ("undefined", "offline", "failed")
-"""The states of a node in which it runs neither the registry nor failover."""
-
-EFFECT_PHRASES = {"run": "run an action", "pending_restart": "need a restart", "block_commits": "make commits wait"}
 
 if_safe_option = click.option(
     "--if-safe",
@@ -53,228 +18,12 @@ if_safe_option = click.option(
 )
 
 
-def describe_action(effect: Effect) -> str:
-    """Return words such as "will stop"."""
-    verb = "will" if effect.certain else "may"
-    destination = f", probably to {effect.to}" if effect.to else ""
-    return f"{verb} {EFFECT_PHRASES.get(effect.action, effect.action)}{destination}"
-
-
-def describe_effects(effects: Iterable[Effect]) -> list[str]:
-    """Return a sentence for each effect."""
-    return [": ".join(filter(None, [f"{e.service} on {e.node} {describe_action(e)}", e.note])) for e in effects]
-
-
-def describe_lost_quorum(status: ClusterStatus, name: str) -> str:
-    """Return why the registry would be unavailable without a node, or ""."""
-    voters = status.voters()
-    missing = [node.name for node in status.nodes if node.state != "online" or not voters.get(node.name)]
-    missing = [each for each in missing if each in voters and each != name]
-    if name not in voters or status.has_quorum_without({name, *missing}):
-        return ""
-    if len(voters) == 1:
-        return f"{name} is the only registry server"
-    cause = f"it already lacks {', '.join(missing)}" if missing else f"it has only {len(voters)} servers"
-    return f"the registry would lose its quorum without {name}, because {cause}"
-
-
-async def announce(hazards: Sequence[str], if_safe: bool) -> None:
-    """Raise Refused with `if_safe`. Otherwise warn, and on a terminal give the user time to cancel."""
+async def count_down(hazards: Sequence[str]) -> None:
+    """Warn of hazards, and on a terminal give the user time to cancel."""
     import asyncio
 
-    if hazards and if_safe:
-        raise Refused(f"this is not safe: {'; '.join(hazards)}", "nothing was changed; see `covey cluster status`")
     for hazard in hazards:
         print_warning(hazard)
     if hazards and sys.stdin.isatty():
         print_note(f"going ahead in {COUNTDOWN_SECONDS:g} s; press Ctrl-C to cancel")
         await asyncio.sleep(COUNTDOWN_SECONDS)
-
-
-@asynccontextmanager
-async def returning(session: Session) -> AsyncIterator[None]:
-    """Announce the fencings that a block may release by bringing back a node, a server or a service."""
-    import asyncio
-
-    from ...components.failover.interface import call_failover
-
-    timeout, pending = min(PENDING_TIMEOUT_SECONDS, session.remaining_seconds / 3), dict[str, str]()
-
-    async def ask(node: int | None) -> CoveyError | None:
-        try:
-            services = await call_failover(session, node=node, timeout=timeout).ls()
-        except CoveyError as error:
-            return error
-        pending.update({each.name: each.pending_fencing for each in services if each.pending_fencing})
-        return None
-
-    try:
-        status = await session.dcm(timeout=timeout).cluster_status()
-        if not status.quorate:  # An offline node can still call the others.
-            others = [node.number for node in status.nodes if node.number != session.bus.node.number]
-            await asyncio.gather(*map(ask, others[:MAX_NODES_ASKED]))
-        elif await _has_services(session, timeout) and (problem := await ask(None)):
-            raise problem
-    except CoveyError as error:  # A node must be able to return to a cluster that does not work.
-        print_warning(f"it is unknown whether a fencing waits: {error.message}; see `covey failover ls`")
-    hazards = [f"{name} is blocked, and {text}; this command may end that wait" for name, text in pending.items()]
-    await _announce_in(session, hazards, if_safe=False)
-    yield
-
-
-async def _announce_in(session: Session, hazards: list[str], if_safe: bool) -> None:
-    session.restart_timeout(session.timeout + COUNTDOWN_SECONDS)
-    await announce(hazards, if_safe)
-    session.restart_timeout(session.timeout)
-    session.warnings += hazards if session.settings.output in ("json", "yaml") else ()
-
-
-async def _has_services(session: Session, timeout: float) -> bool:
-    from ...components.interfaces.failover import SERVICES
-
-    return bool((await session.registry(timeout=timeout).ls(prefix=SERVICES, limit=1, consistency="stale")).items)
-
-
-@asynccontextmanager
-async def guarding(
-    session: Session,
-    if_safe: bool,
-    loss: Loss,
-    nodes: Collection[int | str | None],
-    known: Sequence[str] = (),
-    *,
-    reports_stops: bool = False,
-) -> AsyncIterator[None]:
-    """Announce the hazards of a block that takes something from nodes, given by number or name. None is the local one.
-
-    `known` are further hazards, which the caller has found.
-    Afterwards, raise Failed if the stop of a service has failed on one of the nodes meanwhile, unless the block
-    `reports_stops` itself.
-    """
-    status = await session.dcm().cluster_status()
-    wanted = {str(session.bus.node.number if node is None else node) for node in nodes}
-    numbers = {node.name: node.number for node in status.nodes if not wanted.isdisjoint((node.name, str(node.number)))}
-    is_local = session.bus.node.number in numbers.values()
-    async with AsyncExitStack() as stack:
-        hazards: list[str] = []
-        effects: list[Effect] = []
-        if if_safe and status.quorate:
-            await _take_turn(session, stack, can_release=not (is_local and loss == "node"))
-            status = await session.dcm().cluster_status()
-        if status.quorate:
-            hazards, effects = await _predict(session, status, loss, list(numbers))
-        elif if_safe and not (is_local and status.node_state in IDLE_STATES):
-            hazards = ["this node has no quorum, so the effects are unknown"]
-        elif loss == "node" and is_local and status.node_state not in IDLE_STATES:
-            hazards = await _predict_without_quorum(session)
-        await _announce_in(session, [*known, *hazards], if_safe)
-        failures: list[str] = []
-        owners = set() if reports_stops else {effect.node for effect in effects}
-        for name in numbers.keys() & owners:
-            await _follow_stops(session, stack, name, failures)
-        yield
-    if failures:
-        raise Failed("; ".join(failures), "see `covey failover ls` on another node")
-
-
-@asynccontextmanager
-async def relabelling(session: Session, if_safe: bool, labels: dict[str, str]) -> AsyncIterator[None]:
-    """Announce the hazards of a block that gives the local node these labels, and warn of its other effects."""
-    async with AsyncExitStack() as stack:
-        if if_safe and (await session.dcm().cluster_status()).quorate:
-            await _take_turn(session, stack, can_release=True)
-        hazards, others = await predict_labels(session, labels)
-        await _announce_in(session, hazards, if_safe)
-        yield
-    session.warnings += others
-
-
-async def predict_labels(session: Session, labels: dict[str, str]) -> tuple[list[str], list[str]]:
-    """Return the hazards of new labels on the local node, and their other effects on failover services."""
-    status = await session.dcm().cluster_status()
-    if not status.nodes:
-        return [], []
-    if not status.quorate:
-        return ["this node is offline or has no quorum, so the effects of its new labels are unknown"], []
-    name = status.node_names()[session.bus.node.number]
-    others = [node.number for node in status.nodes if node.state == "online" and node.name != name]
-    hazards, effects = await _ask_failover(session, others, lambda each: each.predict_labels(name=name, labels=labels))
-    return hazards, describe_effects(each for each in effects if not each.is_hazard)
-
-
-async def _take_turn(session: Session, stack: AsyncExitStack, *, can_release: bool) -> None:
-    from ...bus.rpc.client import opened
-    from ...bus.rpc.local_endpoint import find_endpoint
-    from ...components.client.connection import Connection
-
-    # `covey.connect` would warn of the move that this command may be about to make.
-    bus = await stack.enter_async_context(opened(Connection(find_endpoint(session.settings.state_directory))))
-    lock = bus.lock(LOCK_NAME, ttl=LOCK_TTL_SECONDS, value=bus.node.name)
-    session.timeout_message = f"another command holds the lock {LOCK_NAME}; nothing was changed"
-    await lock.acquire()
-
-    async def end(kind: type[BaseException] | None, *_: object) -> None:
-        await (lock.release() if can_release or kind is Refused else lock.abandon())
-
-    stack.push_async_exit(end)
-
-
-async def _predict(
-    session: Session, status: ClusterStatus, loss: Loss, names: list[str]
-) -> tuple[list[str], list[Effect]]:
-    """Return the hazards, and all effects on failover services."""
-    others = [node.number for node in status.nodes if node.state == "online" and node.name not in names]
-    has_quorum_to_lose = loss == "server" or (loss == "node" and others)
-    hazards = [text for name in names if has_quorum_to_lose and (text := describe_lost_quorum(status, name))]
-    absent = names if loss in ("node", "services") else []
-    arguments: dict[str, Any] = {"standby": names} if loss == "standby" else {"absent": absent}
-    arguments["loses_quorum"] = bool(hazards)
-    service_hazards, effects = await _ask_failover(session, others, lambda failover: failover.predict(**arguments))
-    return hazards + service_hazards, effects
-
-
-async def _predict_without_quorum(session: Session) -> list[str]:
-    """Return the hazards of taking the local node away while it cannot release its locks."""
-    with suppress(CoveyError):  # A node without a copy of the registry cannot tell.
-        if not await _has_services(session, min(PENDING_TIMEOUT_SECONDS, session.remaining_seconds / 3)):
-            return []
-    return ["this node has no quorum, so a failover service that runs here may stay down until its lease ends"]
-
-
-async def _ask_failover(
-    session: Session, others: Sequence[int], predict: Callable[[FailoverMethods], Awaitable[list[Effect]]]
-) -> tuple[list[str], list[Effect]]:
-    """Return the hazards and all effects that this node predicts, or else one of the `others`."""
-    from ...components.failover.interface import call_failover
-
-    timeout = min(PREDICT_TIMEOUT_SECONDS, session.remaining_seconds / 3)
-    try:
-        if not await _has_services(session, timeout):
-            return [], []
-        for node in (None, *others):  # Failover may be blocked on some nodes.
-            with suppress(NoService):
-                effects = await predict(call_failover(session, node=node, timeout=timeout))
-                return describe_effects(each for each in effects if each.is_hazard), effects
-        problem = "no node runs the failover component"
-    except CoveyError as error:
-        problem = error.message
-    return [f"the effects on failover services are unknown: {problem}"], []
-
-
-async def _follow_stops(session: Session, stack: AsyncExitStack, node: str, failures: list[str]) -> None:
-    """Collect the failed stops that a node publishes. It cannot be asked once it has left, or has been fenced."""
-    import asyncio
-
-    async def follow() -> None:
-        with suppress(WrongCluster, UnknownNode):  # The node has completed its move, or has been undefined.
-            async for event in events:
-                if event.body["phase"] == "blocked":
-                    failure = f"the stop of {event.body['name']} failed on {node} ({event.body['problem']})"
-                    failures.append(f"{failure}, so the service is blocked unless {node} is fenced")
-
-    try:
-        events = await stack.enter_async_context(session.bus.subscribe("failover.service", node=node))
-    except CoveyError as error:  # A node that has just died must not keep a command from taking it away.
-        session.warnings.append(f"it is unknown whether the services on {node} have stopped: {error.message}")
-        return
-    stack.callback(asyncio.create_task(follow()).cancel)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from .output import Block, one_line
+from ...config.utilities.control_characters import one_line
+from .output import Block
 
 if TYPE_CHECKING:
     from ...components.interfaces.plugins import LogLine

@@ -1,7 +1,4 @@
-"""Resolves node arguments to node numbers.
-
-Node names are never all digits, so numbers need no lookup; the called service validates them.
-"""
+"""Node arguments: their completion, and the lookups that only commands need."""
 
 from __future__ import annotations
 
@@ -10,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...config.utilities.suggestions import closest_match
-from ...errors import Ambiguous, CoveyError, NotDefined, NotFound
+from ...components.client.operations.node_numbers import node_number
+from ...errors import CoveyError, NotFound
 from .options import Converter, Settings
-from .session import NOT_IN_CLUSTER_HINT, Session, connect_to_node
+from .session import Session, connect_to_node
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -55,19 +52,6 @@ class NodeName(Converter):
 NODE = NodeName()
 
 
-async def node_number(session: Session, name_or_number: str | None) -> int:
-    """Resolve a node argument (None: the local node); raises NotFound, Ambiguous or NotDefined."""
-    if name_or_number is None:
-        local_number = session.bus.node.number
-        if local_number == 0:
-            await session.raise_identity_failure()
-            raise NotDefined("this node is not in a cluster", NOT_IN_CLUSTER_HINT)
-        return local_number
-    if name_or_number.isdecimal():
-        return int(name_or_number)
-    return number_by_name(await session.dcm().node_ls(), name_or_number)
-
-
 async def lookup_node_names(session: Session) -> dict[int, str]:
     """Return the nodes' names by number. A failure gives none, because output can show the numbers instead."""
     try:
@@ -86,16 +70,3 @@ async def require_node(session: Session, number: int) -> None:
     """Raise NotFound if no node has this number."""
     if all(node.number != number for node in await session.dcm().node_ls()):
         raise NotFound(f"no node has the number {number}", "`covey node ls` lists the nodes")
-
-
-def number_by_name(nodes: list[NodeStatus], name: str) -> int:
-    """Look up a node number by name; raises NotFound or Ambiguous."""
-    matches = [node.number for node in nodes if node.name == name]
-    if len(matches) > 1:
-        numbers = ", ".join(str(number) for number in sorted(matches))
-        raise Ambiguous(f"{len(matches)} nodes are named {name!r}: numbers {numbers}", "use the number")
-    if not matches:
-        similar = closest_match(name, [node.name for node in nodes])
-        hint = f"did you mean {similar}?" if similar else "`covey node ls` lists the nodes"
-        raise NotFound(f"no node is named {name!r}", hint)
-    return matches[0]

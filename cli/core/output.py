@@ -18,6 +18,7 @@ from functools import cache
 from logging import ERROR, INFO, WARNING
 from typing import TYPE_CHECKING, Any
 
+from ...config.utilities.control_characters import escape_controls, one_line
 from ...config.utilities.suggestions import format_some
 from ...errors import CoveyError
 from ...plugins import journal
@@ -188,7 +189,7 @@ def print_warning(text: str) -> None:
 def print_note(text: str, level: int = INFO) -> None:
     """Print to standard error, where progress, warnings and errors go. `level` sets the priority in the journal."""
     sys.stdout.flush()
-    text = _escape_controls(text)
+    text = escape_controls(text)
     if level != INFO and journal.is_connected():
         text = journal.with_priority(text, level)
     print(text + "\n", end="", file=sys.stderr, flush=True)  # One write keeps threads from interleaving.
@@ -234,20 +235,7 @@ def format_cell(value: Any) -> str:
 
 def escape(text: str) -> str:
     """If standard output is a terminal, show control characters other than line feed and tab as escapes."""
-    return text if text.isprintable() or not sys.stdout.isatty() else _escape_controls(text)
-
-
-def one_line(text: str) -> str:
-    """Show all control characters as escapes, including line breaks, wherever the output goes."""
-    return text if text.isprintable() else _escape_controls(text).replace("\n", "\\n").replace("\t", "\\t")
-
-
-def _escape_controls(text: str) -> str:
-    return "".join(c if c in "\n\t" or c.isprintable() else _escape_sequence(ord(c)) for c in text)
-
-
-def _escape_sequence(number: int) -> str:
-    return f"\\x{number:02x}" if number < 0x100 else f"\\u{number:04x}" if number < 0x10000 else f"\\U{number:08x}"
+    return text if text.isprintable() or not sys.stdout.isatty() else escape_controls(text)
 
 
 def align_table(table: Table) -> list[str]:

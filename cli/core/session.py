@@ -5,66 +5,35 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
+from ...components.client.operations.operation import Operation
 from ...errors import (
     ConnectionLost,
-    CoveyError,
-    KeyChanged,
-    LocalDamaged,
     NoDaemon,
-    NoQuorum,
     NoService,
-    NotOnline,
     Overloaded,
     ServiceDied,
     Timeout,
     Unreachable,
     WrongCluster,
-    from_wire,
 )
+from .hazards import COUNTDOWN_SECONDS, count_down
 from .imports import permanent_imports
 from .options import Settings, settings
-from .output import Block, Envelope, print_result
+from .output import Block, Envelope, print_note, print_result, print_warning
 
 if TYPE_CHECKING:
-    from asyncio import Timeout as Timer
-
     from ...bus.rpc.client import Client
-    from ...bus.rpc.interface import CallOptions
-    from ...bus.server.interface import BrokerMethods
-    from ...components.interfaces.dcm import DcmMethods
-    from ...components.interfaces.groups import GroupsMethods
-    from ...components.interfaces.liveness import LivenessMethods
-    from ...components.interfaces.registry import RegistryMethods
-    from ...components.interfaces.resources import ResourcesMethods
 
 CONNECT_TIMEOUT_SECONDS = 10.0
 """Handshake timeout: a suspended or hung daemon never responds."""
 
-NOT_IN_CLUSTER_HINT = (
-    "create one with `covey cluster define NAME`, add this node by running `covey node define` on a member, or use "
-    "`covey node move --to CLUSTER` (see `covey cluster ls`); if it should already be in one, run `covey doctor`"
-)
-"""Hint for a node that is not in a cluster."""
-
-TIMEOUT_HINT = "the operation may still complete; use --timeout to wait longer"
-
-ONLINE_ONLY_SERVICES = frozenset({"registry", "liveness", "groups", "resources"})
-"""Services that run only while the node is online."""
-
-IDENTITY_FAILURE_CODES = frozenset({WrongCluster.code, LocalDamaged.code, KeyChanged.code})
-"""Identity check failures to report instead of a misleading "no quorum" or "not in a cluster" error."""
-
-IDENTITY_CHECK_TIMEOUT_SECONDS = 0.2
-"""Timeout for fetching the identity check result while reporting an error."""
-
-NODE_LOOKUP_TIMEOUT_SECONDS = 1.0
-"""Timeout for fetching the state of an unreachable node while reporting an error."""
 
 RECONNECT_DELAY_SECONDS = 0.2
 """The time between attempts to reach a daemon that is still starting."""
@@ -77,144 +46,33 @@ OUTAGES = (ConnectionLost, Unreachable, Timeout, NoService, ServiceDied, Overloa
 """The errors that a stream waits out."""
 
 
-class Session:
-    """A command's bus client, global options and deadline."""
+class Session(Operation):
+    """A command's operation. It has the global options, and reports to standard error."""
 
     def __init__(self, bus: Client, settings: Settings, timeout: float) -> None:
-        import asyncio
-
-        self.bus = bus
+        super().__init__(
+            bus, timeout, has_explicit_timeout=settings.timeout is not None, names_cluster=settings.cluster is not None
+        )
         self.settings = settings
-        self.warnings: list[str] = []
-        self.timeout = timeout
-        self._now = asyncio.get_running_loop().time
-        self.end = self._now() + timeout
-        self.timer: Timer | None = None
-        """Enforces the timeout, unless the command is a stream."""
-        self.timeout_hint = TIMEOUT_HINT
-        self.timeout_message = f"no response within {timeout:g} s"
-        """The error's message if the timer expires. A command that waits for a state replaces it."""
-        self._follows_stops = False
 
-    @property
-    def remaining_seconds(self) -> float:
-        """Seconds until the command's timeout."""
-        end = self.timer.when() if self.timer is not None else None
-        return max((self.end if end is None else end) - self._now(), 0.0)
+    def report_note(self, text: str) -> None:
+        print_note(text)
 
-    def restart_timeout(self, timeout: float) -> None:
-        """Give the command this many seconds from now."""
-        self.end = self._now() + timeout
-        self.timeout_message = f"no response within {timeout:g} s"
-        if self.timer is not None:
-            self.timer.reschedule(self.end)
+    def report_progress(self, text: str) -> None:
+        if self.settings.output not in ("json", "yaml"):
+            print_note(text)
 
-    @asynccontextmanager
-    async def allowing_for_stops(self, *nodes: int | None) -> AsyncIterator[None]:
-        """Postpone the default timeout while a component on one of `nodes` extends its stop. None is the local node.
+    def report_state(self, summary: str) -> None:
+        if sys.stderr.isatty():
+            print_note(f"… {summary}")
 
-        An explicit `--timeout` stays as it is.
-        """
-        from ...components.dcm.lifecycle.stop_extensions import follow_stop_extensions
+    def report_warning(self, text: str) -> None:
+        print_warning(text)
 
-        if self.timer is None or self.settings.timeout is not None:
-            yield
-            return
-        self._follows_stops = True
-        try:
-            async with follow_stop_extensions(self.bus, nodes, self.timer, self.timeout):
-                yield
-        finally:
-            self._follows_stops = False
-
-    # These import their interfaces on first use, so that `--help` loads none and a command only those that it calls.
-
-    def broker(self, **options: Unpack[CallOptions]) -> BrokerMethods:
-        from ...bus.server.interface import call_broker
-
-        return call_broker(self, **options)
-
-    def dcm(self, **options: Unpack[CallOptions]) -> DcmMethods:
-        from ...components.interfaces.dcm import call_dcm
-
-        return call_dcm(self, **options)
-
-    def groups(self, **options: Unpack[CallOptions]) -> GroupsMethods:
-        """Return the methods of Group Services."""
-        from ...components.interfaces.groups import call_groups
-
-        return call_groups(self, **options)
-
-    def liveness(self, **options: Unpack[CallOptions]) -> LivenessMethods:
-        from ...components.interfaces.liveness import call_liveness
-
-        return call_liveness(self, **options)
-
-    def registry(self, **options: Unpack[CallOptions]) -> RegistryMethods:
-        from ...components.interfaces.registry import call_registry
-
-        return call_registry(self, **options)
-
-    def resources(self, **options: Unpack[CallOptions]) -> ResourcesMethods:
-        """Return the methods of the Resource Manager."""
-        from ...components.interfaces.resources import call_resources
-
-        return call_resources(self, **options)
-
-    async def call(
-        self, service: str, verb: str, /, *arguments: Any, node: int | str | None = None, **keywords: Any
-    ) -> Any:
-        """Like `Client.call`. The default timeout is the command's remaining time, so a stream must give its own."""
-        keywords.setdefault("timeout", None if self._follows_stops else self.remaining_seconds)
-        keywords.setdefault("cluster", self.bus.node.cluster_id if self.settings.cluster is not None else "")
-        try:
-            return await self.bus.call(service, verb, *arguments, node=node, **keywords)
-        except NoQuorum as error:
-            if node is None and error.code == NoQuorum.code:
-                await self.raise_identity_failure()
-            raise
-        except NoService as missing:
-            is_relayed = service not in ONLINE_ONLY_SERVICES  # The DCM, for one, passes on the errors of its own calls.
-            if is_relayed and missing.details.get("service") not in ONLINE_ONLY_SERVICES:
-                raise
-            if "controller" in missing.details:
-                raise NotOnline(missing.message, missing.hint) from None
-            if node is None and self.bus.node.number == 0:
-                await self.raise_identity_failure()
-                raise NotOnline("this node is not in a cluster", NOT_IN_CLUSTER_HINT) from None
-            # An error that says "not found" could be mistaken for a missing key.
-            location = "this node" if node is None else f"node {node}"
-            problem = missing.message if is_relayed else f"service {service} is not running on {location}"
-            raise NotOnline(
-                f"{problem}: the node is offline or still starting",
-                "check `covey node show` and retry when the node is online",
-            ) from None
-
-    async def raise_identity_failure(self) -> None:
-        """Raise the identity check failure that keeps this node out of its cluster, if there is one."""
-        from ...components.interfaces.dcm import call_dcm
-
-        try:
-            verdict = await call_dcm(self.bus, timeout=IDENTITY_CHECK_TIMEOUT_SECONDS).node_verdict()
-        except CoveyError:
-            return
-        if verdict.code in IDENTITY_FAILURE_CODES:
-            raise from_wire(verdict.code, verdict.reason, verdict.fix or "") from None
-
-    async def raise_if_in_other_cluster(self, error: Unreachable) -> None:
-        """Raise the error with a better explanation, if the node that cannot be reached is in another cluster."""
-        from ...components.interfaces.dcm import call_dcm
-
-        if "node" not in error.details:
-            return
-        try:
-            node = await call_dcm(self.bus, timeout=NODE_LOOKUP_TIMEOUT_SECONDS).node_show(number=error.details["node"])
-        except CoveyError:
-            return
-        if node.other_cluster:
-            hint = f"use a node of that cluster, or run `covey node move --to {self.bus.node.cluster_name}` on it"
-            message = f"node {node.name} is in the cluster {node.other_cluster}"
-            raise Unreachable(message, hint, **error.details, cluster=node.other_cluster) from None
+    async def announce(self, hazards: Sequence[str]) -> None:
+        self.restart_timeout(self.timeout + COUNTDOWN_SECONDS)
+        await count_down(hazards)
+        self.warnings += hazards if self.settings.output in ("json", "yaml") else ()
 
     def envelope(self, schema: str) -> Envelope:
         """Return the output envelope for this session."""
@@ -314,14 +172,8 @@ def run_in_session(
         async with open_session(global_settings, seconds, await_daemon=await_daemon) as session:
             if endless:
                 return await until_stdout_closes(work(session), global_settings)
-            try:
-                async with asyncio.timeout(session.remaining_seconds) as session.timer:
-                    return await work(session)
-            except TimeoutError:
-                raise Timeout(session.timeout_message, session.timeout_hint) from None
-            except Unreachable as error:
-                await session.raise_if_in_other_cluster(error)
-                raise
+            async with session.running():
+                return await work(session)
 
     try:
         return asyncio.run(run())

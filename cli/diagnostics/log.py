@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
+from ...components.client.operations.node_numbers import node_number
 from ...errors import NoDaemon
 from ..core.command_types import CommandGroup
 from ..core.log_lines import format_entry, render_log, traceback_lines
-from ..core.node_names import NODE, node_number
+from ..core.node_names import NODE
 from ..core.options import settings
 from ..core.output import Block, Stream, Table, fields_of, print_note
 from ..core.session import OUTAGES, Session, print_local_result, run_in_session, run_query

@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from ...components.client.operations.hazards import guarding, returning
+from ...components.client.operations.operation import Operation
 from ...errors import LeasesUnavailable, NoQuorum, NoService, NotOnline, NoVerb
-from ..cluster.confirmation import SettingsChange
+from ..cluster.confirmation import create_change, run_confirmed
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import input_name, read_text
-from ..core.hazards import guarding, if_safe_option, returning
+from ..core.hazards import if_safe_option
 from ..core.node_names import identify_node
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
@@ -127,12 +129,12 @@ def define(file: str, if_safe: bool, yes: bool) -> int:
     """
     text, name = read_text(file), input_name(file)
 
-    async def send(session: Session, plan: bool, conditions: Conditions) -> Applied:
+    async def send(session: Operation, plan: bool, conditions: Conditions) -> Applied:
         result = await session.dcm().cluster_apply(text=text, file=name, plan=plan, sections=["failover"], **conditions)
         session.warnings += result.warnings or ()
         return result
 
-    definition = SettingsChange(send, [], lambda _: "", yes, if_safe=if_safe)
+    definition = create_change(send, [], lambda _: "", yes, if_safe=if_safe)
 
     async def apply(session: Session) -> list[DefinedService]:
         from msgspec.structs import asdict
@@ -157,7 +159,7 @@ def define(file: str, if_safe: bool, yes: bool) -> int:
             for each in services
         ] or ["the file defines no services"]
 
-    return definition.run(lambda: run_query(apply, lines, timeout=60.0))
+    return run_confirmed(definition, lambda: run_query(apply, lines, timeout=60.0))
 
 
 @command.subcommand("undefine", examples=["covey failover undefine web --yes"])

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+from ...components.client.operations.waiting import poll_until
 from ...components.dcm.storage.layout import Layout
 from ...components.diagnostics.doctor.probes import lock_holder
 from ...components.interfaces.health import ClusterStatus
@@ -14,7 +15,6 @@ from ...errors import LabFailed, NoDaemon, Refused, Timeout
 from ..cluster.readiness import poll_until_ready
 from ..core.options import Settings
 from ..core.session import Session, open_session
-from ..core.waiting import poll_until
 from . import etcd
 from .defining import define_nodes, for_each
 from .layout import NODES_PER_INTERVAL_SECOND, Lab, Node

@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...components.client.operations.node_numbers import node_number
 from ..core.command_types import CommandGroup
-from ..core.node_names import NODE, node_number
+from ..core.node_names import NODE
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from .changes import run_change

@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...components.client.operations.node_numbers import node_number
 from ..core.command_types import CommandGroup
-from ..core.node_names import NODE, node_number
+from ..core.node_names import NODE
 from ..core.options import Converter, settings
 from ..core.output import Block, Fields, Stream, Table
 from ..core.session import Session, run_in_session, run_query

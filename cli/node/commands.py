@@ -10,25 +10,20 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...components.client.operations.hazards import guarding
+from ...components.client.operations.node_numbers import node_number
+from ...components.client.operations.waiting import poll_until
 from ...config.utilities.display_units import format_duration
-from ...errors import BadArguments, CoveyError, IdentityClone, NotOnline, from_wire
+from ...errors import BadArguments, CoveyError, IdentityClone, from_wire
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import NamedPath
-from ..core.hazards import guarding, if_safe_option, returning
+from ..core.hazards import if_safe_option
 from ..core.imports import permanent_imports
-from ..core.node_names import NODE, node_number
+from ..core.node_names import NODE
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Table, fields_of, format_cell, print_note
 from ..core.session import Session, print_local_result, run_query
-from ..core.waiting import (
-    confirm,
-    confirm_subject,
-    ignored_wait_option,
-    poll_until,
-    should_wait,
-    wait_option,
-    yes_option,
-)
+from ..core.waiting import confirm, confirm_subject, ignored_wait_option, should_wait, wait_option, yes_option
 from . import removal
 
 if TYPE_CHECKING:
@@ -42,14 +37,11 @@ if TYPE_CHECKING:
         MoveSummary,
         NodeDefinition,
         NodeDetails,
-        NodeState,
         PreparedNode,
         TokenList,
     )
     from .versions import ListedNode
 
-RESTART_TIMEOUT_SECONDS = 300.0
-"""The default for each wait of `restart`: for the restarts of other registry servers, and for this node's return."""
 
 command = CommandGroup(
     "node",
@@ -207,8 +199,8 @@ def restart(unit: str, force: bool, if_safe: bool) -> int:
     from contextlib import AsyncExitStack
 
     from ...components.client.connection import connect
+    from ...components.client.operations.restart import RESTART_TIMEOUT_SECONDS, Restart, postpone
     from ..core.session import CONNECT_TIMEOUT_SECONDS
-    from .restart import Restart, postpone
     from .running_unit import check_unit, restart_unit
 
     timeout = settings().timeout_or(RESTART_TIMEOUT_SECONDS)
@@ -223,9 +215,9 @@ def restart(unit: str, force: bool, if_safe: bool) -> int:
                 raise postpone(CoveyError("the daemon does not respond", f"see `journalctl -u {unit}`")) from None
             except CoveyError as error:
                 raise postpone(error) from None
-            return {"unit": unit} | await Restart(bus, force=force and not if_safe, timeout=timeout).run(
-                lambda: restart_unit(unit)
-            )
+            procedure = Restart(Session(bus, settings(), timeout), force=force and not if_safe)
+            restarted = await procedure.run(lambda: restart_unit(unit))
+            return {"unit": unit} | fields_of(restarted)
 
     def render(data: dict[str, Any]) -> list[Block]:
         services = f"; paused meanwhile: {', '.join(data['services'])}" if data["services"] else ""
@@ -340,6 +332,8 @@ def define(
     async def request(session: Session, **options: bool) -> DefinedNode:
         import msgspec
 
+        from ...components.client.operations.node_states import wait_for_state
+
         # A daemon of release 0.1.0 knows neither option, so they are sent only if they matter.
         options |= {"if_absent": True} if if_absent else {}
         dcm = session.dcm()
@@ -353,7 +347,7 @@ def define(
             message = f"{node.name} remains in {which} cluster {location.cluster}"
             session.warnings.append(f"{message}; to move it here, run `covey node move --to {local_cluster}` on it")
         elif should_wait(wait):
-            await _wait_for_state(session, node, "online")
+            await wait_for_state(session, node, "online")
         return msgspec.structs.replace(node, findings=msgspec.UNSET)
 
     confirmed = None
@@ -504,7 +498,10 @@ def online(node: str | None, wait: bool | None) -> int:
 
     The node joins now and whenever its daemon starts. NODE defaults to the local node.
     """
-    return _set_node_state("online", node, wait)
+    from ...components.client.operations.node_states import TIMEOUT_SECONDS, bring_online
+
+    request = partial(bring_online, node=node, wait=should_wait(wait))
+    return run_query(request, _render_fields, timeout=TIMEOUT_SECONDS)
 
 
 @command.subcommand("offline", examples=["covey node offline n3 --if-safe", "covey node offline n3 --wait"])
@@ -520,39 +517,10 @@ def offline(node: str | None, if_safe: bool, wait: bool | None) -> int:
     It first warns if the quorum would be lost, a failover service could run nowhere, or commits would wait. On a
     terminal, it then goes ahead after 10 s. With --if-safe it refuses instead, and otherwise always waits.
     """
-    return _set_node_state("offline", node, if_safe or wait, if_safe)
+    from ...components.client.operations.node_states import TIMEOUT_SECONDS, take_offline
 
-
-def _set_node_state(state: str, name_or_number: str | None, wait: bool | None, if_safe: bool = False) -> int:
-    async def request(session: Session) -> NodeState | NodeDetails:
-        # A node whose files were damaged knows its number only after it has read them again.
-        number = await node_number(session, name_or_number) if name_or_number or session.bus.node.number else None
-        dcm = session.dcm()
-        async with guarding(session, if_safe, "node", [number]) if state == "offline" else returning(session):
-            accepted = await (dcm.node_online(number=number) if state == "online" else dcm.node_offline(number=number))
-            if not should_wait(wait):
-                return accepted
-            async with session.allowing_for_stops(number):
-                return await _wait_for_state(session, accepted, state)
-
-    return run_query(request, _render_fields, timeout=30)
-
-
-async def _wait_for_state(session: Session, node: NodeDefinition | NodeState, state: str) -> NodeDetails:
-    async def request() -> NodeDetails:
-        details = await session.dcm().node_show(number=node.number)
-        if state == "online" and details.phase == "failed":  # It will not come online by itself.
-            message = f"node {node.name} failed to go online: {details.reason}"
-            raise from_wire(details.code or NotOnline.code, message, "see `covey node verdict`")
-        return details
-
-    return await poll_until(
-        session,
-        request,
-        lambda details: f"node {node.name} is {details.state}",
-        lambda details: details.state == state,
-        f"node {node.name} to be {state}",
-    )
+    request = partial(take_offline, node=node, if_safe=if_safe, wait=should_wait(wait))
+    return run_query(request, _render_fields, timeout=TIMEOUT_SECONDS)
 
 
 @command.subcommand("verdict", examples=["covey node verdict", "covey --state ./n3 node verdict -o json"])

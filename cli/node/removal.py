@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...errors import CoveyError, NotFound, NotOnline, NoVerb
+from ...components.client.operations.node_numbers import node_number
+from ...components.client.operations.waiting import poll_until
 from ..core.command_types import standalone_command
-from ..core.hazards import guarding, if_safe_option
-from ..core.node_names import NODE, identify_node, node_number
+from ..core.hazards import if_safe_option
+from ..core.node_names import NODE, identify_node
 from ..core.output import Block, Fields, fields_of
 from ..core.session import Session, run_query
-from ..core.waiting import confirm_subject, ignored_wait_option, poll_until, should_wait, wait_option, yes_option
+from ..core.waiting import confirm_subject, ignored_wait_option, should_wait, wait_option, yes_option
 
 if TYPE_CHECKING:
     from ...components.interfaces.nodes import ReplacedNode, UndefinedNode
 
-USES_TIMEOUT_SECONDS = 10.0
 REPLACE_TIMEOUT_SECONDS = 120.0
 
 
@@ -36,6 +36,8 @@ def undefine(node: str, if_safe: bool, yes: bool) -> int:
     Settings that name the node stay valid, and a warning lists them. With --if-safe, the command is also refused if a
     service may stay active on the node, as a paused one does.
     """
+    from ...components.client.operations.node_states import TIMEOUT_SECONDS, undefine_node
+
     prompt = f"Remove node {node} from the cluster and erase its local data?"
     confirm_subject(prompt, yes, lambda session: identify_node(session, node))
 
@@ -43,26 +45,7 @@ def undefine(node: str, if_safe: bool, yes: bool) -> int:
         erased = "its local data was erased" if data.erased else "it will erase its local data when it reconnects"
         return [f"{data.name} (node {data.number}) is undefined; {erased}"]
 
-    async def request(session: Session) -> UndefinedNode:
-        number = await node_number(session, node)
-        hazards, warnings = await _read_uses(session, number)
-        async with guarding(session, if_safe, "services", [number], hazards), session.allowing_for_stops(number):
-            undefined = await session.dcm().node_undefine(number=number)
-        session.warnings += warnings
-        return undefined
-
-    return run_query(request, render, timeout=30)
-
-
-async def _read_uses(session: Session, number: int) -> tuple[list[str], list[str]]:
-    """Return the hazards and the warnings of an undefine."""
-    try:
-        uses = await session.dcm(timeout=USES_TIMEOUT_SECONDS).node_uses(number=number)
-    except (NotFound, NotOnline, NoVerb):  # The undefine reports the first two. An older daemon lacks the method.
-        return [], []
-    except CoveyError as error:
-        return [f"it is unknown whether a service stays active on the node: {error.message}"], []
-    return uses.hazards, uses.warnings
+    return run_query(lambda session: undefine_node(session, node, if_safe=if_safe), render, timeout=TIMEOUT_SECONDS)
 
 
 @standalone_command("readmit", examples=["covey node readmit n3"])

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 from typing import Any
 
-from ...config.utilities.install_hints import is_packaged
+from ...config.utilities.install_hints import PACKAGED_COMMAND, covey_command, is_packaged
 from ...errors import CoveyError, Refused, UsageError
 
 UNITS = Path("/etc/systemd/system")
 
-PACKAGED_COMMAND = Path("/usr/bin/covey")
 PACKAGED_UNIT = Path("/lib/systemd/system/covey.service")
 PACKAGED_NODE_FILE = Path("/etc/covey/node.yaml")
 
@@ -81,11 +79,9 @@ def write(file: Path, name: str, state_dir: Path, unit: Path | None) -> dict[str
     for used in (file, state_dir):
         if not str(used.absolute()).isprintable():
             raise UsageError(f"cannot use {str(used)!r} in a systemd unit", "use only printable characters in the path")
-    program = [sys.executable, "-P", "-m", "covey.cli"]
-    if is_packaged():
-        program = [str(PACKAGED_COMMAND)]  # The interpreter's path changes with each upgrade.
-        if unit is None and file.resolve() == PACKAGED_NODE_FILE.resolve():
-            return {"unit": str(PACKAGED_UNIT), "written": False}
+    program = covey_command()
+    if is_packaged() and unit is None and file.resolve() == PACKAGED_NODE_FILE.resolve():
+        return {"unit": str(PACKAGED_UNIT), "written": False}
     path = unit or UNITS / f"covey-{name}.service"
     reload = _command(*program, "--state", str(state_dir), "reload")
     header = f"Description=covey node {name}\nDocumentation=man:systemd.service(5)"

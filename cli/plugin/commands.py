@@ -7,11 +7,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...components.client.operations.hazards import guarding
+from ...components.client.operations.node_numbers import node_number
 from ...errors import CoveyError, NoService, NoVerb
 from ..core.command_types import CommandGroup
-from ..core.hazards import guarding, if_safe_option
+from ..core.hazards import if_safe_option
 from ..core.log_lines import render_log
-from ..core.node_names import NODE, node_number
+from ..core.node_names import NODE
 from ..core.output import Block, Fields, Table, fields_of
 from ..core.session import Session, run_query
 from . import authoring

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from ...config.utilities.control_characters import one_line
 from ...config.utilities.display_units import format_duration, format_quantity
 from ...config.utilities.timestamps import format_time
-from ..core.output import Block, Fields, Table, one_line, to_json, to_plain
+from ..core.output import Block, Fields, Table, to_json, to_plain
 
 if TYPE_CHECKING:
     from ...components.interfaces.queue import JobDetails, JobList, JobSummary, QueueStats

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...components.client.operations.waiting import TRANSIENT_ERRORS
 from ...config.utilities.suggestions import closest_match
 from ...errors import BadArguments, Compacted, CoveyError, KeyNotFound, LeasesUnavailable, UsageError
 from ..core.command_types import CommandGroup
 from ..core.options import DURATION, settings
 from ..core.output import Block, Fields, Stream, Table, format_cell, to_json, to_plain, truncate, write_exactly
 from ..core.session import Session, run_in_session, run_query
-from ..core.waiting import TRANSIENT_ERRORS, yes_option
+from ..core.waiting import yes_option
 from . import servers
 from .quota import format_size, quota, usage_of
 from .servers import server_name, servers_table

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...components.client.operations.waiting import TRANSIENT_ERRORS
 from ...errors import Busy, CoveyError, InvalidFile, NoQuorum, NoVerb, Refused, UsageError
 from ..core.command_types import standalone_command
 from ..core.file_arguments import FileName, read_input
@@ -31,7 +32,7 @@ from ..core.output import (
     write_bytes,
 )
 from ..core.session import Session, command_schema, print_local_result, run_in_session, run_query
-from ..core.waiting import TRANSIENT_ERRORS, confirm, yes_option
+from ..core.waiting import confirm, yes_option
 from .backups import read_newest
 from .bulk import TRANSFER_TIMEOUT_SECONDS
 

@@ -8,12 +8,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
+from ...components.client.operations.hazards import guarding, returning
+from ...components.client.operations.node_numbers import node_number
+from ...components.client.operations.waiting import poll_until
 from ..core.command_types import standalone_command
-from ..core.hazards import guarding, if_safe_option, returning
-from ..core.node_names import NODE, node_number
+from ..core.hazards import if_safe_option
+from ..core.node_names import NODE
 from ..core.output import Table
 from ..core.session import Session, run_query
-from ..core.waiting import ignored_wait_option, poll_until, should_wait, wait_option
+from ..core.waiting import ignored_wait_option, should_wait, wait_option
 
 if TYPE_CHECKING:
     from ...components.interfaces.dcm import DcmMethods

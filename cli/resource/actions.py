@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...components.client.operations.node_numbers import node_number
 from ...config.utilities.display_units import format_quantity
 from ...errors import CoveyError, NotFound, NoVerb, from_wire
 from ..core.command_types import standalone_command
-from ..core.node_names import NODE, node_number, require_node
+from ..core.node_names import NODE, require_node
 from ..core.output import Block, Fields, Table, format_cell, print_note, truncate
 from ..core.session import Session, run_query
 from .named_nodes import add_names

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...components.client.operations.node_numbers import node_number
 from ...errors import CoveyError, NoVerb, UsageError
 from ..core.command_types import CommandGroup
 from ..core.header_option import header_option
-from ..core.node_names import NODE, node_number, require_node
+from ..core.node_names import NODE, require_node
 from ..core.options import settings
 from ..core.output import Block, Fields, Stream, Table, format_cell
 from ..core.session import Session, run_in_session, run_query

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ... import config
+from ...components.client.operations.node_numbers import node_number
 from ...config.utilities.display_units import format_duration
 from ...errors import CoveyError, InvalidFile
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import input_name, read_text
-from ..core.node_names import NODE, node_number
+from ..core.node_names import NODE
 from ..core.options import DURATION
 from ..core.output import Block, Fields, Table, fields_of, format_cell, print_warning
 from ..core.session import Session, print_local_result, run_query

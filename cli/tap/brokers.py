@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeVar
 
+from ...components.client.operations.node_numbers import node_number
 from ...config.utilities.node_names import NodeFormatter
 from ...errors import BadArguments, CoveyError
-from ..core.node_names import node_number
 from ..core.session import Session
 
 if TYPE_CHECKING:

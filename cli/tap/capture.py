@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from ...bus.capture.record import RecordedPeriods
 from ...bus.server.interface import BrokerMethods, TapAttached, TapBatch
+from ...components.client.operations.node_numbers import node_number
 from ...config.expressions.expression import quote
 from ...errors import (
     BadArguments,
@@ -19,7 +20,6 @@ from ...errors import (
     Denied,
     NotFound,
 )
-from ..core.node_names import node_number
 from ..core.output import print_error
 from ..core.session import OUTAGES, Session
 from .body_filter import BodyFilter

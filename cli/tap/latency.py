@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...config.utilities.control_characters import one_line
 from ...config.utilities.routine import is_long_poll
 from ..core.command_types import standalone_command
 from ..core.node_names import NODE
 from ..core.options import DURATION
-from ..core.output import Block, Table, one_line
+from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from .brokers import Brokers
 from .routine import long_polls_option

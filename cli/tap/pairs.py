@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Literal
 
-from ..core.output import one_line
+from ...config.utilities.control_characters import one_line
 from .open_requests import latency_ms
 from .view import View, format_ending, format_message, format_route, format_sighting
 

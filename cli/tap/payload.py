@@ -9,9 +9,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+from ...config.utilities.control_characters import one_line
 from ...config.utilities.display_units import format_quantity
 from ...config.utilities.node_names import NodeFormatter, node_in_address
-from ..core.output import binary_field, format_cell, one_line, to_plain
+from ..core.output import binary_field, format_cell, to_plain
 
 if TYPE_CHECKING:
     from ...bus.capture.record import Record

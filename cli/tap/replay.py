@@ -13,9 +13,9 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ...components.client.operations.node_numbers import node_number
 from ...config.utilities.node_names import format_node
 from ...errors import BadArguments, InvalidFile, NotFound
-from ..core.node_names import node_number
 from ..core.output import print_note
 from ..core.session import Session
 from .recordings import read_messages

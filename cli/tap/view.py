@@ -8,11 +8,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from ...config.utilities.control_characters import one_line
 from ...config.utilities.display_units import format_duration
 from ...config.utilities.node_names import NodeFormatter
 from ...config.utilities.timestamps import format_time
 from ...errors import CoveyError, NoVerb
-from ..core.output import Stream, one_line, print_note, to_json, truncate
+from ..core.output import Stream, print_note, to_json, truncate
 from .open_requests import OpenRequests, latency_ms
 from .payload import Payloads
 from .processes import Processes

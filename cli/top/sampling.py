@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from ...components.client.operations.waiting import polling
 from ...errors import CoveyError
 from ..bus.links import fetch_named_loads
 from ..core.output import fields_of, timestamp
-from ..core.polling import polling
 from ..core.session import Session
 from ..tap.brokers import Histograms, subtract_histograms
 from ..tap.latency import latency_rows

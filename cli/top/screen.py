@@ -14,9 +14,10 @@ from textual.containers import Horizontal, Vertical
 from textual.events import Resize
 from textual.widgets import DataTable, Footer, Input, Static
 
+from ...config.utilities.control_characters import one_line
 from ...errors import CoveyError
 from ..bus.links import LOAD_COLUMNS, load_rows
-from ..core.output import STYLES, format_cell, one_line, truncate
+from ..core.output import STYLES, format_cell, truncate
 from .sampling import Sample, SampleSource
 from .tables import FAILOVER_COLUMNS, REQUEST_COLUMNS, describe_node_state, failover_rows, request_rows, routine_notes
 

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from ...components.interfaces.health import describe_state
+from ...config.utilities.control_characters import one_line
 from ..bus.links import load_table
-from ..core.output import Block, Fields, Table, one_line
+from ..core.output import Block, Fields, Table
 from .sampling import Sample
 
 MAX_LINKS = 8

@@ -9,9 +9,10 @@ from typing import Any
 import click
 from aiohttp import web
 
+from ...components.client.operations.node_numbers import node_number
 from ...components.interfaces.registry import Consistency
 from ...errors import NotFound, UsageError
-from ..core.node_names import node_number, require_node
+from ..core.node_names import require_node
 from ..core.session import Session
 from . import traffic
 from .configuration import describe_version

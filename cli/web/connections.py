@@ -10,10 +10,10 @@ from typing import TypeVar
 
 from ...bus.rpc.client import Client
 from ...bus.rpc.local_endpoint import find_endpoint
+from ...components.client.operations.waiting import polling
 from ...config.utilities.routine import POLL_PREFIX
 from ...errors import Refused, Timeout
 from ..core.options import Settings
-from ..core.polling import polling
 from ..core.session import Session, connect_to_node, start_session
 
 T = TypeVar("T")

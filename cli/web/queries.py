@@ -8,8 +8,8 @@ from typing import Any
 import click
 from msgspec import Struct
 
+from ...components.client.operations.node_numbers import node_number
 from ...errors import NotFound, UsageError
-from ..core.node_names import node_number
 from ..core.options import GlobalOption, Settings
 from ..core.output import fields_of
 from ..core.session import DEFERRED_QUERIES_KEY, Query, Session

@@ -11,11 +11,11 @@ import atexit
 import logging
 import os
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError
 from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import partial, update_wrapper
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from ...bus.messages import NodeInfo
 from ...bus.rpc.binding import ClusterBinding
@@ -32,19 +32,20 @@ from ..interfaces.groups import GroupMember
 from ..registry.api import Registry
 from ..registry.locks.blocking import SyncLease, SyncLock
 from ..registry.locks.queue import LockHolder
+from .blocking_methods import SyncApi, make_blocking, make_iterating
 from .connection import Connection, check_hosted_node, load_middleware
-from .loop_thread import ClosableIterator, LoopThread, SyncIterator
+from .loop_thread import LoopThread, SyncIterator
 from .queues.blocking import SyncQueue
 from .resources import Resources
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
+    from .blocking_operations import SyncCluster, SyncNodes
+
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Api = TypeVar("Api")
-P = ParamSpec("P")
 
 EXIT_TIMEOUT_SECONDS = 10.0
 """Seconds that an exiting program waits for the broker to read the last messages of a connection that is still open."""
@@ -164,63 +165,28 @@ class SyncGroup(SyncGroupEvents):
         return judge
 
 
-class _SyncApi(Generic[Api]):
-    """The blocking form of one part of a connection. `_blocking` adds its methods."""
-
-    def __init__(self, current: Callable[[], tuple[LoopThread, Connection]], part: Callable[[Connection], Api]) -> None:
-        self._current = current
-        self._part = part
-
-
-def _blocking(
-    method: Callable[Concatenate[Api, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[_SyncApi[Api], P], T]:
-    """Return the blocking form of an async method, with the same parameters."""
-
-    def blocking(self: _SyncApi[Api], /, *arguments: P.args, **keywords: P.kwargs) -> T:
-        loop, bus = self._current()
-        result: T = loop.run(method, self._part(bus), *arguments, **keywords)
-        return result
-
-    update_wrapper(blocking, method)
-    return blocking
-
-
-def _iterating(
-    method: Callable[Concatenate[Api, P], ClosableIterator[T]],
-) -> Callable[Concatenate[_SyncApi[Api], P], SyncIterator[T]]:
-    """Return the blocking form of a method that returns an async iterator, with the same parameters."""
-
-    def iterating(self: _SyncApi[Api], /, *arguments: P.args, **keywords: P.kwargs) -> SyncIterator[T]:
-        loop, bus = self._current()
-        return SyncIterator(loop, method(self._part(bus), *arguments, **keywords))
-
-    update_wrapper(iterating, method)
-    return iterating
-
-
-class SyncRegistry(_SyncApi[Registry]):
+class SyncRegistry(SyncApi[Registry]):
     """The blocking form of `covey.Registry`."""
 
-    get = _blocking(Registry.get)
-    ls = _blocking(Registry.ls)
-    put = _blocking(Registry.put)
-    delete = _blocking(Registry.delete)
-    delete_prefix = _blocking(Registry.delete_prefix)
-    txn = _blocking(Registry.txn)
-    watch = _iterating(Registry.watch)
+    get = make_blocking(Registry.get)
+    ls = make_blocking(Registry.ls)
+    put = make_blocking(Registry.put)
+    delete = make_blocking(Registry.delete)
+    delete_prefix = make_blocking(Registry.delete_prefix)
+    txn = make_blocking(Registry.txn)
+    watch = make_iterating(Registry.watch)
 
 
-class SyncResources(_SyncApi[Resources]):
+class SyncResources(SyncApi[Resources]):
     """The blocking form of `covey.Resources`."""
 
-    ls = _blocking(Resources.ls)
-    show = _blocking(Resources.show)
-    set = _blocking(Resources.set)
-    define = _blocking(Resources.define)
-    undefine = _blocking(Resources.undefine)
-    run = _blocking(Resources.run)
-    watch = _iterating(Resources.watch)
+    ls = make_blocking(Resources.ls)
+    show = make_blocking(Resources.show)
+    set = make_blocking(Resources.set)
+    define = make_blocking(Resources.define)
+    undefine = make_blocking(Resources.undefine)
+    run = make_blocking(Resources.run)
+    watch = make_iterating(Resources.watch)
 
 
 class _Process:
@@ -318,6 +284,20 @@ class SyncConnection(BlockingCaller):
     def node(self) -> NodeInfo:
         """The node that this client is connected to."""
         return self._bus.node
+
+    @property
+    def cluster(self) -> SyncCluster:
+        """The cluster's status and settings."""
+        from .blocking_operations import SyncCluster  # This would slow down the start of every program.
+
+        return SyncCluster(self._current, lambda bus: bus.cluster)
+
+    @property
+    def nodes(self) -> SyncNodes:
+        """The maintenance of the cluster's nodes."""
+        from .blocking_operations import SyncNodes  # This would slow down the start of every program.
+
+        return SyncNodes(self._current, lambda bus: bus.nodes)
 
     def call(
         self, service: str, verb: str, arguments: Mapping[str, Any] | BaseModel | None = None, /, **keywords: Any

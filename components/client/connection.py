@@ -27,6 +27,8 @@ from .resources import Resources
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
+    from .operations.cluster import Cluster
+    from .operations.nodes import Nodes
     from .queues.api import Queue
 
 hosted_nodes: dict[Path, tuple[threading.Thread, asyncio.AbstractEventLoop]] = {}
@@ -41,6 +43,20 @@ class Connection(Client):
         self.registry = Registry(self)
         self.resources = Resources(self)
         self._renewals: set[Renewal] = set()
+
+    @property
+    def cluster(self) -> Cluster:
+        """The cluster's status and settings."""
+        from .operations.cluster import Cluster  # This would slow down the start of every program.
+
+        return Cluster(self)
+
+    @property
+    def nodes(self) -> Nodes:
+        """The maintenance of the cluster's nodes."""
+        from .operations.nodes import Nodes  # This would slow down the start of every program.
+
+        return Nodes(self)
 
     @property
     def state_directory(self) -> Path:

@@ -56,7 +56,7 @@ class NodeChange(Result, frozen=True):
     """What some nodes will do to a resource because of the entry `name`.
 
     `skip` leaves a difference as it is, and `release` leaves a resource that is no longer declared. The `note` of a
-    release, if any, says why the resource must not be undefined after this apply. Only the CLI reports `undefine`.
+    release, if any, says why the resource must not be undefined after this apply. Only a client reports `undefine`.
     `diffs` has the lines of a unified diff for each attribute whose long text differs on these nodes.
     `is_adopted` marks a released resource that covey is not known to have created.
     """
@@ -138,7 +138,7 @@ class Applied(Result, frozen=True, kw_only=True):
     current_version: Maybe[int] = UNSET
     digest: Maybe[str] = UNSET
     rollout: Maybe[RolloutStatus] = UNSET
-    """The CLI adds this, after it has waited or if the rollout continues."""
+    """A client adds this, after it has waited or if the rollout continues."""
     unfinished: Maybe[dict[str, list[str]]] = UNSET
     """By section, the objects of the file that an earlier apply has not brought to all nodes."""
     owner: Maybe[str] = UNSET

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
+from collections.abc import Mapping
+from pathlib import Path
 
-from ...errors import Failed
+from ...errors import Failed, Refused
+
+RESTART_PROPERTIES = "ActiveState,FragmentPath,KillMode,LoadState,NeedDaemonReload"
 
 
 def systemctl(verb: str, *arguments: str, timeout: float | None = None) -> str:
@@ -27,3 +32,35 @@ def show_unit(unit: str, properties: str, timeout: float | None = None) -> dict[
         return None
     omitted = dict.fromkeys(properties.split(","), "unknown")  # systemctl omits a property that it cannot read.
     return omitted | dict(line.partition("=")[::2] for line in output.splitlines())
+
+
+def show_own_unit(properties: str, timeout: float) -> dict[str, str] | None:
+    """Like `show_unit`, for the unit whose main process is this DCM's daemon. `Id` has its name. Blocks."""
+    try:
+        cgroups = Path("/proc/self/cgroup").read_text().replace("\n", "/").split("/")
+    except OSError:
+        return None
+    units = [name for name in cgroups if name.endswith(".service")]
+    # systemd sets this variable for a unit's processes. The last unit in the path is the innermost.
+    if not units or "INVOCATION_ID" not in os.environ:
+        return None
+    shown = show_unit(units[-1], f"Id,MainPID,{properties}", timeout) or {}
+    # The main process is the supervisor: the DCM's parent, or this process with `isolation: inline`.
+    if shown.get("MainPID") not in (str(os.getpid()), str(os.getppid())):
+        return None  # The node was started from within an unrelated service.
+    return shown
+
+
+def check_restartable(unit: str, properties: Mapping[str, str]) -> None:
+    """Raise Refused unless this process can restart a node's unit without harm, given its `RESTART_PROPERTIES`."""
+    if properties["LoadState"] != "loaded":
+        raise Refused(f"{unit} is {properties['LoadState']}", "name the node's unit: `covey node restart UNIT`")
+    if properties["ActiveState"] not in ("active", "refreshing"):
+        raise Refused(f"{unit} is {properties['ActiveState']}", f"see `systemctl status {unit}`")
+    if properties["NeedDaemonReload"] == "yes":
+        raise Refused(f"{unit} has changed on disk", "run `systemctl daemon-reload`")
+    if properties["KillMode"] != "process":
+        message = f"{unit} has KillMode={properties['KillMode']}, so stopping it kills the processes of services"
+        raise Refused(message, "set KillMode=process, and run `systemctl daemon-reload`")
+    if os.geteuid() != 0:
+        raise Refused(f"only root can restart {unit}", "run the command as root")

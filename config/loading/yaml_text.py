@@ -9,6 +9,12 @@ from bisect import bisect_right
 
 import yaml
 
+from ...errors import InvalidFile
+
+MAX_TEXT_BYTES = 16 * 1024 * 1024
+"""A text is sent in one bus message, whose size is limited."""
+
+
 _BYTE_ORDER_MARKS = ((codecs.BOM_UTF8, "utf-8"), (codecs.BOM_UTF16_LE, "utf-16-le"), (codecs.BOM_UTF16_BE, "utf-16-be"))
 _INSIGNIFICANT_TABS = re.compile(r"^( *)\t[ \t]*(?=#|\r?$)", re.MULTILINE)
 _BLOCK_INDENT = re.compile(r"\n( *)[^ \r\n]")
@@ -17,6 +23,17 @@ _BLOCK_INDENT = re.compile(r"\n( *)[^ \r\n]")
 def encoding_of(data: bytes) -> tuple[bytes, str]:
     """Return a file's byte order mark, which may be empty, and its encoding."""
     return next(((mark, name) for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), (b"", "utf-8"))
+
+
+def decode_text(data: bytes, name: str) -> str:
+    """Return the text of a file that is to be sent to a node. Raises InvalidFile, which has its `name`."""
+    if len(data) > MAX_TEXT_BYTES:
+        raise InvalidFile(f"{name} is larger than {MAX_TEXT_BYTES >> 20} MiB", "split it into smaller files")
+    mark, encoding = encoding_of(data)
+    try:
+        return data.removeprefix(mark).decode(encoding)
+    except ValueError:
+        raise InvalidFile(f"cannot read {name}: not valid UTF-8", "save it as UTF-8") from None
 
 
 def replace_insignificant_tabs(text: str) -> str:

@@ -16,6 +16,8 @@ PLUGIN_INTERPRETER = "/var/lib/covey-plugins/bin/python"
 CURRENT_RUNTIME = "/usr/lib/covey/current"
 """With the Debian package, a link to the environment of the newest installation. Running processes keep theirs."""
 
+PACKAGED_COMMAND = Path("/usr/bin/covey")
+
 
 def is_packaged() -> bool:
     """Return whether this interpreter belongs to the Debian package."""
@@ -55,3 +57,10 @@ def _is_made_by_uv(environment: Path) -> bool:
     except OSError:
         return False
     return any(line.startswith(b"uv =") for line in settings.splitlines())
+
+
+def covey_command() -> list[str]:
+    """Return the command that runs the installed covey, even after an upgrade."""
+    if is_packaged():
+        return [str(PACKAGED_COMMAND)]  # The interpreter's path changes with each upgrade.
+    return [sys.executable, "-P", "-m", "covey.cli"]

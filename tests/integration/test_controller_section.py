@@ -11,9 +11,9 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 from covey.bus.messages import Role
-from covey.cli.cluster import node_changes
 from covey.cli.cluster.settings_file import as_yaml
 from covey.components.client import features
+from covey.components.client.operations.removals import require_known_resources
 from covey.components.cluster_file.apply import ClusterFileHandlers
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.node.cluster_controllers import cached_controllers
@@ -294,11 +294,11 @@ def test_a_declaration_comes_and_goes_with_the_controller_settings_that_introduc
     check_declared()
     emptied = apply(node, "covey: 1\nresources: {}\n", prune=True, plan=True)
     with pytest.raises(Refused, match="its controller cannot remove resources of this class"):
-        node_changes._require_known_resources(msgspec.convert(emptied, Applied))
+        require_known_resources(msgspec.convert(emptied, Applied))
     changed = "covey: 1\ncontrollers:\n" + INLINE.replace("Watts=40", "Watts=60") + "resources: {}\n"
     planned = apply(node, changed, prune=True, plan=True)
     with pytest.raises(Refused, match="cannot undefine resources/desk on n1: the settings of its controller"):
-        node_changes._require_known_resources(msgspec.convert(planned, Applied))
+        require_known_resources(msgspec.convert(planned, Applied))
     # covey has not created the lamp, so a rollback has no removal to refuse.
     planned = node.call("dcm", "cluster_rollback", version=1, plan=True, timeout=60)
     assert [row["removal"] for row in planned["node_changes"]] == ["leave"]

@@ -31,6 +31,7 @@ ROLES = {
         node_send node_tokens node_tokens_cancel node_undefine plugin_block plugin_unblock registry_define_server
         registry_offline registry_online registry_undefine_server reload subnet_define subnet_modify subnet_undefine
         node_readmit node_replace registry_quota plugin_restart plugin_log_level support_report
+        daemon_id restart_begin restart_check
     """,
     "component": """
         cluster_erase network_try node_other_cluster doctor_report health_brief

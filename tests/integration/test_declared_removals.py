@@ -7,7 +7,8 @@ import zlib
 
 import pytest
 import yaml
-from covey.cli.cluster.node_changes import _mark_undefined, _resources_to_undefine, render_node_changes
+from covey.cli.cluster.node_changes import render_node_changes
+from covey.components.client.operations.removals import mark_undefined, resources_to_undefine
 from covey.components.declared.apply import removal_plan
 from covey.components.declared.apply.removal_decisions import RemovalDecisions
 from covey.components.declared.node import journal
@@ -139,7 +140,7 @@ def test_a_rollback_deletes_only_what_covey_has_created(site):
     assert warning.endswith("Bucket found cannot be restored; before covey changed it, Content was 'theirs'")
 
     typed = convert(result, RolledBack)
-    (table,) = render_node_changes(_mark_undefined(typed, _resources_to_undefine(typed)))
+    (table,) = render_node_changes(mark_undefined(typed, resources_to_undefine(typed)))
     shown = {row[1]: row[3:] for row in table.rows}
     assert shown["File-found"] == ("restore", "it goes back to what covey has found, and loses all later changes")
     assert shown["Bucket-found"] == ("release", "it stays as it is: covey is not known to have created it")

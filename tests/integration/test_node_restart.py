@@ -9,7 +9,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 from covey import Lease
-from covey.cli.node.restart import Restart
+from covey.components.client.operations.logged import LoggedOperation
+from covey.components.client.operations.restart import Restart, Restarted
 from covey.components.diagnostics.readiness import wait_until_ready
 from covey.components.failover.component.manager import Manager
 from covey.errors import CoveyError, Refused, RestartPostponed
@@ -47,7 +48,7 @@ async def rejoin(node: HostedNode, absence: float = 3.0) -> None:
 
 
 def restart(node: HostedNode, action: Callable[[], Awaitable[None]] | None = None, *, force: bool = False) -> Any:
-    return node.run(Restart(node.bus, force=force, timeout=120).run(action or (lambda: rejoin(node))))
+    return node.run(Restart(LoggedOperation(node.bus, None, 120), force=force).run(action or (lambda: rejoin(node))))
 
 
 async def must_not_restart() -> None:
@@ -62,7 +63,7 @@ def service(node: HostedNode) -> Any:
 def test_a_restart_keeps_the_service_and_an_operators_pause(pumps: Any, cluster: MakeCluster) -> None:
     nodes = start_service(cluster)
     owner, other = nodes[1], nodes[2]
-    assert restart(owner) == {"node_state": "online", "services": ["water"]}
+    assert restart(owner) == Restarted("online", ["water"])
     assert service(owner)["state"] == "running"
     assert {event["event"] for event in owner.call("failover", "history")}.isdisjoint({"failed", "fenced"})
 
@@ -72,7 +73,7 @@ def test_a_restart_keeps_the_service_and_an_operators_pause(pumps: Any, cluster:
         await rejoin(owner)
 
     restart(owner, rejoin_while_an_operator_pauses)
-    assert restart(owner)["services"] == []
+    assert restart(owner).services == []
     owner.clock.advance("35s")
     assert service(owner)["reason"] == "an operator paused it"
     assert pumps.journal == ["Start n1"]
@@ -106,7 +107,7 @@ def test_servers_take_turns_and_keep_the_quorum(pumps: Any, cluster: MakeCluster
             assert absent == [node.name]
             absent.clear()
 
-        await Restart(node.bus, force=False, timeout=120).run(action)
+        await Restart(LoggedOperation(node.bus, None, 120), force=False).run(action)
 
     async def restart_all() -> None:
         await asyncio.gather(*map(restart_alone, nodes))
@@ -118,7 +119,7 @@ def test_servers_take_turns_and_keep_the_quorum(pumps: Any, cluster: MakeCluster
     assert not service(nodes[1])["paused"] and not nodes[1].run(nodes[1].bus.locks("covey."))
     assert pumps.journal == ["Start n1"]
 
-    assert restart(nodes[3], lambda: asyncio.sleep(0))["node_state"] == "offline"
+    assert restart(nodes[3], lambda: asyncio.sleep(0)).node_state == "offline"
     nodes[1].run(set_state(nodes[2], "offline"))
     with pytest.raises(RestartPostponed):
         restart(nodes[1], must_not_restart, force=True)
@@ -129,7 +130,7 @@ def test_an_outage_of_the_registry_needs_force_and_pauses_other_nodes(pumps: Any
     server = start_service(cluster, size=2, servers=1, on=2)[1]
     with pytest.raises(RestartPostponed, match="only registry server"):
         restart(server, must_not_restart)
-    assert restart(server, lambda: rejoin(server, absence=15), force=True)["services"] == ["water"]
+    assert restart(server, lambda: rejoin(server, absence=15), force=True).services == ["water"]
     assert (service(server)["state"], pumps.journal) == ("running", ["Start n2"])
 
 

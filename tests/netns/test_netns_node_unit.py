@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
 
 import pytest
@@ -28,7 +29,10 @@ def test_the_unit_restarts_while_a_delegated_cgroup_has_processes(systemd_shell:
     cgroup = f"$(findmnt -nt cgroup2 -o TARGET){systemd_shell.show('covey', 'ControlGroup')}/web"
     systemd_shell.run(f"mkdir {cgroup}; sleep 1000 >/dev/null 2>&1 & echo $! > {cgroup}/cgroup.procs")
     processes = systemd_shell.run(f"cat {cgroup}/cgroup.procs")
-    systemd_shell.run("systemctl reload covey; systemctl daemon-reload; systemctl restart covey")
+    systemd_shell.run("systemctl reload covey; systemctl daemon-reload")
+    daemon_id = systemd_shell.show("covey", "MainPID")
+    systemd_shell.run(f"{sys.executable} -P -c 'import covey; covey.connect_sync().nodes.restart(1, force=True)'")
+    assert systemd_shell.show("covey", "MainPID") != daemon_id
     assert systemd_shell.show("covey", "ActiveState") == "active"
     assert systemd_shell.run(f"cat {cgroup}/cgroup.procs") == processes != ""
 

@@ -89,6 +89,12 @@ def switch_to_json() -> None:
     os.close(write_end)
 
 
+def restore_stderr() -> None:
+    """Point descriptor 2 at the console again, for a program that replaces this process."""
+    if is_json():
+        os.dup2(descriptor, STDERR_DESCRIPTOR)
+
+
 def _run_relay(pipe: int) -> NoReturn:
     """Wrap the lines of a pipe until its last writer has gone, which may be a daemon that outlasts the node."""
     try:

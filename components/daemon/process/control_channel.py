@@ -1,7 +1,7 @@
 """The control channel between the supervisor and the DCM: JSON lines over a socket pair.
 
-The DCM sends `{start}`, `{stop, deadline}`, `{extend, seconds}`, `{settings}` and `{serving}`. The supervisor sends
-`{started}`, `{stopped}`, `{exited, status, reason}`, `{shutdown}` and `{reload}`.
+The DCM sends `{start}`, `{stop, deadline}`, `{extend, seconds}`, `{settings}`, `{serving}` and `{restart}`.
+The supervisor sends `{started}`, `{stopped}`, `{exited, status, reason}`, `{shutdown}` and `{reload}`.
 """
 
 from __future__ import annotations
@@ -66,6 +66,10 @@ class ForkSpawner:
     def configure(self, config: Any) -> None:
         """Send changed settings to the supervisor, for the processes it starts later."""
         write_line(self._link, {"settings": reloadable_settings(config)})
+
+    def restart_daemon(self) -> None:
+        """Have the supervisor shut the node down and replace itself."""
+        write_line(self._link, {"restart": True})
 
     def report_serving(self) -> None:
         """Tell the supervisor that the DCM accepts requests."""

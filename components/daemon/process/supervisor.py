@@ -45,6 +45,7 @@ from ...liveness.messages import LivenessMessage
 from . import child, new_interpreter, systemd_notify
 from .child import TERMINATION_SIGNALS
 from .control_channel import read_lines, write_line
+from .replacement import replace_daemon
 from .signal_state import fork, ignore_signal, reset_inherited
 from .spare_tasks import has_spare_tasks
 from .state_directory import lock_state_directory, repair_modes
@@ -103,6 +104,7 @@ class Supervisor:
         self._dcm_link: socket.socket | None = None
         self._unreported_crashes: list[dict[str, Any]] = []  # crashes that happened while no DCM was running
         self._reported_ready = False
+        self._is_restarting = False  # A new daemon follows the shutdown that is in progress.
         self._ended = False
         self._exit_code = 0
 
@@ -122,10 +124,15 @@ class Supervisor:
             self._start_dcm()
             while not self._ended:
                 self._run_once()
+            if self._is_restarting:
+                for number in TERMINATION_SIGNALS:  # A signal that nothing reads would be lost on the new daemon.
+                    signal.signal(number, signal.SIG_DFL)
         finally:
             # Ignore further signals.
             signal.set_wakeup_fd(-1)
             self._kill_all()
+        if self._is_restarting:
+            replace_daemon(self._config.file)  # This also closes the lock on the state directory.
         return self._exit_code
 
     # --- the loop -------------------------------------------------------------------------------------------
@@ -169,13 +176,24 @@ class Supervisor:
             numbers.remove(signal.SIGHUP)
         if not numbers:
             return
+        if self._is_restarting:  # The graceful shutdown has begun already, and is now final.
+            self._is_restarting = False
+            return
         # This is a second signal, or there is no DCM to leave the cluster, so the node ends at once.
         if "dcm" in self._kill_deadlines or self._dcm_link is None:
             self._ended = True
             return
         systemd_notify.notify("STOPPING=1")
+        self._begin_shutdown(next(iter(numbers)))
+
+    def _begin_shutdown(self, signal_number: int) -> None:
         self._kill_deadlines["dcm"] = time.monotonic() + SHUTDOWN_TIMEOUT_SECONDS
-        self._send_to_dcm({"shutdown": int(next(iter(numbers)))})
+        self._send_to_dcm({"shutdown": int(signal_number)})
+
+    def _begin_restart(self) -> None:
+        if "dcm" not in self._kill_deadlines:  # A shutdown that a signal has begun stays final.
+            self._is_restarting = True
+            self._begin_shutdown(signal.SIGTERM)
 
     # --- processes ------------------------------------------------------------------------------------------
 
@@ -327,6 +345,8 @@ class Supervisor:
                 self._set_log_level(self._config.log.level)
             elif "serving" in request:
                 self._report_ready()
+            elif "restart" in request:
+                self._begin_restart()
             elif "extend" in request:
                 self._extend_stop(str(request["extend"]), float(request["seconds"]))
             elif "start" in request:

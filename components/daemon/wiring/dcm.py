@@ -66,6 +66,7 @@ from ..hosting.feature_handlers import FeatureHandlers
 from ..hosting.host import ComponentHost
 from ..hosting.plugin_handlers import PluginHandlers
 from ..reload import ReloadHandlers
+from ..restart import RestartHandlers
 
 log = logging.getLogger(__name__)
 
@@ -151,6 +152,7 @@ async def main(context: DcmContext) -> None:
         ModifyHandlers(rpc, watcher),
         ReadinessHandlers(rpc, plugins, host, enrolment.is_forming, controller_settings.pending_reason),
         RemovalHandlers(rpc, definer, watcher),
+        RestartHandlers(rpc),
         ServerHandlers(rpc),
         SponsorHandlers(rpc, enrolment, definer, watcher),
         TrustHandlers(rpc, definer, undefiner, enrolment),

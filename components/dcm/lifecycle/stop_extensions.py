@@ -7,16 +7,14 @@ Every limit that encloses the stop restarts when the extension ends, so the step
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 
 from ....bus.rpc.client import Client
-from ....errors import CoveyError, Timeout
+from ....errors import Timeout
+from ...client.stop_extensions import follow_stop_extensions, postpone_limit
 from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import NodeMethods, NodeState
-
-POLLS_PER_TIMEOUT = 5
-"""How often a caller asks for a node's extensions within its own timeout."""
 
 
 class StopExtensions:
@@ -52,7 +50,7 @@ class StopExtensions:
 
         def on_extended(name: str, remaining: float) -> None:
             if component in (None, name):
-                _postpone(limit, remaining + seconds)
+                postpone_limit(limit, remaining + seconds)
 
         async with asyncio.timeout(seconds) as limit:
             self.listeners.append(on_extended)
@@ -61,29 +59,6 @@ class StopExtensions:
                 yield
             finally:
                 self.listeners.remove(on_extended)
-
-
-@asynccontextmanager
-async def follow_stop_extensions(
-    bus: Client, nodes: Iterable[int | None], limit: asyncio.Timeout, seconds: float
-) -> AsyncIterator[None]:
-    """Keep `limit` at least `seconds` beyond the extensions on these nodes. None is the local node."""
-    interval = seconds / POLLS_PER_TIMEOUT
-
-    async def poll(node: int | None) -> None:
-        while True:
-            await asyncio.sleep(interval)
-            with suppress(CoveyError):  # The node is unreachable, or runs a release without extensions.
-                remaining = await call_dcm(bus, node=node, timeout=interval).stop_extensions()
-                if remaining:
-                    _postpone(limit, max(remaining.values()) + seconds)
-
-    tasks = [asyncio.create_task(poll(node)) for node in nodes]
-    try:
-        yield
-    finally:
-        for task in tasks:
-            task.cancel()
 
 
 async def call_through_stop(
@@ -95,12 +70,6 @@ async def call_through_stop(
             return await call(call_dcm(bus, node=node, timeout=None))
     except TimeoutError:
         raise Timeout(f"the node did not stop within {timeout:g} s", "the request may still take effect") from None
-
-
-def _postpone(limit: asyncio.Timeout, seconds: float) -> None:
-    deadline = limit.when()
-    if deadline is not None and not limit.expired():
-        limit.reschedule(max(deadline, _now() + seconds))
 
 
 def _now() -> float:

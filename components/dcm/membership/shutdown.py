@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from ....bus.rpc.driver import Background
 from ....errors import CoveyError, Failed, NoService, Refused
 from ...client.features import require_feature
+from ...client.stop_extensions import follow_stop_extensions
 from ...interfaces.dcm import call_dcm
 from ...interfaces.failover import SERVICES, STATES, query_failover
 from ...interfaces.health import ClusterStatus
@@ -29,7 +30,6 @@ from ...interfaces.nodes import ErrorSummary, NodeOutcome
 from ...interfaces.registry import call_registry
 from ...interfaces.shutdown import SHUTDOWN_FEATURE, SHUTDOWN_KEY, Remainder
 from ..lifecycle.rpc_context import RpcContext
-from ..lifecycle.stop_extensions import follow_stop_extensions
 from ..settings import CONTROL_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
 
 log = logging.getLogger(__name__)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
@@ -40,3 +40,11 @@ class Spawner(Protocol):
 
     def exits(self) -> AsyncIterator[Exit]:
         """Yield every unexpected exit in order."""
+
+
+@runtime_checkable
+class RestartingSpawner(Protocol):
+    """What a spawner can also do if it has a supervisor."""
+
+    def restart_daemon(self) -> None:
+        """Shut the node down gracefully, and start its daemon again."""

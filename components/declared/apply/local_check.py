@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING
 from ....controllers.schema.classes import ClassDescription, from_wire
 from ....controllers.schema.queries import AssignedResource
 from ....controllers.schema.values import octal_warnings
+from ...interfaces.declarations import list_places
 from ...sections.plan import ClusterFile
 from ...sections.section import unverified
 from ..model.declaration import SECTION, Declaration
-from ..store.content_values import list_places, resolve_contents, warn_about_secrets
+from ..store.content_values import resolve_contents, warn_about_secrets
 from .parsing import Entries, as_declarations, parse_section
 from .resource_checks import ClassVersion, find_problems
 from .validators import as_problems, list_candidates

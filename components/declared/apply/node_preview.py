@@ -24,11 +24,12 @@ from ....config.utilities.suggestions import format_some
 from ....controllers.schema.content import is_content_reference
 from ....errors import BadAttribute, CoveyError, NoVerb, ResourceNotFound, Timeout
 from ...interfaces.cluster_file import NODE_IS_OFFLINE, RETURNS_FROM_COPY, NodeChange
+from ...interfaces.declarations import controller_of
 from ...interfaces.resources import DeclaredChange
 from ...resources.actors.directory import ActorDirectory
 from ...resources.messages import SERVICE
 from ...sections.plan import ClusterFile
-from ..model.actors import Actors, actor_definitions, controller_of
+from ..model.actors import Actors, actor_definitions
 from ..model.compatibility import may_have_diffs
 from ..model.declaration import SECTION, Declaration
 from ..model.removal_table import Origin

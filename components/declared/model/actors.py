@@ -15,7 +15,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from .declaration import ACTOR_NAME_PREFIX, Declaration
+from ...interfaces.declarations import ACTOR_NAME_PREFIX
+from .declaration import Declaration
 
 ACTORS_PREFIX = "/declared-actors/"
 """Under each cluster-scoped class, the name of its controller. Nodes that lack the class must know its scope too."""
@@ -30,11 +31,6 @@ Actors = Mapping[str, str]
 def actor_name(controller: str) -> str:
     """Return the name under which a controller's actor takes turns. It is also the id of its definition."""
     return ACTOR_NAME_PREFIX + controller
-
-
-def controller_of(node_name: str) -> str:
-    """Return the controller of an actor's name, or "" for the name of a real node."""
-    return node_name.removeprefix(ACTOR_NAME_PREFIX) if node_name.startswith(ACTOR_NAME_PREFIX) else ""
 
 
 def actor_number(controller: str) -> int:

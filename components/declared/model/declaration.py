@@ -19,11 +19,12 @@ from ....controllers.schema.conformance import (
 )
 from ....controllers.schema.values import from_text
 from ....errors import BadAttribute, CoveyError
+from ...interfaces.declarations import ACTOR_NAME_PREFIX, RESOURCES_SECTION
 from ...resources.change_roles import requires_admin
 from ...sections.plan import GUARDS
 from .units import parse_quantities
 
-SECTION = "resources"
+SECTION = RESOURCES_SECTION
 
 FEATURE = "rollouts"
 """A node with this feature takes turns, and understands every key of a declaration."""
@@ -46,8 +47,6 @@ GUARD_KEY = GUARDS + SECTION
 
 FILE_CLASS = "File"
 
-ACTOR_NAME_PREFIX = "actor:"
-"""Begins the name of an actor, which no real node can have. See `actors.py`."""
 
 MAX_DECLARATIONS = 2000
 """Replacing all of them takes twice as many operations, which must fit in one transaction."""

@@ -25,6 +25,7 @@ from ....bus.rpc.wakeups import wait_for_event
 from ....bus.wall_clock import current_timestamp
 from ....errors import Busy, CoveyError, Timeout
 from ...interfaces.dcm import call_dcm
+from ...interfaces.declarations import controller_of
 from ...interfaces.health import Finding
 from ...interfaces.hold import HELD
 from ...interfaces.registry import Comparison, Operation, call_registry
@@ -37,7 +38,7 @@ from ...resources.actors.directory import ActorDirectory
 from ...resources.messages import SERVICE
 from ...resources.model.class_table import VersionTable
 from ...resources.rpc.change_router import audit
-from ..model.actors import Actors, actor_number, assign_to_actors, controller_of, read_actors
+from ..model.actors import Actors, actor_number, assign_to_actors, read_actors
 from ..model.declaration import GUARD_KEY, Declaration, source_name
 from ..model.linked_secrets import with_shared_rollouts
 from ..store.actors import list_writes, with_actors

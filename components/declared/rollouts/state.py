@@ -27,9 +27,10 @@ import msgspec
 from msgspec.structs import replace
 
 from ....config.labels import matches
+from ...interfaces.declarations import ACTOR_NAME_PREFIX
 from ..model.assignment import Assignment, Turn
 from ..model.compatibility import is_reversible
-from ..model.declaration import ACTOR_NAME_PREFIX, Declaration
+from ..model.declaration import Declaration
 
 RolloutState = Literal["none", "running", "stuck", "halted", "waiting", "complete"]
 """A *stuck* rollout has a node that keeps retrying, and a *halted* one has a turn that has failed for good.

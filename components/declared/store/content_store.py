@@ -32,13 +32,14 @@ from ....controllers.schema.values import format_value
 from ....errors import BadAttribute, Busy, CoveyError, Failed, KeyNotFound, QuotaExceeded, Refused, TooLarge
 from ...client.features import require_feature
 from ...interfaces.cluster_file import Change
+from ...interfaces.declarations import TOO_LARGE, Place, list_places
 from ...interfaces.registry import Consistency, Operation, call_registry
 from ...registry.keys import CONTENT_PREFIX
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored, revision_of
 from ..model.declaration import FEATURE, SECTION
-from .content_values import TOO_LARGE, Place, Resolved, list_places, resolve_contents, warn_about_secrets
+from .content_values import Resolved, resolve_contents, warn_about_secrets
 
 DATA_PREFIX = CONTENT_PREFIX + "data/"
 """The bytes of each reference, in base64. Only components can write here."""

@@ -10,83 +10,20 @@ import copy
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
-from ....config.utilities.secret_text import PRIVATE_KEY_START
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.content import MAX_CONTENT_BYTES, content_reference, is_content_reference
 from ...interfaces.cluster_file import ContentSource
-from ..model.declaration import SECTION, has_reference
+from ...interfaces.declarations import PRIVATE_KEY_PATTERN, TOO_LARGE, Place, attribute_type, list_holders, list_places
+from ..model.declaration import has_reference
 
 if TYPE_CHECKING:
     from ....config.loading.error_locator import Problem
-    from ....config.loading.findings import Severity
 
-TOO_LARGE = f"is larger than {MAX_CONTENT_BYTES // 1024} KiB"
 
-PRIVATE_KEY_PATTERN = re.compile(PRIVATE_KEY_START.encode())
 _MODE_PATTERN = re.compile("[0-7]{3,5}")
 _READABLE_BY_OTHERS = 0o004
-
-
-class Place(NamedTuple):
-    """An attribute of the entry `name`. `holder` is the mapping that has it.
-
-    That mapping is the one of `node` in the entry's `per_node`, or the entry's `values` if `node` is "".
-    """
-
-    name: str
-    cls: str
-    node: str
-    attribute: str
-    holder: dict[str, Any]
-
-    @property
-    def value(self) -> Any:
-        """The attribute's value."""
-        return self.holder[self.attribute]
-
-    @property
-    def source(self) -> str | None:
-        """The path, if the value has the form `{source: PATH}`."""
-        if not isinstance(self.value, dict) or list(self.value) != ["source"]:
-            return None
-        path = self.value["source"]
-        return path if isinstance(path, str) else None
-
-    def find_in(self, entries: Mapping[str, Any]) -> Any:
-        """Return the value at the same place of other entries, or None."""
-        return _holders(entries.get(self.name)).get(self.node, {}).get(self.attribute)
-
-    def problem(self, message: str, hint: str = "", severity: Severity = "error") -> Problem:
-        """Return a problem at this place of the file."""
-        from ....config.loading.error_locator import Problem
-
-        parent = ("per_node", self.node) if self.node else ("values",)
-        return Problem((SECTION, self.name, *parent, self.attribute), "refused", message, hint, severity)
-
-
-def list_places(entries: Mapping[str, Any]) -> Iterator[Place]:
-    """Yield every attribute of every entry. The entries may have any shape."""
-    for name, entry in entries.items():
-        for node, holder in _holders(entry).items():
-            yield from (Place(name, str(entry.get("class")), node, attribute, holder) for attribute in holder)
-
-
-def _holders(entry: Any) -> dict[str, dict[str, Any]]:
-    """Return the mappings in which an entry has attributes: by node from `per_node`, and `values` under ""."""
-    if not isinstance(entry, dict):
-        return {}
-    holders = {"": entry.get("values")}
-    if isinstance(entry.get("per_node"), dict):
-        holders |= entry["per_node"]
-    return {node: values for node, values in holders.items() if isinstance(values, dict)}
-
-
-def attribute_type(description: ClassDescription | None, name: str) -> str:
-    """Return the type of an attribute, or "" if it is not known."""
-    attribute = description and description.attribute(description.current_name(name))
-    return attribute.type if attribute else ""
 
 
 @dataclass
@@ -157,7 +94,7 @@ def warn_about_secrets(resolved: Resolved, sources: Mapping[str, ContentSource])
     with_key |= {reference for reference, data in resolved.texts.items() if PRIVATE_KEY_PATTERN.search(data)}
     private = {source.reference for source in sources.values() if source.is_private}
     for place in resolved.places:
-        holders = _holders(resolved.entries[place.name]).values()
+        holders = list_holders(resolved.entries[place.name]).values()
         modes = [str(holder.get("Mode")) for holder in holders]
         # `repr` lets one search cover the values beside the content, at any depth, such as a template's variables.
         if place.value in with_key or PRIVATE_KEY_PATTERN.search(repr(place.holder).encode()):

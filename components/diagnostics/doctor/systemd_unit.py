@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 
-from ....config.host.systemd import show_unit
+from ....config.host.systemd import show_own_unit
 from ...interfaces.health import Finding, Severity
 
 ORDERED_AFTER = ("network-online.target", "resource-agents-deps.target")
@@ -14,7 +12,7 @@ ORDERED_AFTER = ("network-online.target", "resource-agents-deps.target")
 
 DBUS_UNITS = frozenset({"dbus.service", "dbus-broker.service"})
 
-PROPERTIES = "Id,MainPID,KillMode,Delegate,After,ExecReload,TasksMax"
+PROPERTIES = "KillMode,Delegate,After,ExecReload,TasksMax"
 
 SHOW_TIMEOUT_SECONDS = 1.0
 
@@ -23,18 +21,9 @@ HINT = "run `covey node install` again, or edit a unit of your own; then run `sy
 
 def check_own_unit(node: int | None, node_name: str) -> tuple[Finding, ...]:
     """Return the findings for the unit whose main process is this daemon, if there is one. Blocks."""
-    try:
-        cgroups = Path("/proc/self/cgroup").read_text().replace("\n", "/").split("/")
-    except OSError:
+    properties = show_own_unit(PROPERTIES, SHOW_TIMEOUT_SECONDS)
+    if properties is None:
         return ()
-    units = [name for name in cgroups if name.endswith(".service")]
-    # systemd sets this variable for a unit's processes. The last unit in the path is the innermost.
-    if not units or "INVOCATION_ID" not in os.environ:
-        return ()
-    properties = show_unit(units[-1], PROPERTIES, SHOW_TIMEOUT_SECONDS) or {}
-    # The main process is the supervisor: the DCM's parent, or this process with `isolation: inline`.
-    if properties.get("MainPID") not in (str(os.getpid()), str(os.getppid())):
-        return ()  # The node was started from within an unrelated service.
     return tuple(
         Finding("doctor.systemd_unit", severity, node, f"{properties['Id']} on {node_name} {problem}", HINT)
         for severity, problem in _find_problems(properties)

@@ -6,6 +6,8 @@ import asyncio
 import random
 import re
 
+import covey
+
 from ..sites import NODES, SERVERS
 from ..steps import step
 from ..world import GRACE_SECONDS, Area
@@ -37,15 +39,48 @@ class Hazards(Area):
         rows = await self.world.query("failover", "ls") or ()
         return {row["name"] for row in rows if row.get("replication", {}).get("commits_wait")}
 
+    async def _make_healthy(self) -> bool:
+        """Repair the cluster, and return whether its nodes and services have recovered."""
+        world = self.world
+        await world.repair()
+        if not await world.area(Nodes).wait_until_ready(60):
+            return False
+        await asyncio.sleep(GRACE_SECONDS)
+        return world.area(Services).is_healthy_since(world.now() + GRACE_SECONDS - 1)
+
+    @step("maintenance", weight=2, nodes=lambda rng: rng.sample(NODES, 3))
+    async def take_offline_by_program(self, nodes: list[str]) -> None:
+        """A program on the first node takes the others offline at the same time, which must cause no outage."""
+        world = self.world
+        on, *targets = nodes
+        bus = world.buses[on]
+        if not await self._make_healthy():
+            return
+        serving = self._serving()
+
+        async def take_offline(name: str) -> None:
+            try:
+                await bus.nodes.offline(name, if_safe=True, timeout=120)
+            except covey.CoveyError as error:
+                world.log.info("bus.nodes.offline(%r): %s", name, error)
+
+        with world.disturbed.during(targets):
+            world.dismissed.mark(targets)
+            await asyncio.gather(*map(take_offline, targets))
+            await asyncio.sleep(TAKES_EFFECT_SECONDS)
+            if not (await bus.cluster.status()).quorate:
+                world.report("safe-call-causes-outage", f"taking {targets} offline has cost the quorum")
+            elif stopped := serving - self._serving():
+                world.report("safe-call-causes-outage", f"taking {targets} offline has stopped {stopped}")
+            for name in targets:
+                await world.buses[name].nodes.online(name, wait=False)
+            await world.area(Nodes).wait_until_ready(60)
+
     @step("maintenance", weight=4, commands=["node offline", "failover standby"], lines=_draw_lines)
     async def maintain(self, lines: list[list[str]]) -> None:
         """Take more and more from a healthy cluster. Each command is tried with --if-safe first."""
         world = self.world
-        await world.repair()
-        if not await world.area(Nodes).wait_until_ready(60):
-            return
-        await asyncio.sleep(GRACE_SECONDS)
-        if not world.area(Services).is_healthy_since(world.now() + GRACE_SECONDS - 1):
+        if not await self._make_healthy():
             return
         for on, line in lines:
             if (await world.buses[on].call("dcm", "cluster_status"))["quorate"]:

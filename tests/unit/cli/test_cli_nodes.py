@@ -80,7 +80,8 @@ def test_online_waits_only_with_the_wait_option(covey, nodes, monkeypatch) -> No
     nodes.responses["dcm", "node_online"] = {"number": 2, "name": "db", "state": "checking", "reason": ""}
     assert covey("node", "online", "2").exit_code == 0
     assert nodes.calls[-1][1] == "node_online"
-    monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 3600.0)  # No second poll fits the timeout.
+    # No second poll fits the timeout.
+    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
     result = covey("node", "online", "2", "--wait")
     assert (result.exit_code, "node db is offline" in result.stderr) == (7, True)
 

@@ -29,7 +29,7 @@ def in_sequence(*responses: Any) -> Any:
 
 @pytest.fixture
 def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 0.001)
+    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 0.001)
 
 
 @pytest.mark.usefixtures("fast_polling")
@@ -85,6 +85,7 @@ def test_a_refusal_and_a_timeout_are_reported_with_their_reasons(covey, bus, mon
     assert json.loads(refused.stdout)["error"]["hint"] == "bring the others back first"
     bus.responses["dcm", "registry_online"] = CHANGED
     bus.responses["registry", "status"] = registry_status("primary", "offline", lag=None)
-    monkeypatch.setattr("covey.cli.core.waiting.POLL_INTERVAL_SECONDS", 3600.0)  # No second poll fits the timeout.
+    # No second poll fits the timeout.
+    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
     timed_out = covey("registry", "online", "2", "--wait")
     assert timed_out.exit_code == 7 and "registry server n2: offline" in timed_out.stderr

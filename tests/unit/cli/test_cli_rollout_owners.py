@@ -1,6 +1,6 @@
 """What `--wait` tells one owner about a rollout in which others have failed."""
 
-from covey.cli.cluster.rollout import explain_failure
+from covey.components.client.operations.rollouts import explain_failure
 from covey.components.declared.model.declaration import Declaration
 from covey.components.declared.rollouts.state import Change, Failure, Node, Progress, Rollout
 from covey.components.declared.rollouts.status import describe_rollout

@@ -7,9 +7,13 @@ from typing import Any
 import click
 import pytest
 from covey.cli.cluster.history import VERSION
-from covey.cli.cluster.settings_file import _render_result, newer_options, render_changes
-from covey.components.interfaces.cluster_file import Applied, Change, NodeChange
+from covey.cli.cluster.settings_file import _render_result, render_changes
+from covey.components.client.operations.removals import resources_to_undefine
+from covey.components.client.operations.settings_change import newer_options
+from covey.components.declared.model.removal_table import Origin, Reason, ability_of, decide
+from covey.components.interfaces.cluster_file import Applied, Change, NodeChange, RolledBack
 from covey.config.utilities.text_diff import differing_excerpts
+from covey.controllers.schema.key_notation import UNIT_CLASS
 from covey.errors import BadArguments, Refused
 
 
@@ -67,3 +71,16 @@ def test_an_unchanged_file_is_not_said_to_match_resources_that_are_unknown() -> 
     result = Applied(plan=False, changed=False, changes=[], node_changes=[unknown], kept={}, revision=None)
     *_, summary = _render_result(result)
     assert summary == "no changes: the settings already match the file, but the resources above may not"
+
+
+@pytest.mark.parametrize("cls", ["File", "Role", UNIT_CLASS])
+@pytest.mark.parametrize("origin", [Origin.CREATED, Origin.ADOPTED])
+def test_a_plan_of_release_0_6_is_read_by_the_table_of_removals(cls: str, origin: Origin) -> None:
+    row = NodeChange("resources", "a", ["n1"], cls, "a", "release", "", is_adopted=origin is Origin.ADOPTED)
+    fields = {"plan": True, "changed": True, "changes": [], "node_changes": [row], "kept": {}, "revision": None}
+    for reason, plan in {
+        Reason.DROPPED: Applied(**fields),
+        Reason.ROLLED_BACK: RolledBack(**fields, version=1),
+    }.items():
+        decision = decide(reason, origin, ability_of(cls, can_restore=cls == "File"))
+        assert bool(resources_to_undefine(plan)) == (decision.outcome != "leave")

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from covey import content_reference
 from covey.cli.cluster.settings_file import as_yaml
-from covey.cli.cluster.sources import Sources
+from covey.components.client.operations.sources import Sources
 from covey.components.declared.store.content_values import resolve_contents
 from covey.components.interfaces.cluster_file import ContentSource
 from covey.controllers.schema.content import MAX_CONTENT_BYTES

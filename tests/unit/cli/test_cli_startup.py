@@ -23,6 +23,14 @@ HEAVY_MODULES = {
     "ssl",
     "importlib.metadata",
 }
+OPERATIONS = "covey.components.client.operations"
+SHARED_WITH_CLIENT = {
+    "covey.components",
+    "covey.components.client",
+    OPERATIONS,
+    *(f"{OPERATIONS}.{name}" for name in ("hazards", "node_numbers", "operation", "waiting")),
+}
+"""The small modules that most commands need. Their own imports are subject to the tests."""
 PROGRAM = """
 import json, sys
 from covey.cli import main
@@ -49,7 +57,7 @@ print("LOADED " + json.dumps(sorted(sys.modules)))
 def test_help_loads_nothing_heavy(words: list[str]) -> None:
     # -S and -I would hide the installed package. The editable install imports none of these modules.
     process = subprocess.run([sys.executable, "-P", "-c", PROGRAM, *words], capture_output=True, text=True, check=True)
-    loaded = set(json.loads(process.stdout.rpartition("LOADED ")[2]))
+    loaded = set(json.loads(process.stdout.rpartition("LOADED ")[2])) - SHARED_WITH_CLIENT
     assert "Usage: covey" in process.stdout
     assert not loaded & HEAVY_MODULES
     assert not {name for name in loaded if name.startswith(("covey.bus", "covey.components", "covey.controllers"))}
@@ -73,7 +81,7 @@ def test_a_query_loads_only_the_bus_client(command: str, tmp_path: Path) -> None
     program = PROGRAM.replace("(0, None)", f"({NoDaemon.exit_code},)")
     words = ["--state", str(tmp_path), *command.split()]
     output = subprocess.check_output([sys.executable, "-P", "-c", program, *words], text=True)
-    loaded = set(json.loads(output.rpartition("LOADED ")[2]))
+    loaded = set(json.loads(output.rpartition("LOADED ")[2])) - SHARED_WITH_CLIENT - {f"{OPERATIONS}.overview"}
     assert loaded & HEAVY_MODULES == {"asyncio", "ssl", "zmq", "msgspec", "lz4"}
     assert not loaded & {"difflib", "fractions"}
     heavy = {name for name in loaded if name.startswith(("covey.components.", "covey.config.loading"))}
@@ -96,7 +104,7 @@ print(gc.isenabled(), gc.get_freeze_count() > initial)
 
 @pytest.mark.slow
 def test_reading_the_sources_of_a_cluster_file_needs_no_models() -> None:
-    program = "import sys; from covey.cli.cluster.sources import Sources; Sources(*sys.argv[1:]); print(*sys.modules)"
+    program = f"import sys; from {OPERATIONS}.sources import Sources; Sources(*sys.argv[1:]); print(*sys.modules)"
     text = "resources: {motd: {class: File, values: {Content: {source: motd}}}}"
     loaded = subprocess.check_output([sys.executable, "-P", "-c", program, text, "-"], text=True).split()
     assert "yaml" in loaded and "pydantic" not in loaded

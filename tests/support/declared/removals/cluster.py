@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 from covey.bus.messages import Role
-from covey.cli.cluster.node_changes import _resources_to_undefine
 from covey.components.client import features
+from covey.components.client.operations.removals import resources_to_undefine
 from covey.components.declared.apply import node_preview, removal_plan, review, section, selector_plan
 from covey.components.declared.apply.parsing import as_declarations
 from covey.components.declared.model.actors import actor_number, assign_to_actors
@@ -114,7 +114,7 @@ class Cluster:
         after = {name: entry for name, entry in self.entries.items() if not file.prunes(SECTION, name)}
         after |= await reviewer.revise(self, listed, self.entries)
         shown = final = await self._plan(file, reviewer, listed, after)
-        if undefine and (confirmed := _resources_to_undefine(shown)):
+        if undefine and (confirmed := resources_to_undefine(shown)):
             final = await self._plan(replace(file, undefine=sorted(confirmed)), reviewer, listed, after)
         if final.changes or final.cancelled_removals or final.must_commit:
             self.commit(file, final, after)

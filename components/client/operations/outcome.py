@@ -1,16 +1,15 @@
-"""Decides whether a rollout that has ended has carried out the change for which `--wait` has waited."""
+"""Decides whether a rollout that has ended has carried out the change for which an apply has waited."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
 
-from ...config.utilities.suggestions import format_some
-from ...errors import Failed
+import msgspec
 
-if TYPE_CHECKING:
-    from ...components.interfaces.cluster_file import Applied, VersionSummary
-    from ...components.interfaces.rollouts import RolloutStatus
+from ....config.utilities.suggestions import format_some
+from ....errors import Failed
+from ...interfaces.cluster_file import Applied, RolledBack, VersionSummary
+from ...interfaces.rollouts import RolloutStatus
 
 
 def list_removed(applied: Applied) -> set[str]:
@@ -25,8 +24,6 @@ def require_carried_out(
     applied: Applied, names: Collection[str], rollout: RolloutStatus, history: Sequence[VersionSummary]
 ) -> None:
     """Raise Failed if one of the declarations `names` was rolled back, or if a removal of the apply was skipped."""
-    import msgspec
-
     version = applied.current_version or 0
     removed = list_removed(applied) - _list_declined(applied)
     if undone := _find_rolled_back(version, names, history):
@@ -46,8 +43,6 @@ def require_carried_out(
 
 def _list_declined(applied: Applied) -> set[str]:
     """Return the former declarations whose resources the plan expects their controller to keep on every node."""
-    from ...components.interfaces.cluster_file import RolledBack
-
     if isinstance(applied, RolledBack):
         return set()
     rows = applied.node_changes or ()

@@ -1,4 +1,4 @@
-"""`covey node restart`: restart a node's daemon without interrupting its failover services or the registry.
+"""Restarts a node's daemon without interrupting its failover services or the registry.
 
 The failover component resumes what it paused by itself, so this process may end at any point.
 """
@@ -8,21 +8,27 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from ...components.client.connection import Connection
-from ...components.failover.interface import call_failover
-from ...components.interfaces.dcm import call_dcm
-from ...components.interfaces.failover import SERVICES
-from ...components.interfaces.health import ClusterStatus
-from ...components.registry.locks.client import Lock
-from ...errors import CoveyError, NoService, NoVerb, Refused, RestartPostponed, Timeout
-from ..core.hazards import IDLE_STATES, LOCK_NAME, announce, describe_lost_quorum
-from ..core.output import print_note
-from ..core.waiting import POLL_INTERVAL_SECONDS, TRANSIENT_ERRORS
+from ....bus.rpc.results import Result
+from ....errors import CoveyError, NoService, NoVerb, Refused, RestartPostponed, Timeout
+from ...interfaces.dcm import call_dcm
+from ...interfaces.failover import SERVICES
+from ...interfaces.health import ClusterStatus
+from ...interfaces.maintenance import call_maintenance
+from ...interfaces.registry import call_registry
+from ...registry.locks.client import Lock, read_holders
+from ...registry.locks.queue import lock_prefix
 from . import restart_safety as safety
+from .hazards import IDLE_STATES, describe_lost_quorum
+from .operation import Operation
+from .turns import LOCK_NAME, create_turn_lock
+from .waiting import POLL_INTERVAL_SECONDS, TRANSIENT_ERRORS
 
 T = TypeVar("T")
+
+RESTART_TIMEOUT_SECONDS = 300.0
+"""The default for each wait: for the restarts of other registry servers, and for the node's return."""
 
 LOCK_TTL_SECONDS = 60.0
 
@@ -30,6 +36,8 @@ SETTLE_SECONDS = 10.0
 """How long an obstacle may last before the restart is postponed. An election or a short start ends within it."""
 
 CALL_TIMEOUT_SECONDS = 30.0
+
+NO_RETURN_HINT = "see `covey cluster status`; services that were paused for the restart resume when the node is online"
 
 OUTAGE_HINT = (
     "`covey node restart --force`, without --if-safe, pauses all failover services and accepts an outage "
@@ -43,41 +51,63 @@ def postpone(error: CoveyError) -> RestartPostponed:
     return RestartPostponed(f"the restart is postponed: {error.message}", error.hint)
 
 
-class Restart:
-    """One restart. `timeout` limits both the wait for other servers' restarts and the wait for this node's return."""
+class Restarted(Result, frozen=True):
+    """The state of a node after its restart, and the failover services that were paused meanwhile."""
 
-    def __init__(self, bus: Connection, *, force: bool, timeout: float) -> None:
-        self._bus = bus
+    node_state: str
+    services: list[str]
+
+
+class Restart:
+    """One restart of the node with the number `node`, or of the local one.
+
+    The operation's timeout limits both the wait for other servers' restarts and the wait for this node's return.
+    """
+
+    def __init__(self, operation: Operation, node: int | None = None, *, force: bool) -> None:
+        self._operation = operation
+        self._bus = operation.bus
+        self._timeout = operation.timeout
+        self._node = node
         self._force = force
-        self._timeout = timeout
         self._lock: Lock | None = None
         self._has_warned = False
 
-    async def run(self, restart_daemon: Callable[[], Awaitable[None]]) -> dict[str, Any]:
-        """Return `{node_state, services}`. Raises RestartPostponed if the daemon was left running."""
+    async def run(self, restart_daemon: Callable[[], Awaitable[None]]) -> Restarted:
+        """Raises RestartPostponed if the daemon was left running. `restart_daemon` returns once the new one runs."""
         try:
-            services = await self._prepare()
-        except CoveyError as error:
+            try:
+                services = await self._prepare()
+            except CoveyError as error:
+                raise postpone(error) from None
+            number = self._number
+            await restart_daemon()
+            state = await self._wait_for_return(number, services)
+        except RestartPostponed:
             await self._release_lock()
-            raise postpone(error) from None
-        # From here on, a failure leaves the lock to expire, because the daemon may be about to stop.
-        number = self._bus.node.number
-        await restart_daemon()
-        state = await self._wait_for_return(number, services)
+            raise
+        except BaseException:
+            if self._lock is not None:  # The lock is left to expire, because the daemon may be about to stop.
+                await self._lock.abandon()
+            raise
         await self._release_lock()
-        return {"node_state": state, "services": services or []}
+        return Restarted(state, services or [])
+
+    @property
+    def _number(self) -> int:
+        return self._node or self._bus.node.number
 
     async def _prepare(self) -> list[str] | None:
         """Return the services that were paused, or None if the node takes no part in a cluster."""
         status = await _retry_refusals(self._read_settled_status)
         if status.node_state in IDLE_STATES:
             return None
-        if safety.is_server(status, self._bus.node.number):
-            await self._acquire_lock()
+        if safety.is_server(status, self._number):
+            await self._acquire_lock(status.node_names()[self._number])
         return await _retry_refusals(self._pause_services)
 
     async def _read_status(self) -> ClusterStatus:
-        return await call_dcm(self._bus, timeout=CALL_TIMEOUT_SECONDS).cluster_status()
+        return await call_dcm(self._bus, node=self._node, timeout=CALL_TIMEOUT_SECONDS).cluster_status()
 
     async def _read_settled_status(self) -> ClusterStatus:
         status = await self._read_status()
@@ -85,10 +115,10 @@ class Restart:
             safety.check_online(status)
         return status
 
-    async def _acquire_lock(self) -> None:
-        if holders := await self._bus.locks(LOCK_NAME):
-            print_note(f"waiting for the restart of {holders[0].value}")
-        lock = self._bus.lock(LOCK_NAME, ttl=LOCK_TTL_SECONDS, value=self._bus.node.name)
+    async def _acquire_lock(self, node_name: str) -> None:
+        if holders := await read_holders(self._bus, lock_prefix(LOCK_NAME)):
+            self._operation.report_note(f"waiting for the restart of {holders[0].value}")
+        lock = create_turn_lock(self._bus, LOCK_TTL_SECONDS, node_name)
         try:
             async with asyncio.timeout(self._timeout):
                 await lock.acquire()
@@ -105,15 +135,15 @@ class Restart:
     async def _pause_services(self) -> list[str]:
         status = await self._read_status()
         safety.check_online(status)
-        outage = describe_lost_quorum(status, self._bus.node.name)
+        outage = describe_lost_quorum(status, status.node_names()[self._number])
         if outage and not self._force:
             raise Refused(outage, OUTAGE_HINT)
         if outage and not self._has_warned:
             self._has_warned = True
-            await announce([f"{outage}; all failover services are paused meanwhile"], if_safe=False)
+            await self._operation.announce([f"{outage}; all failover services are paused meanwhile"])
         if self._lock is not None:
             self._lock.check()
-        failover = call_failover(self._bus, timeout=CALL_TIMEOUT_SECONDS)
+        failover = call_maintenance(self._bus, node=self._node, timeout=CALL_TIMEOUT_SECONDS)
         try:
             return await failover.pause_for_restart(everywhere=bool(outage))
         except (NoService, NoVerb) as error:
@@ -122,7 +152,7 @@ class Restart:
 
     async def _check_without_failover(self, error: CoveyError) -> None:
         """Raise Refused if services are defined. The component has no process until there is one."""
-        if not await self._bus.registry.ls(SERVICES):
+        if not (await call_registry(self._bus).ls(prefix=SERVICES, limit=1)).items:
             return
         if isinstance(error, NoVerb):
             hint = "run `covey failover pause`, restart the unit with systemctl, and run `covey failover resume`"
@@ -141,17 +171,18 @@ class Restart:
                         if not pending:
                             return status.node_state
                     except CoveyError as error:
+                        if self._bus.closed:
+                            raise
                         pending = f"it does not respond: {error.message}"
                     await asyncio.sleep(POLL_INTERVAL_SECONDS)
-        hint = "see `covey cluster status`; services that were paused for the restart resume when the node is online"
-        raise Timeout(f"the daemon was restarted, but after {self._timeout:g} s {pending}", hint)
+        raise Timeout(f"the daemon was restarted, but after {self._timeout:g} s {pending}", NO_RETURN_HINT)
 
     async def _describe_pending(self, status: ClusterStatus, number: int, services: list[str]) -> str:
         if status.node_state == "offline":  # An operator has taken it offline meanwhile.
             return ""
         if not safety.has_rejoined(status, number):
             return f"the node has not rejoined: {status.reason or status.node_state}"
-        for row in await call_failover(self._bus).ls() if services else ():
+        for row in await call_maintenance(self._bus, node=self._node).ls() if services else ():
             is_settled = row.state == "running" or not row.enabled or (row.paused and not row.paused_for)
             if row.name in services and not is_settled:
                 return f"the service {row.name} is {row.state}: {row.reason}"

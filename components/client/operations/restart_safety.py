@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ...components.interfaces.health import ClusterStatus
-from ...errors import Refused
+from ....errors import Refused
+from ...interfaces.health import ClusterStatus
 
 
 def check_online(status: ClusterStatus) -> None:

@@ -1,0 +1,25 @@
+"""`bus.cluster` and `bus.nodes` of a blocking connection."""
+
+from __future__ import annotations
+
+from .blocking_methods import SyncApi, make_blocking
+from .operations.cluster import Cluster
+from .operations.nodes import Nodes
+
+
+class SyncCluster(SyncApi[Cluster]):
+    """The blocking form of `covey.Cluster`."""
+
+    status = make_blocking(Cluster.status)
+    plan = make_blocking(Cluster.plan)
+    apply = make_blocking(Cluster.apply)
+    rollback = make_blocking(Cluster.rollback)
+
+
+class SyncNodes(SyncApi[Nodes]):
+    """The blocking form of `covey.Nodes`."""
+
+    offline = make_blocking(Nodes.offline)
+    online = make_blocking(Nodes.online)
+    restart = make_blocking(Nodes.restart)
+    undefine = make_blocking(Nodes.undefine)

@@ -1,0 +1,1 @@
+"""The procedures and safety rules that `bus.cluster` and `bus.nodes` share with the commands."""

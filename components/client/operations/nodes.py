@@ -1,0 +1,58 @@
+"""`bus.nodes`: what `covey node offline`, `online`, `restart` and `undefine` do, for programs."""
+
+from __future__ import annotations
+
+from ....bus.rpc.client import Client
+from ...interfaces.nodes import NodeDetails, NodeState, UndefinedNode
+from .logged import LoggedOperation, operating, refuse_unconfirmed
+from .node_numbers import node_number
+from .node_states import TIMEOUT_SECONDS, bring_online, take_offline, undefine_node
+from .restart import RESTART_TIMEOUT_SECONDS, Restarted
+from .restart_request import restart_by_request
+
+
+class Nodes:
+    """The cluster's nodes: `bus.nodes`. The keywords are the options of the `covey node` commands.
+
+    `node` is a name or a number. With `if_safe`, a method raises Refused if it would cost the quorum, leave a failover
+    service nowhere to run, or make commits wait. Without it, that is a warning of the logger `covey.operations`.
+    `timeout` is in seconds, and by default that of the command.
+    """
+
+    def __init__(self, bus: Client) -> None:
+        self._bus = bus
+
+    async def offline(
+        self, node: str | int, *, if_safe: bool = True, wait: bool = True, timeout: float | None = None
+    ) -> NodeState | NodeDetails:
+        """Take a node offline, leaving its daemon running. With `if_safe`, this always waits."""
+        async with operating(self._bus, timeout, TIMEOUT_SECONDS) as operation:
+            return await take_offline(operation, str(node), if_safe=if_safe, wait=wait)
+
+    async def online(
+        self, node: str | int, *, wait: bool = True, timeout: float | None = None
+    ) -> NodeState | NodeDetails:
+        """Bring a node online."""
+        async with operating(self._bus, timeout, TIMEOUT_SECONDS) as operation:
+            return await bring_online(operation, str(node), wait=wait)
+
+    async def restart(
+        self, node: str | int, *, force: bool = False, if_safe: bool = False, timeout: float | None = None
+    ) -> Restarted:
+        """Restart a node's daemon without interrupting its failover services, and wait until it has rejoined.
+
+        This may be the connection's own node. Raises RestartPostponed if the restart would not be safe. `force` accepts
+        an outage of the registry, unless `if_safe` is set too. `timeout` applies to each wait separately.
+        """
+        operation = LoggedOperation(self._bus, timeout, RESTART_TIMEOUT_SECONDS)
+        number = await node_number(operation, str(node))
+        return await restart_by_request(operation, number, force=force and not if_safe)
+
+    async def undefine(
+        self, node: str | int, *, if_safe: bool = True, yes: bool = False, timeout: float | None = None
+    ) -> UndefinedNode:
+        """Remove a node from the cluster and erase its data for this cluster. Raises Refused unless `yes` is set."""
+        if not yes:
+            raise refuse_unconfirmed(f"Remove node {node} from the cluster and erase its local data?")
+        async with operating(self._bus, timeout, TIMEOUT_SECONDS) as operation:
+            return await undefine_node(operation, str(node), if_safe=if_safe)

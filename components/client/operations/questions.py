@@ -1,0 +1,44 @@
+"""Words what must be confirmed before settings are applied or rolled back."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ....config.utilities.suggestions import format_some
+from ...interfaces.cluster_file import Applied, Change, ChangeSummary, RolledBack
+
+ACTION_SIGNS = {"create": "+", "update": "~", "delete": "-"}
+
+
+MAX_NAMED_CHANGES = 5
+
+
+def deletion_question(planned: Applied) -> str:
+    """Return the question about the objects that a plan deletes, or ""."""
+    deleted = [f"{change.section}/{change.name}" for change in planned.changes if change.action == "delete"]
+    return f"Delete {', '.join(deleted)}?" if deleted else ""
+
+
+def rollback_question(planned: Applied, owner: str | None) -> str:
+    """Return the question about a rollback, or "" if it changes no settings."""
+    changes = sorted(planned.changes, key=lambda change: change.action != "delete")
+    count = max(MAX_NAMED_CHANGES, sum(change.action == "delete" for change in changes))
+    question = f"Roll back to {name_source(planned)} ({name_changes(changes, len(changes), count)})?"
+    if kept := [f"{each.cls} {each.key}" for each in planned.cancelled_removals or ()]:
+        question = f"This cancels the removal of {format_some(kept)}. {question}"
+    if planned.owners and owner is None:
+        question = f"This affects the entries of {', '.join(planned.owners)}. {question}"
+    return question if changes else ""
+
+
+def name_source(data: Applied) -> str:
+    """Return a phrase for what was applied."""
+    if not isinstance(data, RolledBack):
+        return "the file"
+    return f"version {data.version} for the owner {data.owner}" if data.owner else f"version {data.version}"
+
+
+def name_changes(changes: Sequence[Change | ChangeSummary], count: int, limit: int = MAX_NAMED_CHANGES) -> str:
+    """Name the first changes, and say how many more of `count` there are."""
+    named = [f"{ACTION_SIGNS[each.action]}{each.section}/{each.name}" for each in changes[:limit]]
+    return ", ".join(named) + (f" and {count - len(named)} more" if count > len(named) else "")

@@ -1,0 +1,225 @@
+"""Removes the resources that an apply or a rollback no longer declares."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from ....config.utilities.suggestions import format_some
+from ....controllers.schema.key_notation import UNIT_CLASS
+from ....errors import BadArguments, CoveyError, Failed, Refused, Unsupported
+from ...interfaces.cluster_file import KEY_DOES_NOT_FIT, NODE_IS_OFFLINE, NOT_REMOVABLE, Applied, NodeChange, RolledBack
+from ...interfaces.declarations import controller_of
+from ...interfaces.resources import NOT_REMOVED, REMOVING, DeclaredStatus
+from .node_numbers import number_by_name
+from .operation import Operation
+from .settings_change import SettingsChange
+
+TIMEOUT_SECONDS = 600.0
+MAX_CONCURRENT_REMOVALS = 8
+MAX_NAMED_RESOURCES = 10
+POLL_SECONDS = 0.2
+STATUS_TIMEOUT_SECONDS = 15.0
+
+REMOVE_BY_HAND_HINT = "remove them with `covey resource undefine`"
+
+Removal = tuple[str, str, str]
+"""A resource's class, key and node name."""
+
+
+class RemovingChange:
+    """A change that also undefines resources. `commit` removes only those that `plan` has shown.
+
+    A caller that `waits_for_rollout` calls `finish` after that wait. Otherwise `commit` does.
+    """
+
+    def __init__(self, change: SettingsChange, *, waits_for_rollout: bool) -> None:
+        self._change = change
+        self._waits_for_rollout = waits_for_rollout
+        self._planned: set[Removal] = set()
+        self._pending: set[Removal] = set()
+
+    async def plan(self, operation: Operation) -> Applied:
+        """Return the plan with its removals."""
+        result = await self._change.plan(operation)
+        require_known_resources(result)
+        if removals := resources_to_undefine(result):
+            self._change.undefine = sorted(removals)  # Only a plan with the removals shows their effects and warnings.
+            operation.warnings.clear()
+            with suppress(BadArguments, Unsupported):  # `commit` deals with a node of an older release.
+                result = await self._change.plan(operation)
+        self._planned = resources_to_undefine(result)
+        return mark_undefined(result, self._planned)
+
+    async def commit(self, operation: Operation) -> Applied:
+        """Apply the settings, and store the removals for the nodes to carry out."""
+        try:
+            self._change.undefine = sorted(self._planned)
+            result = await self._change.commit(operation)
+        except (BadArguments, Unsupported):  # A node of an older release cannot remember removals.
+            self._change.undefine = []
+            result = await self._change.commit(operation)
+        if not (self._change.undefine and _stores_removals(result)):
+            return await self._remove_directly(operation, result)
+        left = _resources_of(row for row in result.node_changes or () if row.removal == "leave")
+        reason = "it can no longer be removed as planned"
+        _raise_failures(dict.fromkeys(self._planned & left, reason), REMOVE_BY_HAND_HINT)
+        self._pending = self._planned
+        if not self._waits_for_rollout:
+            await self.finish(operation)
+        return mark_undefined(result, self._planned)
+
+    async def finish(self, operation: Operation) -> None:
+        """Wait for the stored removals; raises Failed."""
+        if not self._pending:
+            return
+        hint = "see `covey cluster rollout status` and `covey cluster drift`; `covey resource keep` gives up"
+        if failures := await _wait_for_removals(operation, self._pending):
+            with suppress(CoveyError):  # The cause may be another declaration.
+                rollout = await operation.resources().rollout_status()
+                hint = f"{rollout.message}; {hint}" if rollout.state in ("halted", "stuck") else hint
+        _raise_failures(failures, hint)
+
+    async def _remove_directly(self, operation: Operation, result: Applied) -> Applied:
+        """Carry out the removals that the cluster has not stored."""
+        removals = resources_to_undefine(result) & self._planned
+        restored = removals & _resources_of(row for row in result.node_changes or () if row.removal == "restore")
+        failures = await _undefine(operation, removals - restored)
+        failures |= dict.fromkeys(restored, "it cannot be restored until all nodes are upgraded")
+        failures |= dict.fromkeys(self._planned - removals, "its node did not confirm that it is still there")
+        _raise_failures(failures, REMOVE_BY_HAND_HINT)
+        return mark_undefined(result, removals)
+
+
+def removal_question(planned: Applied) -> str:
+    """Return the question about the resources that a plan deletes or restores, or ""."""
+    rows = [row for row in planned.node_changes or () if row.action == "undefine" and not row.note]
+    deleted = [row for row in rows if row.removal != "restore"]
+    sentences = []
+    if restored := _resources_of(row for row in rows if row.removal == "restore"):
+        sentences.append(f"Restore {_name_resources(restored)} to what covey has found?")
+    if deleted:
+        sentences.append(f"Undefine {_name_resources(_resources_of(deleted))}?")
+    if any(row.is_irreversible or not row.removal for row in deleted):  # Up to 0.6.0, a plan does not tell.
+        sentences.append("This destroys their data.")
+    if adopted := list(dict.fromkeys(f"{row.cls} {row.key}" for row in deleted if row.is_adopted)):
+        sentences.append(f"covey is not known to have created {format_some(adopted, MAX_NAMED_RESOURCES)}.")
+    return " ".join(sentences)
+
+
+def _stores_removals(result: Applied) -> bool:
+    """Return whether the confirmed removals were committed. Finishing a rollback does so without any change."""
+    if result.changes:
+        return any(each.section == "resources" for each in result.changes)
+    return result.revision is not None
+
+
+def _raise_failures(failures: dict[Removal, str], hint: str) -> None:
+    if lines := [f"{_name_resources({removal})}: {failures[removal]}" for removal in sorted(failures)]:
+        raise Failed("the settings were applied, but these resources were not undefined:\n" + "\n".join(lines), hint)
+
+
+def require_known_resources(result: Applied) -> None:
+    """Raise Refused unless each resource to undefine can be found. The user confirms only what exists."""
+    replaced = {change.name for change in result.changes if change.section == "resources" and change.before}
+    if isinstance(result, RolledBack) and not result.changes:  # It finishes an earlier one, which has replaced them.
+        replaced = {row.name for row in result.node_changes or ()}
+    for row in result.node_changes or ():
+        if row.removal == "leave":
+            continue
+        if row.action == "unknown" and row.name in replaced and row.note != NODE_IS_OFFLINE:
+            hint = "try again when the node works"
+        elif row.action == "release" and row.note == NOT_REMOVABLE:
+            hint = "give the class an `undefine`"
+        elif row.action == "release" and row.note == KEY_DOES_NOT_FIT:
+            hint = "correct the declaration first"
+        elif row.action == "release" and row.note:
+            hint = "remove the declaration in an apply of its own first"
+        else:
+            continue
+        message = f"cannot undefine resources/{row.name} on {', '.join(row.nodes)}: {row.note}"
+        raise Refused(message, f"nothing was changed; {hint}, or leave out --undefine")
+
+
+def resources_to_undefine(result: Applied) -> set[Removal]:
+    """Return the resources that `--undefine` deletes or restores."""
+    rows = [row for row in result.node_changes or () if row.action in ("release", "undefine") and not row.note]
+    return _resources_of(row for row in rows if not _is_left(result, row))
+
+
+def _is_left(result: Applied, row: NodeChange) -> bool:
+    """Return whether a resource stays as it is. Up to 0.6.0 a plan does not tell, so follow `removal_table.py`."""
+    if row.removal:
+        return row.removal == "leave"
+    if row.cls == UNIT_CLASS:
+        return True
+    if isinstance(result, RolledBack) and row.is_adopted:
+        return row.cls != "File"  # Only files are known to be restorable in those releases.
+    return False
+
+
+def _resources_of(rows: Iterable[NodeChange]) -> set[Removal]:
+    return {(row.cls, row.key, node) for row in rows for node in row.nodes}
+
+
+def mark_undefined(result: Applied, removals: set[Removal]) -> Applied:
+    """Return the result with the action `undefine` in the rows of these removals."""
+
+    def mark(row: NodeChange) -> NodeChange:
+        is_removed = row.action == "release" and all((row.cls, row.key, node) in removals for node in row.nodes)
+        return replace(row, action="undefine") if is_removed else row
+
+    return replace(result, node_changes=[mark(row) for row in result.node_changes]) if result.node_changes else result
+
+
+async def _wait_for_removals(operation: Operation, removals: set[Removal]) -> dict[Removal, str]:
+    """Wait until the online nodes have tried each pending removal, and return the reason for each failure."""
+    nodes = await operation.dcm().node_ls()
+    failures: dict[Removal, str] = {}
+
+    async def fetch_status(node: str) -> DeclaredStatus:
+        if controller := controller_of(node):
+            return await operation.resources(timeout=2 * STATUS_TIMEOUT_SECONDS).declared(actor=controller)
+        return await operation.resources(node=number_by_name(nodes, node), timeout=STATUS_TIMEOUT_SECONDS).declared()
+
+    async def wait(node: str) -> None:
+        pending = {removal for removal in removals if removal[2] == node}
+        try:
+            while True:
+                items = [item for item in (await fetch_status(node)).items if (item.cls, item.key, node) in pending]
+                if all(item.state != REMOVING for item in items):
+                    break
+                await asyncio.sleep(POLL_SECONDS)
+        except CoveyError as error:
+            failures.update(dict.fromkeys(pending, f"its node did not respond: {error.message}"))
+        else:
+            failures.update({(item.cls, item.key, node): item.message for item in items if item.state == NOT_REMOVED})
+
+    online = {node.name for node in (await operation.dcm().cluster_status()).nodes if node.state != "offline"}
+    places = {node for _, _, node in removals if node in online or controller_of(node)}
+    await asyncio.gather(*map(wait, places))
+    return failures
+
+
+async def _undefine(operation: Operation, removals: set[Removal]) -> dict[Removal, str]:
+    """Remove resources as `covey resource undefine` does, and return the reason for each failure."""
+    nodes, slots = await operation.dcm().node_ls(), asyncio.Semaphore(MAX_CONCURRENT_REMOVALS)
+    failures: dict[Removal, str] = {}
+
+    async def undefine(removal: Removal) -> None:
+        cls, key, node = removal
+        try:
+            async with slots:
+                await operation.resources().undefine(cls=cls, key=key, of_node=number_by_name(nodes, node))
+        except CoveyError as error:
+            failures[removal] = error.message
+
+    await asyncio.gather(*map(undefine, sorted(removals)))
+    return failures
+
+
+def _name_resources(removals: set[Removal]) -> str:
+    return format_some([f"{cls} {key} on {node}" for cls, key, node in sorted(removals)], MAX_NAMED_RESOURCES)

@@ -1,0 +1,71 @@
+"""Restarts any node by asking its daemon to. `covey node restart` uses systemd instead, which suits every release."""
+
+from __future__ import annotations
+
+import asyncio
+
+from ....errors import ConnectionLost, CoveyError, NoVerb, Refused, ServiceDied, Timeout, Unreachable
+from ...interfaces.dcm import call_dcm
+from .operation import Operation
+from .restart import CALL_TIMEOUT_SECONDS, NO_RETURN_HINT, Restart, Restarted, postpone
+from .waiting import POLL_INTERVAL_SECONDS
+
+PROBE_TIMEOUT_SECONDS = 2.0
+"""A request to a daemon that is stopping may never be answered, so it is soon repeated."""
+
+
+async def restart_by_request(operation: Operation, number: int, *, force: bool) -> Restarted:
+    """Restart a node safely. Raises RestartPostponed if its daemon was left running."""
+    details = await operation.dcm().node_show(number=number)
+    # While a daemon starts, its broker does not know the node's number yet.
+    node = None if number == operation.bus.node.number else number
+    try:
+        await operation.dcm(node=node).restart_check()
+    except NoVerb:  # The daemon is older than 0.7.0.
+        message = f"{details.name} runs an older release, which cannot restart on request"
+        raise postpone(Refused(message, "run `covey node restart` on its host")) from None
+    except CoveyError as error:
+        raise postpone(error) from None
+
+    async def restart_daemon() -> None:
+        previous_id = await _request_restart(operation, node)
+        try:
+            async with asyncio.timeout(operation.timeout):
+                await _wait_for_new_daemon(operation, node, previous_id)
+        except TimeoutError:
+            raise Timeout(f"{details.name} has not restarted within {operation.timeout:g} s", NO_RETURN_HINT) from None
+
+    return await Restart(operation, node, force=force).run(restart_daemon)
+
+
+async def _request_restart(operation: Operation, node: int | None) -> str:
+    """Ask a daemon to restart, and return the id that it had."""
+    dcm = call_dcm(operation.bus, node=node, timeout=CALL_TIMEOUT_SECONDS)
+    try:
+        previous_id = await dcm.daemon_id()
+    except CoveyError as error:
+        raise postpone(error) from None
+    try:
+        await dcm.restart_begin()
+    except CoveyError as error:
+        if isinstance(error, Refused) or not error.may_have_run:
+            raise postpone(error) from None
+        if not isinstance(error, ConnectionLost | ServiceDied | Timeout | Unreachable):
+            raise
+        operation.report_note(f"the daemon may have stopped before it could respond: {error.message}")
+    return previous_id
+
+
+async def _wait_for_new_daemon(operation: Operation, node: int | None, previous_id: str) -> None:
+    dcm = call_dcm(operation.bus, node=node, timeout=PROBE_TIMEOUT_SECONDS)
+    while True:
+        try:
+            if await dcm.daemon_id() != previous_id:
+                return
+        except NoVerb:  # The restart has downgraded the daemon to a release before 0.7.0.
+            return
+        except CoveyError as error:
+            if operation.bus.closed:
+                raise
+            operation.report_state(error.message)
+        await asyncio.sleep(POLL_INTERVAL_SECONDS)

@@ -1,0 +1,217 @@
+"""Waits for declared resources to reach the nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from contextlib import suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from ....config.utilities.control_characters import one_line
+from ....config.utilities.suggestions import format_some
+from ....errors import CoveyError, Failed, NoQuorum, NoVerb, Timeout
+from ...interfaces.cluster_file import Applied
+from ...interfaces.health import ClusterStatus, NodeStatus
+from ...interfaces.hold import HELD
+from ...interfaces.rollouts import RolloutNode, RolloutStatus
+from .operation import TIMEOUT_HINT, Operation
+from .outcome import list_removed, require_carried_out
+from .overview import fetch_hold
+from .waiting import poll_until
+
+WAIT_TIMEOUT_SECONDS = 3600.0
+
+CALL_TIMEOUT_SECONDS = 10.0
+"""Seconds for one check, so that a request that a lost node would never answer is repeated."""
+
+PROBE_TIMEOUT_SECONDS = 2.0
+
+
+async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> Applied:
+    """Add the state of the rollout to the result of an apply. With `wait`, raise Failed unless it succeeds."""
+    if wait:
+        try:
+            context = "the settings were applied, but " if applied.changed else ""
+            rollout = await wait_for_rollout(operation, context, list_own_declarations(applied), applied.owner or None)
+        except NoVerb:  # This node's release has no rollouts.
+            await wait_until_converged(operation)
+            return applied
+        if names := list_own_declarations(applied):
+            may_be_replaced = applied.revision is None or rollout.revision > applied.revision
+            if may_be_replaced or list_removed(applied):
+                require_carried_out(applied, names, rollout, await operation.dcm().cluster_history())
+        if applied.revision is not None and rollout.revision > applied.revision:
+            operation.warnings.append("the declarations were changed again meanwhile, and this is their rollout")
+        if any(row.state == "unsupported" for row in rollout.nodes):
+            await wait_until_converged(operation)
+        return replace(applied, rollout=rollout)
+    if any(change.section == "resources" for change in applied.changes):
+        try:
+            rollout = await _fetch_status(operation)
+            return replace(applied, rollout=rollout) if rollout.is_open else applied
+        except NoVerb:
+            pass
+        except CoveyError as error:  # The settings are already stored, so the apply must not appear to fail.
+            operation.warnings.append(f"the state of the rollout is unknown: {error.message}")
+    return applied
+
+
+def list_own_declarations(applied: Applied) -> set[str] | None:
+    """Return the declarations for which an apply waits, or None for all. An older daemon does not tell."""
+    if not isinstance(applied.unfinished, dict):
+        return None
+    changed = {change.name for change in applied.changes if change.section == "resources"}
+    return changed.union(applied.unfinished.get("resources", ()), list_removed(applied))
+
+
+async def wait_for_rollout(
+    operation: Operation, context: str = "", names: Collection[str] | None = None, owner: str | None = None
+) -> RolloutStatus:
+    """Report each node's progress until the rollout ends. Raises Failed, whose message starts with `context`.
+
+    A failure that leaves none of the declarations `names` unfinished is only a warning. `owner` is their owner.
+    """
+    shown: set[tuple[str, RolloutNode]] = set()
+
+    async def fetch() -> RolloutStatus:
+        rollout = await _fetch_status(operation)
+        if rollout.is_open or shown:
+            for row in (row for row in rollout.nodes if (rollout.id, row) not in shown):
+                shown.add((rollout.id, row))
+                if row.state == "failed" and names is not None and row.declaration not in names:
+                    continue  # The warning or the error at the end has that.
+                operation.report_progress(": ".join(filter(None, [row.name, row.state, describe_node(row)])))
+        return rollout
+
+    rollout = await poll_until(
+        operation, fetch, lambda each: each.message, lambda each: each.state != "running", "the rollout", lambda _: None
+    )
+    is_foreign = names is not None and bool(rollout.unfinished) and set(rollout.unfinished or ()).isdisjoint(names)
+    if not (is_foreign or _has_reached_online_nodes(rollout)):
+        message, hint = explain_failure(rollout, names, owner)
+        raise Failed(context + message, hint, rollout=msgspec.to_builtins(rollout))
+    if failure := await _wait_for_late_nodes(operation, rollout, rollout.declarations if names is None else names):
+        raise Failed(context + failure, "see `covey cluster drift`", rollout=msgspec.to_builtins(rollout))
+    if is_foreign:
+        operation.warnings.append(f"this did not wait for other declarations, of which {rollout.message}")
+        if unchecked := sorted(set(rollout.unchecked or ()).intersection(names or ())):
+            operation.warnings.append(f"no node could check {format_some(unchecked)}, whose service does not run")
+    elif rollout.is_open:
+        operation.warnings.append(f"{rollout.message}; {rollout.hint}" if rollout.unchecked else rollout.message)
+    notes: dict[str, list[str]] = {}
+    for row in (row for row in rollout.nodes if row.state == "done" and row.message and names != set()):
+        notes.setdefault(row.message, []).append(row.name)
+    operation.warnings += [f"{format_some(nodes)}: {message}" for message, nodes in notes.items()]
+    return rollout
+
+
+def describe_node(row: RolloutNode) -> str:
+    """Return a note on a node's state in a rollout, or ""."""
+    if row.other_cluster and not row.message:
+        return f"it is in the cluster {row.other_cluster}, and catches up when it returns"
+    return one_line(f"resources/{row.declaration}: {row.message}" if row.declaration else row.message)
+
+
+def explain_failure(rollout: RolloutStatus, names: Collection[str] | None, owner: str | None) -> tuple[str, str]:
+    """Return the message and the hint for an owner whose declarations `names` are unfinished.
+
+    The message of the status names only one failure, which may be that of another owner.
+    """
+    hint = rollout.hint
+    if owner:
+        hint += f"; `covey cluster rollback --owner {owner}` leaves other owners' entries alone"
+    if names is None or not rollout.failures:
+        return rollout.message, hint
+    own = [each for each in rollout.failures if each.owner == owner or each.declaration in names]
+    if own == rollout.failures:
+        return rollout.message, hint
+    if own:
+        declaration = f"resources/{own[0].declaration}: " if own[0].declaration else ""
+        return f"the rollout has failed on {own[0].node_name}: {declaration}{own[0].message}", hint
+    for row in rollout.nodes:
+        if row.declaration in names:
+            return f"the rollout has failed on {row.name}: {describe_node(row)}", hint
+    unfinished = format_some(sorted(set(names).intersection(rollout.unfinished or ())))
+    return f"the rollout of {unfinished} is unfinished", "see `covey cluster rollout status`"
+
+
+async def _wait_for_late_nodes(operation: Operation, rollout: RolloutStatus, names: Collection[str]) -> str:
+    """Wait for the nodes that catch up outside a turn. Return why one of them has failed, or ""."""
+
+    async def fetch() -> list[tuple[bool, str]]:
+        items = []
+        for row in (row for row in (await _fetch_status(operation)).nodes if row.name in late):
+            if row.state == "failed" and row.declaration in names:
+                items.append((True, f"{row.name} has failed: {describe_node(row)}"))
+            elif row.state == "late":
+                declared = await operation.resources(node=row.number, timeout=CALL_TIMEOUT_SECONDS).declared()
+                for item in (item for item in declared.items if item.name in names and not item.is_left):
+                    has_failed = item.state in ("failed", "invalid", "not_removed")
+                    items.append((has_failed, f"{row.name} lacks resources/{item.name}: {item.message}"))
+        return sorted(items, reverse=True)
+
+    def describe(items: list[tuple[bool, str]]) -> str:
+        return items[0][1] if items else ""
+
+    if not (late := {row.name for row in rollout.nodes if row.state == "late"}):
+        return ""
+    return describe(
+        await poll_until(operation, fetch, describe, lambda items: not items or items[0][0], "the late nodes")
+    )
+
+
+async def _fetch_status(operation: Operation) -> RolloutStatus:
+    try:
+        return await operation.resources(timeout=CALL_TIMEOUT_SECONDS).rollout_status()
+    except Timeout as error:  # Losing the primary can cause a timeout, and `poll_until` retries only NoQuorum.
+        raise NoQuorum(error.message) from None
+
+
+def _has_reached_online_nodes(rollout: RolloutStatus) -> bool:
+    if rollout.state == "waiting":
+        return any(row.state == "done" for row in rollout.nodes)
+    return not rollout.is_open
+
+
+async def wait_until_converged(operation: Operation) -> ClusterStatus:
+    """Wait until the rollout has ended, and each online or joining node matches its declarations. Raises Timeout."""
+
+    async def check_node(node: NodeStatus) -> list[str]:
+        if node.other_cluster:
+            return []
+        if node.state == "offline":
+            with suppress(CoveyError):  # Only the node itself knows that it is about to enter the view.
+                if (
+                    await operation.dcm(node=node.number, timeout=PROBE_TIMEOUT_SECONDS).node_show()
+                ).state != "offline":
+                    return [f"{node.name} is joining"]
+            return []
+        if node.state != "online":
+            return [f"{node.name} is {node.state}"]
+        try:
+            declared = await operation.resources(node=node.number, timeout=CALL_TIMEOUT_SECONDS).declared()
+        except CoveyError as error:
+            return [f"{node.name}: {error.message}"]
+        return [f"{node.name}: resources/{item.name}: {item.message}" for item in declared.items if not item.is_left]
+
+    async def fetch() -> tuple[ClusterStatus, list[str]]:
+        cluster = await operation.dcm(timeout=CALL_TIMEOUT_SECONDS).cluster_status()
+        if not cluster.quorate:
+            raise NoQuorum("this node has no quorum")
+        if await fetch_hold(operation, cluster):
+            operation.timeout_hint = "waiting longer does not help until somebody resumes the cluster"
+            return cluster, [HELD]
+        operation.timeout_hint = TIMEOUT_HINT
+        with suppress(NoVerb):
+            rollout = await _fetch_status(operation)
+            if not _has_reached_online_nodes(rollout):
+                return cluster, [rollout.message]
+        found = await asyncio.gather(*map(check_node, cluster.nodes))
+        return cluster, [line for lines in found for line in lines]
+
+    def describe(result: tuple[ClusterStatus, list[str]]) -> str:
+        return result[1][0] if result[1] else "the nodes have converged"
+
+    return (await poll_until(operation, fetch, describe, lambda result: not result[1], "the nodes to converge"))[0]

@@ -1,0 +1,195 @@
+"""Applies settings so that the node commits either what needs no confirmation, or exactly what was confirmed."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from ....errors import BadArguments, ChangedMeanwhile, Refused
+from ...interfaces.cluster_file import Applied, Conditions, Question, RolledBack, VersionDiff
+from .hazards import check_safety, describe_effects
+from .operation import Operation
+from .sources import Sources
+
+WithWarnings = TypeVar("WithWarnings", bound=Applied | VersionDiff)
+
+Send = Callable[[Operation, bool, Conditions], Awaitable[Applied]]
+"""Calls the daemon. The second argument says whether only to plan."""
+
+MAX_WARNED_EFFECTS = 20
+
+UPGRADE_HINT = "nothing was changed; run the command on an upgraded node"
+
+
+class Unconfirmed(Exception):
+    """Ends a commit whose changes must be confirmed first. Nothing was changed."""
+
+    def __init__(self, planned: Applied, warnings: list[str]) -> None:
+        self.planned = planned
+        self.warnings = warnings
+
+
+class Review(NamedTuple):
+    """What must precede a commit: a `question` to answer, or else `hazards` to announce. Both may be empty."""
+
+    question: str
+    hazards: list[str]
+
+
+@dataclass
+class SettingsChange:
+    """An apply or a rollback."""
+
+    send: Send
+    questions: Sequence[Question]
+    """The kinds of changes that need a confirmation."""
+    describe: Callable[[Applied], str]
+    """Words the question about a plan's changes, or returns ""."""
+    yes: bool
+    """Everything is confirmed in advance."""
+    if_version: int | None = None
+    if_safe: bool = False
+    confirms_interruptions: bool = True
+    """Interrupting a service needs a confirmation too."""
+    announces_hazards: bool = True
+    """Hazards are announced before the commit, and not only reported with its result."""
+    undefine: Sequence[tuple[str, str, str]] = ()
+    """The resources to remove, each as its class, key and node."""
+    _confirmed: Applied | None = None
+
+    async def plan(self, operation: Operation) -> Applied:
+        return await self._call(operation, True, {})
+
+    async def commit(self, operation: Operation) -> Applied:
+        """Apply the changes, and warn of interruptions that the user was not asked about.
+
+        Raises Unconfirmed if the caller must first `review` and `confirm` the plan.
+        """
+        questions = self._questions_to_ask()
+        if self._confirmed is not None and self._confirmed.digest:
+            result = await self._call(operation, False, {"confirmed": self._confirmed.digest})
+        elif self._confirmed is not None:
+            result = await self._commit_on_older_node(operation)
+        elif questions:
+            try:
+                result = await self._call(operation, False, {"ask": questions})
+            except BadArguments:
+                if self.if_safe:
+                    raise Refused("this node runs an older release without --if-safe", UPGRADE_HINT) from None
+                result = await self._commit_on_older_node(operation)
+        else:
+            result = await self._call(operation, False, {})
+        if result.plan:
+            raise Unconfirmed(result, operation.warnings)
+        if "interruption" not in questions:
+            operation.warnings += _warn_of_interruptions(result)
+        return result
+
+    def review(self, planned: Applied, further_question: str = "") -> Review:
+        """Return what must precede the commit of a plan. Raises Refused if `if_safe` forbids it."""
+        questions = [self.describe(planned), further_question]
+        if "interruption" in self._questions_to_ask() and planned.raises(["interruption"]):
+            names = dict.fromkeys(effect.service for effect in planned.effects or () if effect.interrupts)
+            questions.append(f"Interrupt {', '.join(names)}?")
+        hazards = describe_effects(effect for effect in planned.effects or () if effect.is_hazard)
+        check_safety(hazards, self.if_safe)
+        if any(questions) and not self.yes:
+            return Review(" ".join(filter(None, questions)), [])
+        return Review("", hazards)
+
+    def confirm(self, planned: Applied) -> None:
+        """Make `commit` apply this plan or nothing."""
+        self._confirmed = planned
+
+    async def _commit_on_older_node(self, operation: Operation) -> Applied:
+        """An older daemon cannot make an apply depend on its plan, so fetch and check the plan just before it."""
+        planned = await self.plan(operation)
+        if not planned.changed:
+            return replace(planned, plan=False)
+        if self._confirmed is None and planned.raises(self._questions_to_ask()):
+            return planned
+        if self._confirmed is not None and planned.changes != self._confirmed.changes:
+            raise ChangedMeanwhile("the changes are no longer those that were confirmed; nothing was changed")
+        operation.warnings.clear()  # The apply repeats the plan's warnings.
+        return await self._call(operation, False, {})
+
+    def _questions_to_ask(self) -> list[Question]:
+        questions = [] if self.yes else list(self.questions)
+        if self.confirms_interruptions and not self.yes:
+            questions.append("interruption")
+        # Each hazard is an interruption too. An older daemon knows only that question.
+        if self.if_safe or (self.announces_hazards and "interruption" not in questions):
+            questions.append("hazard")
+        return questions
+
+    async def _call(self, operation: Operation, plan: bool, conditions: Conditions) -> Applied:
+        if self.undefine:
+            conditions = {**conditions, "undefine": list(self.undefine)}
+        if self.if_version is None:
+            return await self.send(operation, plan, conditions)
+        try:
+            return await self.send(operation, plan, {**conditions, "if_version": self.if_version})
+        except BadArguments:
+            raise Refused("this node runs an older release without --if-version", UPGRADE_HINT) from None
+
+
+def _warn_of_interruptions(result: Applied) -> list[str]:
+    interruptions = [effect for effect in result.effects or () if effect.interrupts]
+    warnings = describe_effects(interruptions[:MAX_WARNED_EFFECTS])
+    if more := len(interruptions) - len(warnings):
+        warnings.append(f"there are {more} more interruptions")
+    return warnings
+
+
+def prepare_apply(text: str, file: str, name: str, *, prune: bool, take_over: bool, undefine: bool) -> Send:
+    """Return the call that applies the `text` of a `file` together with its sources. Messages call the file `name`."""
+    sources = Sources(text, file)
+
+    async def send(operation: Operation, plan: bool, conditions: Conditions) -> Applied:
+        arguments = await sources.send(operation)
+        with newer_options(take_over=take_over or None) as options:
+            result = await operation.dcm().cluster_apply(
+                text=text, file=name, plan=plan, prune=prune, **conditions, **arguments, **options
+            )
+        if undefine and result.kept.get("resources"):
+            operation.warnings.append("the declarations that the file omits are kept; add --prune to undefine them")
+        return take_warnings(operation, result)
+
+    return send
+
+
+def prepare_rollback(version: int | None, owner: str | None) -> Send:
+    """Return the call that restores a version, or without one undoes the last change of an owner."""
+
+    async def send(operation: Operation, plan: bool, conditions: Conditions) -> RolledBack:
+        nonlocal version
+        with newer_options(owner=owner) as options:
+            result = await operation.dcm().cluster_rollback(version=version, plan=plan, **conditions, **options)
+        version = result.version  # The call that follows a plan must apply the same version.
+        return take_warnings(operation, result)
+
+    return send
+
+
+@contextmanager
+def newer_options(**options: object) -> Iterator[dict[str, Any]]:
+    """Yield the options that are not None, as arguments of a call. Raise Refused if an older daemon rejects them."""
+    given = {name: value for name, value in options.items() if value is not None}
+    try:
+        yield given
+    except BadArguments:
+        if not given:
+            raise
+        flags = " or ".join("--" + name.replace("_", "-") for name in given)
+        raise Refused(f"this node runs an older release without {flags}", "use an upgraded node") from None
+
+
+def take_warnings(operation: Operation, result: WithWarnings) -> WithWarnings:
+    """Move the warnings of a result to the operation, which reports them."""
+    operation.warnings += result.warnings or ()
+    return msgspec.structs.replace(result, warnings=msgspec.UNSET)

@@ -1,0 +1,16 @@
+"""The lock through which the operations that restart a node or take it away take turns."""
+
+from __future__ import annotations
+
+from ....bus.rpc.client import Client
+from ...registry.locks.client import Lock, Renewal, describe_contender
+from ...registry.locks.lock_machine import LockMachine
+
+LOCK_NAME = "covey.restart"
+"""Held while a node restarts or leaves, so that two concurrent operations do not each rely on the other's node."""
+
+
+def create_turn_lock(bus: Client, ttl: float, node_name: str) -> Lock:
+    """Return the lock. Once it is acquired, the caller must release or abandon it: closing `bus` does neither."""
+    machine = LockMachine(LOCK_NAME, describe_contender(bus, node_name), ttl, margin=None, lease=None)
+    return Lock(Renewal(bus, machine, on_renew=None, active_renewals=set()), wait=True)

@@ -1,0 +1,90 @@
+"""Polls until the cluster reaches a state. `--help` loads this module, so it imports nothing heavy at the top."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from itertools import count
+from typing import TYPE_CHECKING, TypeVar
+
+from ....config.utilities.routine import POLL_PREFIX
+from ....errors import ConnectionLost, CoveyError, NoDaemon, NoQuorum, NoService, NotOnline, ServiceDied, Timeout
+from .operation import Operation
+
+if TYPE_CHECKING:
+    from ....bus.rpc.client import Client
+
+T = TypeVar("T")
+
+POLL_INTERVAL_SECONDS = 0.2
+
+TRANSIENT_ERRORS: tuple[type[CoveyError], ...] = (ConnectionLost, NoDaemon, NoQuorum, NoService, NotOnline, ServiceDied)
+"""Transient errors during a startup, restart or election."""
+
+MAX_DISCONNECTED_SECONDS = 10.0
+"""How long the local daemon may be unreachable before a wait fails."""
+
+
+_poll_numbers = count(1)
+
+
+@contextmanager
+def polling(bus: Client) -> Iterator[None]:
+    """Mark the requests within the context, and all that they cause, as routine, which a tap hides."""
+    from ....bus.rpc.service import current_cause
+
+    token = current_cause.set(f"{POLL_PREFIX}{bus.name}@{bus.node.number}#{next(_poll_numbers)}")
+    try:
+        yield
+    finally:
+        current_cause.reset(token)
+
+
+async def poll_until(
+    operation: Operation,
+    fetch: Callable[[], Awaitable[T]],
+    describe: Callable[[T], str],
+    is_done: Callable[[T], bool],
+    goal: str,
+    report: Callable[[str], None] | None = None,
+) -> T:
+    """Poll `fetch` until `is_done` accepts its result, and return that result. Raises Timeout or NoDaemon.
+
+    `describe` summarises a result. Each new summary goes to `report`, or else to the operation.
+    """
+    import asyncio
+
+    last_summary = ""
+    previous_message = operation.timeout_message
+    timed_out = f"timed out after {operation.timeout:g} s waiting for {goal}"
+    # The operation's timer can expire during a fetch or a sleep, and must then give the same message as this loop.
+    operation.timeout_message = f"{timed_out}; the first check has not finished"
+    remaining_at_last_contact = operation.remaining_seconds
+    while True:
+        try:
+            with polling(operation.bus):
+                data = await fetch()
+            summary = describe(data)
+            if is_done(data):
+                operation.timeout_message = previous_message
+                return data
+            remaining_at_last_contact = operation.remaining_seconds
+        except TRANSIENT_ERRORS as error:
+            summary = error.message
+            if not isinstance(error, ConnectionLost | NoDaemon):
+                remaining_at_last_contact = operation.remaining_seconds
+            elif operation.remaining_seconds < remaining_at_last_contact - MAX_DISCONNECTED_SECONDS:
+                raise NoDaemon(
+                    f"lost the connection to the daemon while waiting for {goal}: {error.message}",
+                    "the operation may still complete; start the daemon and check again",
+                ) from None
+        if summary != last_summary:
+            last_summary = summary
+            operation.timeout_message = f"{timed_out}; last state: {summary}"
+            if report is not None:
+                report(summary)
+            else:
+                operation.report_state(summary)
+        if operation.remaining_seconds <= POLL_INTERVAL_SECONDS:
+            raise Timeout(operation.timeout_message, operation.timeout_hint)
+        await asyncio.sleep(POLL_INTERVAL_SECONDS)

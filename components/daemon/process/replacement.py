@@ -1,0 +1,31 @@
+"""Replaces a supervisor whose node has stopped with a new daemon.
+
+The process id stays, so a container, a lab or a shell that has started the daemon notices nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import NoReturn
+
+from ....config.utilities.hangup import sighup_reloads
+from ....config.utilities.install_hints import covey_command
+from . import console
+
+
+def replace_daemon(file: Path) -> NoReturn:
+    """Run `covey node start FILE` in place of this process."""
+    with suppress(ChildProcessError):  # The log relay of the daemon before this one is still a child of this process.
+        while os.waitpid(-1, os.WNOHANG) != (0, 0):
+            pass
+    if sighup_reloads():  # A request to reload must not end a node that is still starting.
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    sys.stdout.flush()
+    sys.stderr.flush()
+    console.restore_stderr()
+    command = [*covey_command(), "node", "start", str(file)]
+    os.execv(command[0], command)

@@ -1,0 +1,90 @@
+"""What clients and nodes both know about the section `resources` of a cluster file. Pure: no I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from ...config.utilities.secret_text import PRIVATE_KEY_START
+from ...controllers.schema.classes import ClassDescription
+from ...controllers.schema.content import MAX_CONTENT_BYTES
+
+if TYPE_CHECKING:
+    from ...config.loading.error_locator import Problem
+    from ...config.loading.findings import Severity
+
+RESOURCES_SECTION = "resources"
+
+ACTOR_NAME_PREFIX = "actor:"
+"""Begins the name of an actor, which no real node can have. See `declared/model/actors.py`."""
+
+
+TOO_LARGE = f"is larger than {MAX_CONTENT_BYTES // 1024} KiB"
+
+PRIVATE_KEY_PATTERN = re.compile(PRIVATE_KEY_START.encode())
+
+
+class Place(NamedTuple):
+    """An attribute of the entry `name`. `holder` is the mapping that has it.
+
+    That mapping is the one of `node` in the entry's `per_node`, or the entry's `values` if `node` is "".
+    """
+
+    name: str
+    cls: str
+    node: str
+    attribute: str
+    holder: dict[str, Any]
+
+    @property
+    def value(self) -> Any:
+        """The attribute's value."""
+        return self.holder[self.attribute]
+
+    @property
+    def source(self) -> str | None:
+        """The path, if the value has the form `{source: PATH}`."""
+        if not isinstance(self.value, dict) or list(self.value) != ["source"]:
+            return None
+        path = self.value["source"]
+        return path if isinstance(path, str) else None
+
+    def find_in(self, entries: Mapping[str, Any]) -> Any:
+        """Return the value at the same place of other entries, or None."""
+        return list_holders(entries.get(self.name)).get(self.node, {}).get(self.attribute)
+
+    def problem(self, message: str, hint: str = "", severity: Severity = "error") -> Problem:
+        """Return a problem at this place of the file."""
+        from ...config.loading.error_locator import Problem
+
+        parent = ("per_node", self.node) if self.node else ("values",)
+        return Problem((RESOURCES_SECTION, self.name, *parent, self.attribute), "refused", message, hint, severity)
+
+
+def list_places(entries: Mapping[str, Any]) -> Iterator[Place]:
+    """Yield every attribute of every entry. The entries may have any shape."""
+    for name, entry in entries.items():
+        for node, holder in list_holders(entry).items():
+            yield from (Place(name, str(entry.get("class")), node, attribute, holder) for attribute in holder)
+
+
+def list_holders(entry: Any) -> dict[str, dict[str, Any]]:
+    """Return the mappings in which an entry has attributes: by node from `per_node`, and `values` under ""."""
+    if not isinstance(entry, dict):
+        return {}
+    holders = {"": entry.get("values")}
+    if isinstance(entry.get("per_node"), dict):
+        holders |= entry["per_node"]
+    return {node: values for node, values in holders.items() if isinstance(values, dict)}
+
+
+def attribute_type(description: ClassDescription | None, name: str) -> str:
+    """Return the type of an attribute, or "" if it is not known."""
+    attribute = description and description.attribute(description.current_name(name))
+    return attribute.type if attribute else ""
+
+
+def controller_of(node_name: str) -> str:
+    """Return the controller of an actor's name, or "" for the name of a real node."""
+    return node_name.removeprefix(ACTOR_NAME_PREFIX) if node_name.startswith(ACTOR_NAME_PREFIX) else ""
