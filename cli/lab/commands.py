@@ -99,7 +99,7 @@ def up(
     With --detach, the lab runs until `covey lab down`. Otherwise the command shows live status until Ctrl-C, SIGTERM or
     SIGHUP, then stops the nodes it started. Files are kept.
 
-    Each node uses eight processes and about 120 MB, or one process and less memory with --isolation inline. The command
+    Each node uses eight processes. With --isolation inline, it uses one process and much less memory. The command
     fails if the host lacks the memory. A new lab of more than 40 nodes gets a longer liveness interval, which saves CPU
     time and slows failure detection. Its registry servers get a larger share of the CPUs than the other nodes. Its
     controllers poll less often, and the one for services is disabled.
