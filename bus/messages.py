@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from ..capabilities import BusCapability, list_features
 from ..errors import ConnectionLost, CoveyError, WrongCluster
 
 PROTOCOL = 2
@@ -369,10 +370,8 @@ from the first `WELCOME`, inclusive. `hello?` is not counted and resets the tota
 above what was sent are ignored.
 """
 
-WORKERS_FEATURE = "workers"
-BINDING_FEATURE = "cluster"
-FEATURES = (CANCEL, WORKERS_FEATURE, "uncompressed", BINDING_FEATURE)
-"""What this broker announces in a `Welcome`: it knows `CANCEL`, and these fields of `Hello`."""
+FEATURES = list_features(BusCapability)
+"""What this broker announces in a `Welcome`."""
 
 # The topics of the events that every broker publishes about itself.
 CLIENT_TOPIC = "bus.party"

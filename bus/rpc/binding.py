@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import logging
 
+from ...capabilities import BusCapability
 from ...errors import CoveyError, Refused, WrongCluster
-from ..messages import BINDING_FEATURE, NodeInfo, suspension_error
+from ..messages import NodeInfo, suspension_error
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +33,7 @@ class ClusterBinding:
     def bind(self, features: tuple[str, ...]) -> None:
         """Bind to the node's present cluster. Raises WrongCluster if that is not the wanted one."""
         node = self._node
-        if BINDING_FEATURE not in features:
+        if BusCapability.BINDING.name not in features:
             raise Refused("the daemon is too old to bind a connection to a cluster", "upgrade and restart it")
         if not node.cluster_id or self.wanted not in (node.cluster_id, node.cluster_name):
             raise WrongCluster(f"expected cluster {self.wanted}, but this node is in {node.describe_cluster()}")

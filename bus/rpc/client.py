@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from ...capabilities import BusCapability
 from ...errors import (
     ConnectionLost,
     CoveyError,
@@ -50,7 +51,6 @@ from ..messages import (
     SUBSCRIBING,
     TALLY,
     WELCOME,
-    WORKERS_FEATURE,
     Envelope,
     Hello,
     Kind,
@@ -508,7 +508,7 @@ class Client:
             raise UsageError(f"drain must be a number of seconds, not {drain!r}")
         service = Service(name, verbs, shared, concurrency)
         service.middleware = self._incoming
-        if shared == "cluster" and WORKERS_FEATURE not in self._features:
+        if shared == "cluster" and BusCapability.WORKERS.name not in self._features:
             log.warning("this node is too old to balance '%s' across nodes; it is shared on this node only", name)
         for method, argument in () if self._is_component else service.arguments_named(CALL_OPTIONS):
             warnings.warn(
@@ -576,7 +576,8 @@ class Client:
         self._outbox.add_control(topic, body)
 
     def _send_cancel(self, call_id: int) -> None:
-        if CANCEL in self._features and self._is_registered and not (self._closed or self._disconnected):
+        can_cancel = BusCapability.CANCEL.name in self._features
+        if can_cancel and self._is_registered and not (self._closed or self._disconnected):
             self._outbox.add_control(CANCEL, b"", (call_id,))
 
     def _send_hello(self, waiter: asyncio.Future[None] | None = None) -> None:

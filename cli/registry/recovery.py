@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...capabilities import ResourcesCapability
 from ...components.client.operations.waiting import TRANSIENT_ERRORS
 from ...errors import Busy, CoveyError, InvalidFile, NoQuorum, NoVerb, Refused, UsageError
 from ..core.command_types import standalone_command
@@ -627,8 +628,6 @@ async def _require_hold_support(session: Session) -> None:
     """Ask the nodes themselves, because the features that they have stored cannot be read now."""
     import asyncio
 
-    from ...components.interfaces.hold import HOLD_FEATURE
-
     async def check(number: int, name: str) -> None:
         try:
             features = await session.dcm(node=number, timeout=FEATURES_TIMEOUT_SECONDS).features()
@@ -637,7 +636,7 @@ async def _require_hold_support(session: Session) -> None:
         except CoveyError:
             session.warnings.append(f"{name} does not respond; if it runs an older release, it ignores the hold")
             return
-        if HOLD_FEATURE not in features:
+        if ResourcesCapability.ROLLOUTS.name not in features:
             raise Refused(
                 f"{name} runs an older release, which ignores a hold", "upgrade or stop it; nothing was changed"
             )

@@ -16,8 +16,6 @@ from .definitions import Record
 SILENCES_PREFIX = "/silences/"
 """The key of a silence is a digest of its scope. Expired ones are deleted when the next is stored."""
 
-SILENCES_FEATURE = "silences"
-
 
 def seconds_left(silence: Silence, at: str) -> float:
     """Return for how long a silence lasts after a time."""

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import covey
 
+from ...capabilities import BackupsCapability, list_features
+
 SCHEDULES_PREFIX = "/backups/"
 
 FINDINGS = {
@@ -31,7 +33,7 @@ def covey_component() -> covey.Component:
         offers={"backups": needs, "section.backups": needs, "doctor.backups": needs},
         data=("dcm", "registry"),
         on_demand=SCHEDULES_PREFIX,
-        features=("backups",),
+        features=list_features(BackupsCapability),
         findings=FINDINGS,
         in_use=(SCHEDULES_PREFIX,),
         sections=("covey.components.backups.section:BackupSection",),

@@ -10,6 +10,7 @@ import covey
 import msgspec
 from pydantic import AfterValidator, BaseModel, Field
 
+from ...capabilities import BackupsCapability
 from ...config.fields.quantities import format_seconds
 from ...config.fields.setting_marks import PUBLIC
 from ...config.loading.error_messages import validation_error
@@ -73,7 +74,7 @@ class BackupSection(covey.Section):
             draft.error((), f"there would be {len(draft.after)} schedules; the limit is {MAX_SCHEDULES}")
             return
         try:
-            await covey.require_feature(self._context.bus, "backups", "the section `backups`")
+            await covey.require_feature(self._context.bus, BackupsCapability.SCHEDULES.name, "the section `backups`")
         except covey.Refused as error:
             draft.error((), error.message, error.hint)
         local = await self._context.refresh()

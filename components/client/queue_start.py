@@ -5,6 +5,7 @@ from __future__ import annotations
 from ...bus.rpc.client import Client
 from ...bus.rpc.header_context import housekeeping
 from ...bus.rpc.interface import Caller
+from ...capabilities import DcmCapability
 from ...errors import NoQuorum, NoVerb, QueuesDown, Refused
 from ..interfaces.dcm import call_dcm
 from ..interfaces.queue import PREFIX, SERVICE, explain_plugin_fault
@@ -31,7 +32,7 @@ async def start_queues(bus: Client) -> None:
 
 async def _release_has_queues(bus: Client) -> bool:
     try:
-        return SERVICE in await call_dcm(bus, timeout=2 * START_WAIT_SECONDS).features()
+        return DcmCapability.QUEUES.name in await call_dcm(bus, timeout=2 * START_WAIT_SECONDS).features()
     except NoVerb:  # Releases before 0.3.0 list no features.
         return False
 

@@ -15,6 +15,7 @@ from ...bus.messages import MAX_NAME_LENGTH, Role, topic_matches
 from ...bus.rpc.fan_out import call_each, without_errors
 from ...bus.rpc.service import verb
 from ...bus.server.names import RESERVED_PREFIXES, SERVICE_NAME
+from ...capabilities import DcmCapability
 from ...config.fields.setting_marks import PUBLIC, Setting
 from ...config.host.local_users import uids_of
 from ...config.loading.error_messages import validation_error
@@ -35,8 +36,6 @@ from ..registry.keys import USER_PREFIX, check_prefix
 from ..registry.locks.queue import LOCKS_PREFIX
 from ..sections.plan import APPLICATIONS_SECTION
 from ..sections.section import Section, SectionDraft, SectionPlanner
-
-FEATURE = "applications"
 
 MAX_APPLICATIONS = 200
 MAX_LIST_ITEMS = 100
@@ -162,7 +161,7 @@ class ApplicationSection(Section):
             draft.error((), f"there would be {len(draft.after)} applications; the limit is {MAX_APPLICATIONS}")
             return
         try:
-            await require_feature(self._local_node.bus, FEATURE, f"the section `{self.name}`")
+            await require_feature(self._local_node.bus, DcmCapability.APPLICATIONS.name, f"the section `{self.name}`")
         except Refused as error:
             draft.error((), error.message, error.hint)
         _check_patterns(draft, changed, await self._component_names())

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
+from ...capabilities import DcmCapability, ResourcesCapability
 from ...config.loading.error_locator import Problem
 from ...config.loading.error_messages import suggestion_hint
 from ...config.loading.findings import Finding, quoted
@@ -103,18 +104,26 @@ class ControllerPlanner(SectionPlanner):
         try:
             # Removing entries needs no support, so it stays possible while older nodes are members.
             if any(change.action != "delete" for change in changes):
-                await require_feature(self._bus, "controllers", f"the section `{SECTION}`")
+                await require_feature(self._bus, DcmCapability.CONTROLLERS.name, f"the section `{SECTION}`")
             if any(map(_sets_check_level, changes)):
                 await require_feature(self._bus, "failover.3", "`check_level`")
             if any(change.name == "postgresql" and change.action != "delete" for change in changes):
                 await require_feature(self._bus, "failover.3", "the controller postgresql")
             exec_format = max(map(_exec_format, changes), default=0)
             if exec_format >= 6:
-                await require_feature(self._bus, "descriptions.6", "an `exec` class with `replace`")
+                await require_feature(
+                    self._bus, ResourcesCapability.CLASS_FORMAT_6.name, "an `exec` class with `replace`"
+                )
             if exec_format >= 5:
-                await require_feature(self._bus, "descriptions.5", "an `exec` class with keys of format 5")
+                await require_feature(
+                    self._bus, ResourcesCapability.CLASS_FORMAT_5.name, "an `exec` class with keys of format 5"
+                )
             if exec_format >= 4:
-                await require_feature(self._bus, "rollouts", "an `exec` class with keys of format 4, such as `set`,")
+                await require_feature(
+                    self._bus,
+                    ResourcesCapability.ROLLOUTS.name,
+                    "an `exec` class with keys of format 4, such as `set`,",
+                )
         except Refused as error:
             return [Problem((SECTION,), "cluster.refused", error.message, error.hint, at_key=True)]
         if file.role < Role.ADMIN:

@@ -11,6 +11,7 @@ import msgspec
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
 from ...bus.rpc.service import Request, verb
+from ...capabilities import ResourcesCapability
 from ...errors import ChangedMeanwhile, CoveyError, Denied, NoService, Refused
 from ..client.features import require_feature
 from ..dcm.compare_and_swap import submit_transaction
@@ -21,7 +22,7 @@ from ..declared.store.removals import read_removals
 from ..interfaces.cluster_file import NodeChange
 from ..interfaces.dcm import call_dcm
 from ..interfaces.failover import SERVICES, query_failover
-from ..interfaces.hold import HOLD_FEATURE, HOLD_KEY, Hold, Resumed, ServiceStep
+from ..interfaces.hold import HOLD_KEY, Hold, Resumed, ServiceStep
 from ..interfaces.resources import call_resources
 from ..interfaces.rollouts import FAILED_STATES
 from ..registry.client import read_prefix
@@ -48,7 +49,7 @@ async def describe_hold(bus: Client) -> str:
         "it changes no declared resource, and starts no service"
     )
     try:
-        await require_feature(bus, HOLD_FEATURE, "the hold")
+        await require_feature(bus, ResourcesCapability.ROLLOUTS.name, "the hold")
     except Refused as error:
         return f"{text}; but {error.message}"
     return text

@@ -10,13 +10,14 @@ from collections.abc import Collection, Iterator
 
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
+from ...capabilities import DcmCapability
 from ...config.loading.error_locator import Problem
 from ...config.loading.findings import Finding
 from ...config.utilities.suggestions import closest_match, format_some
 from ...errors import Refused
 from ..client.features import require_feature
 from ..sections import versions
-from ..sections.owners import FEATURE, Owners, entry_path, list_affected
+from ..sections.owners import Owners, entry_path, list_affected
 from ..sections.plan import GUARDS, ClusterFile, OwnersUpdate, Plan
 from ..sections.service import read_stored
 from ..sections.versions import Content, Settings
@@ -156,7 +157,7 @@ async def _warn_of_former_owners(history: SettingsHistory, file: ClusterFile, pl
 async def _check_nodes(bus: Client, plan: Plan) -> list[Problem]:
     """Refuse to give an entry an owner while some node would ignore that. Other changes must stay possible."""
     try:
-        await require_feature(bus, FEATURE, "`owner`")
+        await require_feature(bus, DcmCapability.OWNERS.name, "`owner`")
     except Refused as error:
         if plan.owners.after.items() - plan.owners.before.items():
             return [Problem(("owner",), "cluster.refused", error.message, error.hint, at_key=True)]

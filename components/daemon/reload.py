@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from ...bus.messages import Role
 from ...bus.rpc.service import Request, verb
-from ...config.labels import LABELS_FEATURE
+from ...capabilities import DcmCapability
 from ...errors import CoveyError, InvalidFile, Refused
 from ...plugins import discovery
 from ...plugins.discovery import Candidate
@@ -250,7 +250,7 @@ class ReloadHandlers:
             return replace(result, changed=changed, warnings=warnings)
         if result.labels and self._daemon.machine.state == "online":
             try:
-                await require_feature(self._local_node.bus, LABELS_FEATURE, "using labels in a cluster file")
+                await require_feature(self._local_node.bus, DcmCapability.LABELS.name, "using labels in a cluster file")
             except Refused as refusal:
                 warnings.append(refusal.message)
             except CoveyError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ...capabilities import DcmCapability, list_features
 from ...plugins.hookspecs import Component, hookimpl
 
 
@@ -14,6 +15,5 @@ def covey_component() -> Component:
         main="covey.components.daemon.wiring.dcm:main",
         offers={"dcm.local": (), "dcm.join": ("registry.reads",)},
         data=("registry",),
-        # "covey-queue" is declared here, so that a node that lacks that plugin is not taken for an older release.
-        features=("controllers", "applications", "labels", "owners", "covey-queue"),
+        features=list_features(DcmCapability),
     )

@@ -13,6 +13,7 @@ on a node that has lost quorum or contact with the coordinator.
 
 from __future__ import annotations
 
+from ...capabilities import GroupsCapability, list_features
 from ...plugins.hookspecs import Component, hookimpl
 
 
@@ -25,5 +26,5 @@ def covey_component() -> Component:
         main="covey.components.groups.service:main",
         offers={"groups": ("liveness", "registry.reads", "registry.log")},
         data=("dcm", "registry"),
-        features=("groups.forgetting",),
+        features=list_features(GroupsCapability),
     )

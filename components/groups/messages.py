@@ -24,7 +24,6 @@ ENTRY_KIND = "group"  # The kind of the registry log entries. Each group's name 
 VOTED_TOPIC = "groups.voted"  # Published on the coordinator's node when a vote ends.
 TAKEOVER_SLOT = "/coordinator"  # This is not a valid group name.
 FORGOTTEN_SLOT = "/forgotten"
-FORGETTING_FEATURE = "groups.forgetting"  # Since 0.7.0.
 UNNUMBERED = 0  # The announcement number of a `Fast`, or the number of a `Proposal`, that has not been given one.
 
 ViewId = tuple[int, int]
@@ -444,7 +443,7 @@ GroupsMessage = (
 
 
 class SupportChecked(msgspec.Struct, frozen=True):
-    """Whether every defined node is known to have `FORGETTING_FEATURE`."""
+    """Whether every defined node is known to have `GroupsCapability.FORGETTING`."""
 
     is_supported: bool
 

@@ -22,6 +22,7 @@ from ...bus.rpc.interface import ping
 from ...bus.rpc.retry_delay import RetryDelay
 from ...bus.rpc.service import Request, Seconds, verb
 from ...bus.server.interface import call_broker
+from ...capabilities import GroupsCapability
 from ...errors import CoveyError, Denied, Refused
 from ..interfaces.dcm import call_dcm
 from ..interfaces.groups import (
@@ -44,7 +45,7 @@ from ..registry.client import SystemLog, fetch_leading, parse_leading, read_node
 from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
 from .forgetting import CHECK_SUPPORT
 from .machine import MISSED, SYNCED, GroupsMachine
-from .messages import FORGETTING_FEATURE, SERVICE, ClientGone, GroupsMessage, SupportChecked, VoteRules
+from .messages import SERVICE, ClientGone, GroupsMessage, SupportChecked, VoteRules
 from .requests import (
     AwaitVote,
     Broadcast,
@@ -157,7 +158,7 @@ class GroupsEngine:
             self._background.start(self._check_support(), "check the nodes' releases")
 
     async def _check_support(self) -> None:
-        check = partial(call_dcm(self._bus).has_feature, feature=FORGETTING_FEATURE)
+        check = partial(call_dcm(self._bus).has_feature, feature=GroupsCapability.FORGETTING.name)
         retry = RetryDelay(RETRY_SECONDS, REFRESH_SECONDS)
         is_supported = await retry.until_success(check, partial(log.info, "cannot check the nodes' releases: %s"))
         self._driver.feed(SupportChecked(is_supported))

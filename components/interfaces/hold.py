@@ -19,8 +19,6 @@ ROSTERS_KEY = "/failover-rosters"
 RESET_KEYS = (REMOVALS_KEY, ROSTERS_KEY)
 """What is deleted whenever the registry goes back in time."""
 
-HOLD_FEATURE = "rollouts"
-"""A node without this feature ignores the hold."""
 
 HELD = "the cluster is held after a restore, until `covey cluster resume`"
 

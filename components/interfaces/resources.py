@@ -23,8 +23,6 @@ from .rollouts import RolloutMethods
 ACTOR_LOCKS = "covey.actor:"
 """With a controller's name, this is the lock whose holder acts for its cluster-scoped classes."""
 
-ACTORS_FEATURE = "actors"
-"""A node with this feature knows cluster-scoped classes. No node acts for one until all have it."""
 
 RunState = Annotated[str, one_of("queued", "running", "cancelling", "done", "failed", "cancelled", "timeout")]
 

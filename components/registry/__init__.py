@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from ...capabilities import RegistryCapability, list_features
 from ...plugins.hookspecs import Component, hookimpl
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ def covey_component() -> Component:
             "registry.reads": (),
             "registry.writes": ("registry.log", "groups"),
         },
-        features=("quota",),
+        features=list_features(RegistryCapability),
     )
 
 

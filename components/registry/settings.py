@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import msgspec
 
+from ...capabilities import RegistryCapability
+
 KIB = 1024
 MIB = 1024 * KIB
 GIB = 1024 * MIB
@@ -28,7 +30,7 @@ MIN_QUOTA_BYTES = 1 * MIB
 MAX_QUOTA_BYTES = 3 * GIB  # A snapshot is one record, which holds less than 4 GiB.
 
 BASE_FORMAT = 1  # The format of log entries, snapshots and backups until a cluster grants its first lease.
-LEASE_FORMAT = 2
+LEASE_FORMAT = RegistryCapability.LEASES.number
 NEWEST_FORMAT = LEASE_FORMAT
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ...capabilities import ResourcesCapability, list_features
 from ...plugins.hookspecs import Component, hookimpl
 
 
@@ -14,17 +15,5 @@ def covey_component() -> Component:
         main="covey.components.daemon.wiring.resources:main",
         offers={"resources": ("dcm.local", "registry.reads", "registry.writes", "groups")},
         data=("dcm", "registry"),
-        features=(
-            "resources",
-            "webhooks",
-            "responses.2",
-            "silences",
-            "rollouts",
-            "rollouts.2",
-            "rollouts.3",
-            "rollouts.4",
-            "descriptions.5",
-            "descriptions.6",
-            "actors",
-        ),
+        features=list_features(ResourcesCapability),
     )

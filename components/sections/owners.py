@@ -16,7 +16,6 @@ from ..interfaces.cluster_file import Change, ChangeSummary
 OWNERS_KEY = "/owners"
 """Only `SettingsHistory` writes it, in the transaction that changes the entries."""
 
-FEATURE = "owners"
 
 Owners = dict[str, str]
 """The owner of each entry that has one, by the entry's `entry_path`."""

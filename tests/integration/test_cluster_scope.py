@@ -14,6 +14,7 @@ from covey.components.registry.locks.lease_machine import default_margin
 from covey.components.resources.actors import candidacy
 from covey.errors import Refused
 from covey.testing import clock, cluster
+from support.capabilities import hide_feature
 from support.nodes.zones_plugin import install_zones
 
 __all__ = ["clock", "cluster"]  # fixtures
@@ -304,7 +305,7 @@ def test_a_change_of_scope_removes_nothing_and_keeps_set_values(backend, cluster
 
 
 def test_no_node_acts_until_all_are_upgraded(backend, cluster, monkeypatch):
-    monkeypatch.setattr(candidacy, "ACTORS_FEATURE", "actors.future")
+    hide_feature(monkeypatch, candidacy, "ResourcesCapability.ACTORS")
     node = cluster(controllers=ZONES)[1]
     node.clock.advance("3s")
     with pytest.raises(covey.Retry, match="needs all nodes upgraded"):

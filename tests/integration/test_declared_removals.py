@@ -16,6 +16,7 @@ from covey.components.interfaces.cluster_file import RETURNS_FROM_COPY, RolledBa
 from covey.errors import Refused
 from covey.testing import clock, cluster
 from msgspec import convert, msgpack
+from support.capabilities import hide_feature
 from support.nodes.fake_packages import put_package
 
 __all__ = ["clock", "cluster"]  # fixtures
@@ -270,7 +271,7 @@ def test_a_listing_that_misses_a_found_resource_after_a_restart_does_not_make_it
 def test_a_rollback_as_0_6_0_stores_it_deletes_only_what_covey_has_created(site, monkeypatch):
     site.apply(site.entries("found") | site.entries("new"))
     monkeypatch.setattr(RemovalDecisions, "list_allowed", lambda self, *_: self.file.undefine)
-    monkeypatch.setattr(removal_plan, "REMOVALS_FEATURE", "missing")
+    hide_feature(monkeypatch, removal_plan, "ResourcesCapability.REMOVAL_TABLE")
     site.roll_back(site.first)
     assert site.contents("found") == ["theirs", "theirs", "ours"]
     assert site.contents("new") == [None] * 3
@@ -285,7 +286,7 @@ def test_the_journal_of_an_actor_keeps_format_3_until_all_nodes_are_upgraded(sit
         return stored["format"], "overwritten" in record
 
     with monkeypatch.context() as patch:
-        patch.setattr(journal, "REMOVALS_FEATURE", "missing")
+        hide_feature(patch, journal, "ResourcesCapability.REMOVAL_TABLE")
         assert store("first") == (3, False)
     assert store("second") == (4, True)
 

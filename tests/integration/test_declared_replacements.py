@@ -20,6 +20,7 @@ from covey.components.interfaces.hold import REMOVALS_KEY
 from covey.errors import Refused
 from covey.testing import clock, cluster
 from msgspec import convert
+from support.capabilities import hide_feature
 from support.nodes.fake_packages import put_package
 
 __all__ = ["clock", "cluster"]  # fixtures
@@ -256,7 +257,7 @@ def test_no_removal_that_must_go_first_is_stored_while_a_node_runs_0_6_0(
     node: HostedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     apply(node, entry("Record", "a"))
-    monkeypatch.setattr(removal_plan, "REMOVALS_FEATURE", "missing")
+    hide_feature(monkeypatch, removal_plan, "ResourcesCapability.REMOVAL_TABLE")
     with pytest.raises(Refused, match="cannot remove Record a before a creation"):
         apply(node, entry("Record", "cname"))
     assert apply(node, {}) == ("complete", ["undefine a"])

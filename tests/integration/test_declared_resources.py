@@ -24,6 +24,7 @@ from covey.config.loading import yaml_tree
 from covey.controllers.runtime.executor import Executor
 from covey.errors import Busy, InvalidFile, Refused
 from covey.testing import clock, cluster
+from support.capabilities import hide_feature
 from support.nodes.fake_packages import put_package
 from support.waiting import wait_until
 
@@ -439,7 +440,7 @@ def test_until_every_node_supports_rollouts_an_apply_warns_and_refuses_their_key
     node: HostedNode, world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (cluster_check, rollout_plan):
-        monkeypatch.setattr(module, "FEATURE", "future")
+        hide_feature(monkeypatch, module, "ResourcesCapability.ROLLOUTS")
     assert "n1 runs an older release" in refusal(node, account(entry={"rollout": {}}))[0][1]
     assert apply(node, account())["warnings"][0].startswith("all nodes apply these declarations at once")
     assert (world.calls, node.call("resources", "rollout_status")["state"]) == (["n1 define ann"], "none")

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ....bus.rpc.client import Client
+from ....capabilities import ResourcesCapability
 from ....config.utilities.node_names import NodeNames
 from ....errors import CoveyError, Failed
 from ...client.features import require_feature
@@ -15,7 +16,10 @@ from ...interfaces.dcm import call_dcm
 from ..definitions import Webhook
 from ..messages import call_alert_peer
 
-FEATURE_FIELDS = {"responses.2": ("built_in_conditions", "routing_key"), "webhooks": ("webhook", "repeat", "retry_for")}
+FEATURE_FIELDS = {
+    ResourcesCapability.ALERT_ROUTING.name: ("built_in_conditions", "routing_key"),
+    ResourcesCapability.WEBHOOKS.name: ("webhook", "repeat", "retry_for"),
+}
 """The fields of a response or its webhook that a node without a feature would ignore, newest feature first."""
 
 CHECK_TIMEOUT_SECONDS = 3.0

@@ -14,6 +14,7 @@ from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.service import Request, verb
 from ....bus.wall_clock import current_timestamp
+from ....capabilities import ResourcesCapability
 from ....config.utilities.timestamps import format_time
 from ....errors import NotFound, Refused, UsageError
 from ...client.features import require_feature
@@ -23,7 +24,7 @@ from ...interfaces.limits import check_limit
 from ...interfaces.registry import Comparison, Operation
 from ...registry.client import NODES_PREFIX, read_prefix
 from ...resources.model.health_classes import FAILOVER_SERVICE
-from ..silences import SILENCES_FEATURE, SILENCES_PREFIX, active_silences
+from ..silences import SILENCES_PREFIX, active_silences
 
 MAX_SILENCES = 200
 MAX_SILENCE_DAYS = 30
@@ -62,7 +63,7 @@ class SilenceHandlers:
         nodes = [node.value["number"] for node in await read_prefix(self._bus, NODES_PREFIX)]
         if of_node not in (None, *nodes):
             raise NotFound(f"there is no node {of_node}", "`covey node ls` lists them")
-        await require_feature(self._bus, SILENCES_FEATURE, "a silence")
+        await require_feature(self._bus, ResourcesCapability.SILENCES.name, "a silence")
         now = wall_clock.now()
         until = format_time(now + timedelta(seconds=seconds))
         silence = Silence(name, of_node, resource, reason, format_time(now), until)

@@ -8,9 +8,10 @@ import msgspec
 from msgspec.structs import replace
 
 from ....bus.rpc.client import Client
+from ....capabilities import ResourcesCapability
 from ....errors import CoveyError
 from ...client.features import has_feature
-from ...declared.model.declaration import REMOVALS_FEATURE, SECTION
+from ...declared.model.declaration import SECTION
 from ...declared.model.endings import ENDINGS_KEY
 from ...declared.store.endings import read_endings
 from ...interfaces.cluster_file import VersionSummary
@@ -26,7 +27,10 @@ async def plan_endings(bus: Client, history: SettingsHistory, file: ClusterFile,
         return
     # Each step of a running rollout makes the apply start over, so these reads must take little time.
     is_supported, (endings, revision), summaries, status = await asyncio.gather(
-        has_feature(bus, REMOVALS_FEATURE), read_endings(bus), history.summaries(), call_resources(bus).rollout_status()
+        has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name),
+        read_endings(bus),
+        history.summaries(),
+        call_resources(bus).rollout_status(),
     )
     if is_supported:
         plan.compare[ENDINGS_KEY] = revision

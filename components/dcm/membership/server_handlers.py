@@ -13,6 +13,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
+from ....capabilities import RegistryCapability
 from ....errors import BadArguments, CoveyError, NoQuorum, ReadOnly, Refused, Timeout
 from ...client.features import require_feature
 from ...interfaces.dcm import call_dcm
@@ -103,7 +104,7 @@ class ServerHandlers:
             # An older primary enforces no quota. Raising it must still be possible during an upgrade, because a
             # registry may already be larger than the default.
             if quota_bytes < DEFAULT_QUOTA_BYTES:
-                await require_feature(bus, "quota", "a quota below the default")
+                await require_feature(bus, RegistryCapability.QUOTA.name, "a quota below the default")
             await call_registry(bus).put(key=QUOTA_KEY, value=quota_bytes)
 
     async def _change_servers(

@@ -18,13 +18,14 @@ import msgspec
 
 from ....bus.codec import DECODE_ERRORS
 from ....bus.transport.keys import load_keys
+from ....capabilities import ResourcesCapability
 from ....config.host.host_addresses import addresses_of
 from ....errors import AlreadyDefined, BackupDamaged, CoveyError
 from ....plugins.hookspecs import IdentitySource
 from ...client.features import FEATURES_PREFIX
 from ...declared.model.declaration import PREFIX as DECLARATIONS_PREFIX
 from ...interfaces.failover import SERVICES
-from ...interfaces.hold import HOLD_FEATURE, HOLD_KEY, RESET_KEYS, Hold
+from ...interfaces.hold import HOLD_KEY, RESET_KEYS, Hold
 from ...registry import administration
 from ...registry.administration import Backup, BackupHeader, Conflict, NewReplica, Section, next_generation
 from ...registry.keys import SERVERS_KEY, unpack_value
@@ -158,7 +159,7 @@ def has_anything_to_hold(backup: Backup) -> bool:
 def find_nodes_without_hold(backup: Backup, plan: RestorePlan) -> list[str]:
     """Return the other nodes that did not support a hold when the backup was taken."""
     advertised = [unpack_value(item.value) for _, item in backup.store.ls(FEATURES_PREFIX)]
-    supporting = {each["definition_id"] for each in advertised if HOLD_FEATURE in each["features"]}
+    supporting = {each["definition_id"] for each in advertised if ResourcesCapability.ROLLOUTS.name in each["features"]}
     supporting.add(plan.replica.node.definition_id)
     return [node.name for node in plan.replica.nodes.nodes.values() if node.definition_id not in supporting]
 

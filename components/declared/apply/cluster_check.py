@@ -10,19 +10,18 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....config.labels import LABELS_FEATURE
+from ....capabilities import DcmCapability, ResourcesCapability
 from ....controllers.runtime.lifecycle import VALIDATION_SECONDS
 from ....controllers.schema.classes import from_wire
 from ....errors import CoveyError, Refused
 from ...client.features import require_feature
-from ...interfaces.resources import ACTORS_FEATURE
 from ...resources.actors.directory import ActorDirectory
 from ...resources.change_roles import requires_admin
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile
 from ...sections.section import excuse_missing
 from ..model.actors import Actors
-from ..model.declaration import CHECKS_FEATURE, FEATURE, MAX_DECLARATIONS, MAX_SECTION_BYTES, SECTION
+from ..model.declaration import MAX_DECLARATIONS, MAX_SECTION_BYTES, SECTION
 from ..model.selectors import LabelsByNode, bind_selectors
 from .ansible_variables import has_syntax
 from .parsing import Entries, as_declarations, problem_at
@@ -102,16 +101,16 @@ class ClusterCheck:
 
     def _needed_features(self) -> Iterator[tuple[str, str, Sequence[str]]]:
         """Yield each feature that the file needs, what needs it, and the path of the first such entry."""
-        yield SECTION, f"the section `{SECTION}`", ()  # The feature has the name of the section.
+        yield ResourcesCapability.DECLARATIONS.name, f"the section `{SECTION}`", ()
         if names := [name for name in self._changed if self._declarations[name].needs_rollouts]:
-            yield FEATURE, "using `rollout`, `per_node`, `after` or `on_change`", names[:1]
+            yield ResourcesCapability.ROLLOUTS.name, "using `rollout`, `per_node`, `after` or `on_change`", names[:1]
         if names := [name for name in self._changed if has_syntax(self._entries[name])]:
             # The releases that have this feature also understand `Syntax`.
-            yield CHECKS_FEATURE, "`Syntax`", names[:1]
+            yield ResourcesCapability.PARKING.name, "`Syntax`", names[:1]
         if names := [name for name in self._changed if self._declarations[name].cls in self._actors]:
-            yield ACTORS_FEATURE, "`scope: cluster`", names[:1]
+            yield ResourcesCapability.ACTORS.name, "`scope: cluster`", names[:1]
         if names := [name for name in self._changed if self._declarations[name].selector]:
-            yield LABELS_FEATURE, "selecting nodes by labels", (names[0], "nodes")
+            yield DcmCapability.LABELS.name, "selecting nodes by labels", (names[0], "nodes")
 
     async def _fetch_classes(self, nodes: Mapping[str, int]) -> _Classes:
         """Return the classes that the check needs, as they will be once the file's controller settings apply."""

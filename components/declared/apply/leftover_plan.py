@@ -8,10 +8,11 @@ import msgspec
 from msgspec.structs import replace
 
 from ....bus.rpc.client import Client
+from ....capabilities import ResourcesCapability
 from ...client.features import has_feature
 from ...sections.owners import entry_path
 from ...sections.plan import ClusterFile, Plan
-from ..model.declaration import GUARD_KEY, REMOVALS_FEATURE, SECTION, Declaration
+from ..model.declaration import GUARD_KEY, SECTION, Declaration
 from ..rollouts.stored import MAX_CHANGES_BYTES
 from ..store.leftovers import LEFTOVERS_KEY, Leftovers, pack_declarations, read_leftovers
 
@@ -49,7 +50,7 @@ async def plan_leftovers(
         value = msgspec.to_builtins(Leftovers(file.rollback_to, file.owner, plan.role, owners, packed))
         if len(msgspec.json.encode(value)) > MAX_CHANGES_BYTES:
             plan.warnings.append("this rollback is too large to be finished with --undefine afterwards")
-        elif not await has_feature(bus, REMOVALS_FEATURE):
+        elif not await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name):
             plan.warnings.append("until all nodes are upgraded, a rollback cannot be finished with --undefine later")
         else:
             plan.put[LEFTOVERS_KEY] = value

@@ -15,12 +15,13 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ....bus.rpc.client import Client
+from ....capabilities import ResourcesCapability
 from ...client.features import has_feature
 from ...interfaces.cluster_file import NodeChange
 from ...interfaces.hold import REMOVALS_KEY
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan
-from ..model.declaration import FILE_CLASS, REMOVALS_FEATURE, SECTION, Declaration
+from ..model.declaration import FILE_CLASS, SECTION, Declaration
 from ..model.removal_table import Decision, Origin, Reason, ability_of, decide
 from ..model.removals import Removal, Removals
 from .open_rollout import OpenRollout
@@ -53,7 +54,7 @@ class PendingRemovals:
         earlier = {item.tombstone_name for item in self.stored.items}
         if not earlier:
             return removals, []
-        nodes_use_table = await has_feature(bus, REMOVALS_FEATURE)
+        nodes_use_table = await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name)
         changed = {change.name for change in self.plan.changes}
         stopped = self.rollout.list_stopped()
         confirmed = set(self.file.undefine)

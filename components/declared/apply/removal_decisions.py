@@ -6,13 +6,13 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from ....bus.rpc.client import Client
+from ....capabilities import ResourcesCapability
 from ....errors import ChangedMeanwhile, Refused
 from ...client.features import has_feature
 from ...interfaces.cluster_file import MAY_NOT_EXIST, NOT_REMOVABLE, NodeChange
 from ...interfaces.resources import DeclaredChange
 from ...sections.plan import ClusterFile
 from ..model.compatibility import is_built_in_file, is_restorable
-from ..model.declaration import REMOVALS_FEATURE, RESTORE_FEATURE
 from ..model.removal_table import (
     MISSED_RELEASE,
     Ability,
@@ -43,8 +43,8 @@ class RemovalDecisions:
 
     async def fetch_features(self, bus: Client) -> None:
         """Find out what the oldest node can do."""
-        self.nodes_use_table = await has_feature(bus, REMOVALS_FEATURE)
-        self.nodes_mark_adopted = self.nodes_use_table or await has_feature(bus, RESTORE_FEATURE)
+        self.nodes_use_table = await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name)
+        self.nodes_mark_adopted = self.nodes_use_table or await has_feature(bus, ResourcesCapability.RESTORE.name)
 
     def decide(self, row: DeclaredChange, node: str) -> Decision:
         """Return what `--undefine` does with the resource of one node's `release` row."""

@@ -14,6 +14,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
+from ....capabilities import ResourcesCapability
 from ....config.utilities.suggestions import format_some
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.file_declarations import ABSENT, is_absence
@@ -29,11 +30,8 @@ from ...sections.service import read_stored
 from ..model.actors import Actors, actor_definitions
 from ..model.compatibility import is_restorable
 from ..model.declaration import (
-    FEATURE,
     GUARD_KEY,
     MAX_DECLARATIONS,
-    REMOVALS_FEATURE,
-    RESTORE_FEATURE,
     SECTION,
     Declaration,
     declared_key,
@@ -120,11 +118,11 @@ async def plan_removals(
     if added:
         await _require_support(bus, [*kept.items, *added])
         await _require_order_support(bus, added)
-        if await has_feature(bus, REMOVALS_FEATURE):
+        if await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name):
             # Each node then checks the origin once more, whatever the class.
             fields = {"restores": file.is_rollback, "needs_record": True, "rollback_to": file.rollback_to}
             added = [msgspec.structs.replace(each, **fields) for each in added]
-        if not await has_feature(bus, RESTORE_FEATURE):
+        if not await has_feature(bus, ResourcesCapability.RESTORE.name):
             # Some node is too old to undo the removal of any restorable class.
             added = [msgspec.structs.replace(removal, is_reversible=False) for removal in added]
     elif kept == stored:
@@ -309,7 +307,7 @@ def _is_absence(declaration: Declaration) -> bool:
 async def _require_order_support(bus: Client, added: Collection[Removal]) -> None:
     """Raise Refused if a removal must go first while a node runs 0.6.0 or older, which would drop `makes_way`."""
     first = sorted({" ".join(each.resource) for each in added if each.makes_way})
-    if first and not await has_feature(bus, REMOVALS_FEATURE):
+    if first and not await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name):
         message = f"until all nodes are upgraded, one apply cannot remove {format_some(first)} before a creation"
         raise Refused(message, "nothing was changed; remove the old declaration in an apply of its own first")
 
@@ -320,6 +318,6 @@ async def _require_support(bus: Client, items: Collection[Removal]) -> None:
         message = f"{len(items)} removals would be pending; the limit is {MAX_DECLARATIONS}"
         raise Refused(message, "nothing was changed; `covey cluster drift` lists the earlier ones")
     try:
-        await require_feature(bus, FEATURE, "a pending removal")
+        await require_feature(bus, ResourcesCapability.ROLLOUTS.name, "a pending removal")
     except Refused as error:
         raise Unsupported(error.message, error.hint) from None

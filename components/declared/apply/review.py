@@ -17,6 +17,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
+from ....capabilities import ResourcesCapability
 from ....controllers.schema.classes import ClassDescription, Field, from_wire
 from ....controllers.schema.file_declarations import is_absence
 from ....controllers.schema.key_notation import key_text
@@ -30,7 +31,7 @@ from ...sections.plan import ClusterFile, Plan, Stored
 from ...sections.service import read_stored
 from ..model.actors import assign_to_actors
 from ..model.compatibility import is_restorable
-from ..model.declaration import FEATURE, RESTORE_FEATURE, SECTION, Declaration, declared_key
+from ..model.declaration import SECTION, Declaration, declared_key
 from ..model.selectors import LabelsByNode, bind_selectors, decode_selector
 from ..model.units import UNITS_PREFIX, replace_quantities, unit_of, units_in_use, with_units
 from ..store.removals import read_removals
@@ -138,7 +139,7 @@ class Review:
                 attributes |= self._list_given_back(stored[name], revised[name])
             if attributes:
                 given_back[name] = sorted(attributes)
-        if given_back and await has_feature(bus, RESTORE_FEATURE):
+        if given_back and await has_feature(bus, ResourcesCapability.RESTORE.name):
             for name, names in given_back.items():
                 revised[name] = revised[name] | {"gives_back": names}
 
@@ -236,7 +237,7 @@ class Review:
         approvals, nothing is marked, and a changed entry that needs one is an error.
         """
         try:
-            await require_feature(bus, FEATURE, "a class that requires the role admin")
+            await require_feature(bus, ResourcesCapability.ROLLOUTS.name, "a class that requires the role admin")
         except Refused as error:
             for name in names:
                 if self._requires_admin(revised[name]) and revised[name] != stored.get(name):

@@ -13,6 +13,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from ....bus.rpc.client import Client
+from ....capabilities import ResourcesCapability
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....errors import BadAttribute, CoveyError, Refused, TooLarge
 from ...client.features import require_feature
@@ -22,7 +23,7 @@ from ...resources.rpc.class_variants import ClassVariants
 from ...sections.owners import entry_path
 from ...sections.plan import ClusterFile, Plan, Stored
 from ..model.actors import Actors
-from ..model.declaration import FEATURE, SECTION, Declaration, interpret, source_name
+from ..model.declaration import SECTION, Declaration, interpret, source_name
 from ..model.linked_secrets import with_shared_rollouts
 from ..rollouts.driver import next_rollout, read_cluster
 from ..rollouts.state import Node, Rollout
@@ -151,7 +152,7 @@ def _warn_about_retries(plan: Plan, names: Collection[str], state: str) -> None:
 async def _explain_missing_support(bus: Client) -> str:
     """Return the message that some node's release has no rollouts, or "" if all nodes have them."""
     try:
-        await require_feature(bus, FEATURE, "a rollout")
+        await require_feature(bus, ResourcesCapability.ROLLOUTS.name, "a rollout")
     except Refused as error:
         return error.message
     return ""

@@ -10,12 +10,13 @@ from collections.abc import Collection, Mapping
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
+from ....capabilities import ResourcesCapability
 from ....controllers.schema.key_notation import key_text
 from ...client.features import has_feature
 from ...sections.owners import entry_path
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored
-from ..model.declaration import REMOVALS_FEATURE, SECTION, Declaration, declared_key
+from ..model.declaration import SECTION, Declaration, declared_key
 from ..model.selectors import bind_to
 from .removal_plan import Classes, Resource, declared_resources
 from .review import MAX_WARNINGS
@@ -112,7 +113,7 @@ async def plan_claims(
     if file.owners or before:
         plan.rely_on(stored, "")
     has_new_claim = any(file.owner in after[name] and after[name] != before.get(name) for name in after)
-    if has_new_claim and not await has_feature(bus, REMOVALS_FEATURE):
+    if has_new_claim and not await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name):
         plan.warnings.append("until all nodes are upgraded, an owner's --undefine also removes what this file lists")
     elif after != before:
         plan.put[CLAIMS_KEY] = after

@@ -26,18 +26,6 @@ from .units import parse_quantities
 
 SECTION = RESOURCES_SECTION
 
-FEATURE = "rollouts"
-"""A node with this feature takes turns, and understands every key of a declaration."""
-
-CHECKS_FEATURE = "rollouts.2"
-"""A node with this feature also understands parked and unchecked changes, and takes its turn for a removal."""
-
-RESTORE_FEATURE = "rollouts.3"
-"""A node with this feature also undoes the removals of any restorable class, gives attributes back, and checks
-a skipped change in a later turn."""
-
-REMOVALS_FEATURE = "rollouts.4"
-"""A node with this feature, from 0.7.0, also follows `removal_table.py`."""
 
 PREFIX = "/declared/"
 """A `Declaration` for each name."""

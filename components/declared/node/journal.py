@@ -16,6 +16,7 @@ import msgspec
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
+from ....capabilities import ResourcesCapability
 from ....config.utilities.atomic_files import write_atomic
 from ....errors import ChangedMeanwhile
 from ...client.features import has_feature
@@ -24,7 +25,6 @@ from ...resources.messages import Term
 from ...sections.service import read_stored, revision_of
 from ..model.actors import JOURNALS_PREFIX
 from ..model.compatibility import ReleasedJournal, upgrade_journal
-from ..model.declaration import REMOVALS_FEATURE
 from .record import Records
 
 log = logging.getLogger(__name__)
@@ -185,7 +185,9 @@ class RegistryJournal(Journal):
     async def _write(self, data: bytes) -> str:
         """Store the content compressed and as text. Only its size can make this fail, since the rest is retried."""
         if not self._uses_format_4:
-            self._uses_format_4 = await self._retry(partial(has_feature, self._bus, REMOVALS_FEATURE))
+            self._uses_format_4 = await self._retry(
+                partial(has_feature, self._bus, ResourcesCapability.REMOVAL_TABLE.name)
+            )
         content = data if self._uses_format_4 else _as_format_3(data)
         value = base64.b64encode(zlib.compress(content)).decode()
         if len(value) > MAX_STORED_BYTES:

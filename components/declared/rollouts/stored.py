@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ....config.labels import LABELS_FEATURE
+from ....capabilities import DcmCapability, ResourcesCapability
 from ...client.features import FEATURES_PREFIX
 from ...registry.client import NODES_PREFIX
 from ...resources.messages import APPLIED_PREFIX, ROLLOUT_KEY
 from ...sections.owners import OWNERS_KEY, split_path
 from ..model.actors import ACTORS_PREFIX, actor_definitions, read_actors
-from ..model.declaration import CHECKS_FEATURE, FEATURE, RESTORE_FEATURE, SECTION, Declaration
+from ..model.declaration import SECTION, Declaration
 from .services import SERVICE_PREFIXES
 from .state import Change, Node, Progress, Rollout
 
@@ -27,6 +27,14 @@ CHANGES_KEY = "/declared-rollout/changes"
 
 REPORTS_PREFIX = "/declared-rollout/reports/"
 """Each node's last `Report` under its number, until the rollout is complete."""
+
+_ACTOR_FEATURES = (
+    ResourcesCapability.ROLLOUTS.name,
+    ResourcesCapability.PARKING.name,
+    ResourcesCapability.RESTORE.name,
+    DcmCapability.LABELS.name,
+)
+"""What every node that can be an actor has."""
 
 CLUSTER_PREFIXES = (NODES_PREFIX, FEATURES_PREFIX, APPLIED_PREFIX, ACTORS_PREFIX, OWNERS_KEY, *SERVICE_PREFIXES)
 """The keys about nodes, owners and failover services on which a rollout depends."""
@@ -73,22 +81,22 @@ def read_members(
     stored_work = {value["node"]: value for value in _values_under(APPLIED_PREFIX, entries)}
     actors = actor_definitions(read_actors(entries))
     # There are actors only if all nodes are upgraded.
-    advertised |= {each["definition_id"]: (FEATURE, CHECKS_FEATURE, RESTORE_FEATURE, LABELS_FEATURE) for each in actors}
+    advertised |= {each["definition_id"]: _ACTOR_FEATURES for each in actors}
     members = []
     for definition in (*actors, *_values_under(NODES_PREFIX, entries)):
         number = definition["number"]
         features = advertised.get(definition["definition_id"])
         # The oldest releases advertise no features, but neither does a node that has never been online. So a node
         # without any counts as outdated only while it is online.
-        is_outdated = number in online if features is None else FEATURE not in features
+        is_outdated = number in online if features is None else ResourcesCapability.ROLLOUTS.name not in features
         # A downgraded node may still have labels in its definition. Its turn must not count as a proof for them.
-        ignores_selectors = is_outdated if features is None else LABELS_FEATURE not in features
+        ignores_selectors = is_outdated if features is None else DcmCapability.LABELS.name not in features
         node = Node(
             id=definition["definition_id"],
             name=definition["name"],
             is_online=number in online and not is_outdated,
-            is_upgraded=CHECKS_FEATURE in (features or ()),
-            checks_skipped=RESTORE_FEATURE in (features or ()),
+            is_upgraded=ResourcesCapability.PARKING.name in (features or ()),
+            checks_skipped=ResourcesCapability.RESTORE.name in (features or ()),
             labels={} if ignores_selectors else definition.get("labels", {}),
         )
         applied = msgspec.convert(stored_work.get(number, {}), Applied)

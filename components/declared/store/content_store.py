@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any
 
 from ....bus.rpc.client import Client
+from ....capabilities import ResourcesCapability
 from ....controllers.schema.classes import ClassDescription, from_wire
 from ....controllers.schema.content import (
     MAX_CONTENT_BYTES,
@@ -38,7 +39,7 @@ from ...registry.keys import CONTENT_PREFIX
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored, revision_of
-from ..model.declaration import FEATURE, SECTION
+from ..model.declaration import SECTION
 from .content_values import Resolved, resolve_contents, warn_about_secrets
 
 DATA_PREFIX = CONTENT_PREFIX + "data/"
@@ -123,7 +124,7 @@ class ContentStore:
         if not resolved.places:  # No changed entry has a content.
             return resolved, Plan()
         try:
-            await require_feature(self._bus, FEATURE, "a value of the type content")
+            await require_feature(self._bus, ResourcesCapability.ROLLOUTS.name, "a value of the type content")
         except Refused as error:
             resolved.problems.append(resolved.places[0].problem(error.message, error.hint))
         plan = Plan(compare={COLLECTED_KEY: await revision_of(self._bus, COLLECTED_KEY)})

@@ -16,11 +16,12 @@ from typing import NamedTuple
 
 from ....bus.lease_clock import lease_clock
 from ....bus.rpc.retry_delay import RetryDelay
+from ....capabilities import ResourcesCapability
 from ....controllers.runtime.interface import ControllerMethods, call_controller
 from ....errors import CoveyError
 from ...client.connection import Connection
 from ...client.features import require_feature
-from ...interfaces.resources import ACTOR_LOCKS, ACTORS_FEATURE, CandidateStatus
+from ...interfaces.resources import ACTOR_LOCKS, CandidateStatus
 from ...registry.locks.client import Lock
 from ..effects import EffectRunner
 from ..machine import ResourcesMachine
@@ -132,7 +133,7 @@ class _Candidacy:
 
     async def _contend(self, classes: frozenset[str]) -> None:
         """Queue once, and serve the term. Raises CoveyError."""
-        await require_feature(self._bus, ACTORS_FEATURE, "`scope: cluster`")
+        await require_feature(self._bus, ResourcesCapability.ACTORS.name, "`scope: cluster`")
         self.status = CandidateStatus()
         name = ACTOR_LOCKS + self._controller
         lock = self._bus.lock(name, LEASE_SECONDS, value=self._node, on_renew=lambda _: self._renewed.set())
