@@ -249,9 +249,9 @@ class Welcome(msgspec.Struct, frozen=True):
     """The response to `Hello`, repeated when the node's identity changes. `proof` lets the client reclaim `name`.
 
     `channel` is the client's topic on the feed socket. Brokers that send it also support `SYNC`. `read_only` confirms
-    that request of the `Hello`, which an older broker ignores. `features` lists additions to the protocol.
-    `awaited` lists the client's draining services for which other nodes may still have requests. `unsolicited`
-    marks a repetition, which answers no `Hello`.
+    that request of the `Hello`, which a broker without `BusCapability.READ_ONLY` ignores. `features` lists additions to
+    the protocol. `awaited` lists the client's draining services for which other nodes may still have requests.
+    `unsolicited` marks a repetition, which answers no `Hello`.
     """
 
     name: str

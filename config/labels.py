@@ -10,13 +10,17 @@ import re
 import unicodedata
 from collections.abc import Iterable, Mapping
 
+from ..capabilities import DcmCapability
 from .utilities.suggestions import closest_match, format_some
 
-LABELS_FEATURE = "labels"
-"""A node with this feature keeps the labels in definitions, and understands selectors."""
+LABELS_FEATURE = DcmCapability.LABELS.name
+"""The feature that a plugin must require before it stores a selector."""
 
 NO_NODE = "(selector)"
-"""Is stored in `nodes` beside a selector. No node has this name, so an older release selects none instead of all."""
+"""Is stored in `nodes` beside a selector.
+
+No node has this name, so a node without `DcmCapability.LABELS` selects none instead of all.
+"""
 
 MAX_LABELS = 32
 MAX_LABEL_CHARACTERS = 63

@@ -51,7 +51,7 @@ SLOW_PING = 10  # Like PING, but the sender uses the slow heartbeat interval unt
 PIECE = 11  # Like DATA, but a piece of a message follows. Only a paced session has these.
 
 PACING_OFFER = 1 << 63
-"""The dialer adds this to its attempt number. An acceptor agrees by removing it, whereas an older one repeats it."""
+"""The dialer adds this to its attempt number. An acceptor agrees by removing it, and one before 0.6.0 repeats it."""
 
 NUMBERED_TYPES = frozenset((DATA, PIECE))
 """The frame types that are followed by two more frames, and are resent until they are acknowledged."""

@@ -835,7 +835,8 @@ async def connect(
     """Connect to the daemon of a state folder (default: $COVEY_STATE or /var/lib/covey); raises NoDaemon.
 
     `name` is the client's name on the bus (default: assigned by the broker). `endpoint` is used inside a daemon.
-    With `read_only`, the connection has the read-only role whatever the user's; an older daemon raises Refused.
+    With `read_only`, the connection has the read-only role whatever the user's; a daemon without
+    `BusCapability.READ_ONLY` raises Refused.
     """
     async with opened(Client(endpoint or find_endpoint(state), name, component, read_only)) as client:
         yield client

@@ -33,7 +33,9 @@ class NodeLosses:
         return self._lost_elsewhere + max(self._lost_by_sequence, self._lost_by_tally)
 
     def confirm(self, tally: Tally | msgspec.UnsetType, is_renewal: bool, is_late: bool) -> None:
-        """Handle a confirmation. An older broker sends no tally, so only `is_renewal` tells that there was an outage.
+        """Handle a confirmation.
+
+        A broker without `BusCapability.TALLIES` sends no tally, so only `is_renewal` tells that there was an outage.
 
         `is_late` means that the subscriber has been relying on this subscription although it was not confirmed.
         """

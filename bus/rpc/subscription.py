@@ -56,7 +56,7 @@ MAX_SOURCES = 20_000
 """Sequence numbers tracked per subscription. The next gap of an evicted source and topic goes undetected."""
 
 TRANSIT_SECONDS = 0.02
-"""Seconds that a subscription may take to another node, or to an older broker, which ignores `sent_at`."""
+"""Seconds that a subscription may take to another node, or to a broker before 0.3.0, which ignores `sent_at`."""
 
 CONFIRM_TIMEOUT_SECONDS = 5.0
 """Seconds a broker may take to confirm a subscription."""

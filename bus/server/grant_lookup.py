@@ -19,7 +19,7 @@ async def fetch_grant(bus: Client, request: Request) -> Grant:
     """
     grant: Grant | None = NO_GRANT
     if request.uid >= 0:
-        with suppress(NoVerb):  # The caller's node runs a release without applications.
+        with suppress(NoVerb):  # The caller's node lacks `BusCapability.GRANTS`.
             broker = call_broker(bus, node=request.node or None)
             grant = await broker.grant_of(uid=request.uid, source=request.source)
     if grant is None:  # Unlike Denied, this error lets the holder of a lease retry while its node rejoins.

@@ -8,8 +8,9 @@ knows that node's capacity and what it has sent there itself, but not what other
 the request: a node without a free slot rejects it, which proves that no handler saw it, and it returns to the queue.
 
 A node that has declined an offer *invites* the caller's broker when a slot becomes free, and reserves the slot until
-that broker responds. A request thus waits only on its caller's node, for whichever worker is free first. An older node
-sends no invitations. So that its own callers cannot starve a request, one that has waited long joins its queue.
+that broker responds. A request thus waits only on its caller's node, for whichever worker is free first. A node without
+`BusCapability.INVITATIONS` sends no invitations. So that its own callers cannot starve a request, one that has waited
+long joins its queue.
 
 A node whose last worker drains reports a capacity of 0, and invites the brokers that have made offers until they pass.
 They keep their waiting requests for it, unless they know a worker that is not draining. No new request joins those.
@@ -55,7 +56,7 @@ MAX_HELD_BYTES = 64 * 1024 * 1024
 """Size of all requests that are waiting, or that are kept in case another node rejects them."""
 
 BUSY_SECONDS = 0.05
-"""How long an older node that had no free slot gets no further offer."""
+"""How long a node without `BusCapability.INVITATIONS` gets no further offer after it had no free slot."""
 
 INVITATION_WAIT_SECONDS = 5.0
 """How long a node that has promised an invitation gets no further offer. The promise ends with its connection."""
@@ -67,7 +68,7 @@ DRAIN_RESERVATION_SECONDS = 2.0
 """The same for a draining worker. It is longer, because that node's requests may get no other chance."""
 
 PATIENCE_SECONDS = 1.0
-"""How long a balanced request waits for a free slot before it joins the queue of a busy older node."""
+"""How long a balanced request waits for a free slot before it joins the queue of a busy node before 0.4.0."""
 
 MAX_FAILED_SENDS = 2
 """How often a balanced request is sent elsewhere because its node could not be reached."""

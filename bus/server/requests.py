@@ -543,7 +543,8 @@ class Exchange:
             return []
         target, node = pending.target, node_of(pending.target.key) if pending.target.port == "link" else None
         if node is not None:
-            # This is a request, because an older broker would count an unknown control message as a fault.
+            # This is a request, because a broker without `BusCapability.CANCEL` would count an unknown control message
+            # as a fault.
             envelope = Envelope(REQUEST, (), source, f"bus@{node}", "bus.cancel", cluster=self.node.cluster_id)
             return broker_message(Endpoint(target), envelope, codec.encode({"id": number}))
         provider = self._find_client(target.key) if target.port == "local" else None

@@ -203,7 +203,7 @@ class RetainedEvents:
             self._drop(key)
 
     def restore(self, envelope: Envelope, body: bytes, size: int, first_run_at: float) -> None:
-        """Retain an event that an earlier broker has saved. Its source counts as disconnected until it publishes."""
+        """Retain an event that a previous broker has saved. Its source counts as disconnected until it publishes."""
         key = (0, envelope.source, envelope.topic)
         event = self.retain(key, envelope, body, size)
         if key in self.events:

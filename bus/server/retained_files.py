@@ -95,7 +95,7 @@ class RetainedFiles:
         self._retained.unsaved.clear()
 
     def close(self) -> None:
-        """Move everything into the snapshot, where an earlier release finds it too."""
+        """Move everything into the snapshot, where a release before 0.7.0 finds it too."""
         if self.is_outdated or self._journal_bytes is not None:
             self._journal_bytes = None
             self.save()

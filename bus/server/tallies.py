@@ -67,7 +67,7 @@ class Tallies:
             count.at = max(count.at, envelope.at)
 
     def begin(self, node: int, topic: str) -> Tally | None:
-        """Return the tally from which a new subscriber counts, or None if the other node is too old to have one."""
+        """Return the tally from which a new subscriber counts, or None if the other node is older than 0.4.0."""
         key = (node, topic)
         if not node:
             now = self.stamp()

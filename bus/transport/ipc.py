@@ -207,7 +207,7 @@ class IpcConnection:
         else:
             self._unnumbered += 1
             self._inbox[self._unnumbered] = frames[0], frames[1]
-        # Release 0.1.0 has no `sync`, but answers any message after a goodbye with `hello?`.
+        # A broker without `BusCapability.SYNC` answers any message after a goodbye with `hello?`.
         if self._closing and (self._confirmed_bytes == self._sent_bytes or frames[0] == _HELLO_WANTED_ENVELOPE):
             self._finished.set()
 

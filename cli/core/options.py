@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     Converter = click.ParamType[Any]
 else:
-    Converter = click.ParamType  # Older releases of click cannot be subscripted.
+    Converter = click.ParamType  # Older versions of click cannot be subscripted.
 
 DEFAULT_STATE_DIR = "/var/lib/covey"
 OUTPUT_FORMATS = ("table", "json", "yaml")

@@ -206,7 +206,7 @@ def load(directory: Path) -> Lab:
     except (yaml.YAMLError, OSError, UnicodeDecodeError) as error:
         raise InvalidFile(f"cannot read {path}: {error}") from None
     try:
-        mode = str(values.get("security", "open"))  # Older labs lack this key.
+        mode = str(values.get("security", "open"))  # Labs from before 0.1.0 lack this key.
         servers = int(values.get("servers", 1))
         nodes, port, etcd = int(values["nodes"]), int(values["port"]), int(values.get("etcd_members", 0))
         interval = int(values.get("liveness_interval", 1))

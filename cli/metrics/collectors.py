@@ -273,7 +273,7 @@ class _Scrape:
                 raise
 
     async def _collect_rollout(self, samples: Samples) -> None:
-        with suppress(NoVerb):  # The daemon has not been restarted since an upgrade.
+        with suppress(NoVerb):  # The daemon lacks `ResourcesCapability.ROLLOUTS`.
             samples.add_states("covey_rollout_state", ROLLOUT_STATES, (await self._resources.rollout_status()).state)
 
     async def _collect_alerts(self, samples: Samples) -> None:
@@ -282,7 +282,7 @@ class _Scrape:
                 samples.add("covey_alerts", len(alerts), row.name, row.severity or "warning", state)
             samples.add("covey_condition_evaluable", row.evaluable, row.name)
             samples.add("covey_notifications_pending", row.pending, row.name)
-            if row.failing is UNSET:  # An older release does not report it.
+            if row.failing is UNSET:  # The daemon lacks `ResourcesCapability.FAILING_RESPONSES`.
                 continue
             failing = Counter(dict.fromkeys(row.responses or (), 0))
             for entry in row.failing:

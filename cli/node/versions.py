@@ -32,7 +32,7 @@ async def add_versions(session: Session, nodes: list[NodeStatus]) -> list[Listed
             return None
         try:
             return await session.dcm(node=number, timeout=timeout).version()
-        except NoVerb:
+        except NoVerb:  # The node lacks `DcmCapability.FEATURES`.
             return EARLIER_RELEASE
         except CoveyError:
             return None

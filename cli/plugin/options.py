@@ -11,5 +11,5 @@ force_option = click.option("--force", is_flag=True, help="Cancel running action
 
 
 def force_argument(force: bool) -> dict[str, bool]:
-    """Return the RPC argument for --force. It is omitted by default, because older daemons reject it."""
+    """Return the RPC argument for --force only if it is set, as it needs `DcmCapability.FORCED_PLUGIN_CHANGES`."""
     return {"force": True} if force else {}

@@ -60,7 +60,7 @@ def _parse_size(text: str) -> int:
 
 
 def usage_of(status: RegistrySummary) -> Usage:
-    """Return the size and the quota in a registry status. An older node reports neither."""
+    """Return the size and the quota in a registry status. A node without `RegistryCapability.QUOTA` reports neither."""
     size = status.size_bytes if isinstance(status.size_bytes, int) else None
     return Usage(size_bytes=size, quota_bytes=status.quota_bytes or None)
 

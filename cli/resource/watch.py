@@ -45,7 +45,8 @@ class Watch:
     async def run(self) -> int:
         """Print changes until `count` is reached; raises if the request is invalid or no node responds."""
         resources = self.session.resources()
-        if self.of_node is None:  # These calls validate the request. Older daemons reject `of_node`.
+        # These calls validate the request. `of_node` needs `ResourcesCapability.CLASS_VERSIONS`.
+        if self.of_node is None:
             await resources.watch(cls=self.cls, select=self.select, wait=0.0)
         else:
             await resources.watch(cls=self.cls, select=self.select, wait=0.0, of_node=self.of_node)

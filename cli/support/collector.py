@@ -72,7 +72,7 @@ SUBSTITUTES = {
     "audit-log.json": ("log/audit", {"last": "1000"}),
     "boot-log.json": ("node/boot-log", {}),
 }
-"""The commands that replace parts of a node's report for an older release, or for a user who is not an admin."""
+"""The commands that replace parts of a node's report for a release before 0.3.0, or for a user who is not an admin."""
 
 
 class _Caller:
@@ -173,7 +173,7 @@ class Collector:
         async def fetch() -> SupportReport:
             try:
                 return await call_dcm(self._bus, node=target).support_report(output=self._bundle.includes_output)
-            except NoVerb:
+            except NoVerb:  # The node lacks `DcmCapability.SUPPORT_REPORT`.
                 raise NoVerb("the node runs an older release, which does not provide it") from None
 
         # These are read from every node, because the cluster's status and the logs of other nodes may quote them.
@@ -263,7 +263,7 @@ class Collector:
         dcm = call_dcm(self._bus)
         try:
             components = await dcm.contributions()
-        except NoVerb:  # The daemon has not been restarted since the upgrade.
+        except NoVerb:  # The daemon lacks `DcmCapability.CONTRIBUTIONS`.
             components = []
         return redact_settings(await dcm.cluster_dump(), cluster_file_paths(components), self._bundle.redactor)
 

@@ -109,7 +109,7 @@ _OPTIONS = [
     long_polls_option,
     routine_option,
     click.option("--trace", metavar="ID", help="Show a trace as a tree, by its `cause` or its OpenTelemetry trace id."),
-    click.option("--story", "trace", hidden=True),  # The name of --trace in earlier releases.
+    click.option("--story", "trace", hidden=True),  # The name of --trace before 0.3.0.
     click.option("--sample", type=Sample(), default=1, metavar="1/N", help="Show one in N traces, each in full."),
     click.option("--explain", is_flag=True, help="Show where each part of the filter is evaluated, and exit."),
 ]

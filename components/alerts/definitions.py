@@ -1,6 +1,6 @@
 """Registry data for conditions: definitions and per-resource records.
 
-Records are written with a revision check, so each transition is recorded once. Older nodes decode every record and
+Records are written with a revision check, so each transition is recorded once. Nodes of 0.1.0 decode every record and
 accept only `fired` and `rearmed`, so the other ways in which an alert ends are stored as `rearmed`, with the real
 state in a separate field.
 
@@ -60,7 +60,7 @@ MAX_RESPONSE_ATTEMPTS = 3
 ABANDONED_OUTCOME = f"abandoned: interrupted {MAX_RESPONSE_ATTEMPTS} times by a node or Resource Manager exit"
 
 EVERY_CLASS = "*"
-"""The `class` of a condition that applies to all resources. Older nodes have no such class, and ignore it."""
+"""The `class` of a condition that applies to all resources. Release 0.1.0 has no such class, and ignores it."""
 
 StoredStatus = Literal["fired", "rearmed"]
 Status = Literal["fired", "rearmed", "gone", "not_evaluable", "cleared"]
@@ -298,7 +298,7 @@ class Record(msgspec.Struct, frozen=True):
         """The responses that were given the alert's start, and not yet its end."""
         if self.notified is not None:
             return self.notified
-        # An older release wrote the record. It gives every transition to every response.
+        # A release before 0.4.0 wrote the record. It gives every transition to every response.
         return (*self.last[-1].due, *self.last[-1].outcomes) if self.last and self.is_unresolved else ()
 
     @property

@@ -1,4 +1,4 @@
-"""Refuse a new setting until all nodes support it, because an older node would silently ignore it."""
+"""Refuse a new setting until all nodes support it, because a node without its feature would silently ignore it."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def has_feature(bus: Client, feature: str) -> bool:
 async def _query_node(bus: Client, node: int, feature: str, component: str) -> bool:
     """Return whether a node has a feature, or is exempt. Raises CoveyError only if its features are unknown."""
     dcm = call_dcm(bus, node=node, timeout=QUERY_TIMEOUT_SECONDS)
-    with suppress(NoVerb):  # Its release has no features.
+    with suppress(NoVerb):  # The node lacks `DcmCapability.FEATURES`.
         if _includes(await dcm.features(), feature):
             return True
     if component:

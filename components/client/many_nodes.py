@@ -84,7 +84,7 @@ def _select_nodes(local: Local, selector: Mapping[str, str]) -> dict[str, int]:
         raise NotDefined("this node is in no cluster", "see `covey node show`")
     numbers = {}
     for number, node in sorted(local.nodes.items()):
-        if selector and "labels" not in node:
+        if selector and "labels" not in node:  # The daemon lacks `DcmCapability.LABELS`.
             message = f"selecting by labels needs all nodes upgraded, and {local.node_name} runs an older release"
             raise Refused(message, "upgrade it")
         if matches(selector, node.get("labels", {})):

@@ -33,7 +33,7 @@ async def start_queues(bus: Client) -> None:
 async def _release_has_queues(bus: Client) -> bool:
     try:
         return DcmCapability.QUEUES.name in await call_dcm(bus, timeout=2 * START_WAIT_SECONDS).features()
-    except NoVerb:  # Releases before 0.3.0 list no features.
+    except NoVerb:  # The daemon lacks `DcmCapability.FEATURES`.
         return False
 
 

@@ -152,7 +152,7 @@ class Resources:
         if timeout is not None:
             return timeout
         if calls_controller:
-            with suppress(NoVerb):  # The daemon runs release 0.1.0.
+            with suppress(NoVerb):  # The daemon lacks `ResourcesCapability.DEADLINES`.
                 deadline = await call_resources(self._bus).deadline(cls=cls, of_node=node, key=key, action=action)
                 return DEFAULT_TIMEOUT_SECONDS + deadline
         return DEFAULT_TIMEOUT_SECONDS

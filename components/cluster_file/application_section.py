@@ -145,7 +145,7 @@ class ApplicationSection(Section):
     name = APPLICATIONS_SECTION
     entry = ApplicationEntry
     prefix = APPLICATIONS_PREFIX
-    omit_if_empty = True  # A node of an older release could not apply a dump that has this section.
+    omit_if_empty = True  # A node without `DcmCapability.APPLICATIONS` could not apply a dump that has this section.
     left_to_the_cluster = "the users, and the names that the plugins of the nodes reserve"
 
     def __init__(self, local_node: LocalNode, plugins: PluginList) -> None:

@@ -102,7 +102,7 @@ class ControllerPlanner(SectionPlanner):
     async def _check_with_nodes(self, file: ClusterFile, changes: list[Change], plan: Plan) -> list[Problem]:
         """Add what the nodes report to the plan, and return the problems that refuse the file."""
         try:
-            # Removing entries needs no support, so it stays possible while older nodes are members.
+            # Removing entries needs no support, so it stays possible while some node lacks these features.
             if any(change.action != "delete" for change in changes):
                 await require_feature(self._bus, DcmCapability.CONTROLLERS.name, f"the section `{SECTION}`")
             if any(map(_sets_check_level, changes)):
@@ -218,7 +218,7 @@ async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) ->
 
 
 def _sets_check_level(change: Change) -> bool:
-    """An older node would refuse the options, and lose all of its OCF resources at its next start."""
+    """A node before 0.4.0 would refuse the options, and lose all of its OCF resources at its next start."""
     if change.name != "ocf":
         return False
     options = (change.after or {}).get("options") or {}

@@ -149,7 +149,7 @@ class _Survey:
         """Its components must run, and its controllers must have stored their resources."""
         try:
             rows = await self._dcm(node).readiness()
-        except NoVerb:
+        except NoVerb:  # The node lacks `DcmCapability.READINESS`.
             obstacles = await self._check_plugins_of_older_release(node)
         else:
             obstacles = [Obstacle(node.name, row.reason, row.failed) for row in rows]

@@ -25,7 +25,7 @@ Prefix = str | tuple[str, ...]
 class Operation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """One operation of a transaction. `value` is any JSON value, and is ignored for a delete.
 
-    A put attaches the key to `lease`, or else detaches it. Defaults are omitted because older servers reject `lease`.
+    A put attaches the key to `lease`, or else detaches it. Defaults are omitted because release 0.1.0 rejects `lease`.
     """
 
     op: Literal["put", "delete"]
@@ -249,7 +249,7 @@ class RegistrySummary(Result, frozen=True, kw_only=True):
     """The registry's part of the cluster status. Unknown values are None.
 
     `tolerates` counts the failures that the voters tolerate if all are healthy, and `tolerates_now` those that they
-    still tolerate. Read the latter with `failures_tolerated_now`, because older releases omit it.
+    still tolerate. Read the latter with `failures_tolerated_now`, because releases before 0.4.0 omit it.
     """
 
     writable: bool

@@ -295,13 +295,14 @@ CHANGE_MARGIN_SECONDS = 20.0
 async def change_timeout(resources: "ResourcesMethods", cls: str) -> float:
     """Return how long a client waits for `set`, `define` or `undefine` by default."""
     deadline = 10.0
-    with suppress(CoveyError):  # The daemon is older, or the change itself will report the error.
+    # The daemon lacks `ResourcesCapability.DEADLINES`, or the change itself will report the error.
+    with suppress(CoveyError):
         deadline = max(deadline, await resources.deadline(cls=cls, action=ANY_CHANGE))
     return deadline + CHANGE_MARGIN_SECONDS
 
 
 def only_if_forced(force: bool) -> _Force:
-    """Return the argument `force` only if it is set, because older daemons reject it."""
+    """Return the argument `force` only if it is set, because it needs `ResourcesCapability.FORCED_CHANGES`."""
     return {"force": True} if force else {}
 
 

@@ -16,7 +16,7 @@ class RolloutNode(Result, frozen=True):
     """A node's part in a rollout.
 
     A node that is `failing` retries. One that has `failed`, or was `lost` during its turn, has halted the rollout. An
-    `unsupported` node runs an older release, and takes every change at once. `declaration` names the one at fault.
+    `unsupported` node is older than 0.4.0, and takes every change at once. `declaration` names the one at fault.
     A `late` node was offline when the others took their turns. The `message` of one that is `done` is a warning.
     `other_cluster` is present for a node that is `offline` because it is in that cluster.
     """

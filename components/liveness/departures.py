@@ -18,7 +18,7 @@ WRITE_TIMEOUT_SECONDS = 2.0
 """The longest that recording a departure delays it."""
 
 UNKNOWN_CLUSTER = "(unknown)"
-"""Stands for the cluster to which a node of an older release has moved, until that node has been asked."""
+"""Stands for the cluster to which a node before 0.6.0 has moved, until that node has been asked."""
 
 Kind = Literal["offline", "moved", "stopped"]
 """An operator took the node offline, it moved to another cluster, or its daemon was stopped."""

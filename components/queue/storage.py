@@ -41,7 +41,7 @@ async def enable_queues(bus: covey.Connection) -> int:
     try:
         fence = await registry.get(key=FENCE_KEY)
     except covey.KeyNotFound:
-        await covey.require_feature(bus, SERVICE, "a queue")
+        await covey.require_feature(bus, SERVICE, "a queue")  # The feature is `DcmCapability.QUEUES`.
         with suppress(covey.CompareFailed):  # Another node was first.
             await registry.put(key=FENCE_KEY, value=FENCE_VALUE, if_revision=0)
         fence = await registry.get(key=FENCE_KEY)

@@ -639,7 +639,8 @@ class RegistryMachine:
     ) -> None:
         """Propose an entry whose newest lease is `lease`, unless that cannot have been granted yet.
 
-        An older server could not read the entry, or the lease could go to another owner before it is applied.
+        A server without `RegistryCapability.LEASES` could not read the entry, or the lease could go to another owner
+        before it is applied.
         """
         if self.store.format < LEASE_FORMAT or lease > lease_id_at(self.store.index):
             self._read_linearizably(waiter, lambda: self._reply(waiter, leases.not_found_error(lease)))

@@ -365,6 +365,6 @@ class Backup(RegistryRequest[mmap], frozen=True):
 
 
 class StaleBackup(Backup, frozen=True):
-    """Take a snapshot of any replica. The field is not in `Backup`, which is also forwarded to older primaries."""
+    """Take a snapshot of any replica. The field is not in `Backup`, which is also sent to primaries before 0.3.0."""
 
     consistency: Literal["stale"] = "stale"

@@ -16,7 +16,7 @@ class Setting:
 
     A support bundle shows the value of a `public` setting, or only the part at the path that `public` gives, such as
     `"0"` for the program of a command. `since` is the feature that every node needs before the setting may differ
-    from its default, because an older node would drop it.
+    from its default, because a node without it would drop it.
     """
 
     public: bool | str = False
@@ -41,7 +41,7 @@ def public_paths(annotation: Any, path: str) -> Iterator[str]:
 
 
 def needed_features(value: Any) -> Iterator[tuple[str, str]]:
-    """Yield the feature and the name of each setting of a model that older nodes do not know."""
+    """Yield the feature and the name of each setting of a model that needs a feature."""
     if isinstance(value, BaseModel):
         for name, field in type(value).model_fields.items():
             if (since := _mark_of(field).since) and getattr(value, name) != field.default:

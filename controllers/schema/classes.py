@@ -69,7 +69,10 @@ class Field(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     values: Field | None = None
     """The type of a map's values."""
     counter: bool = False
-    """Whether the value only grows, except for restarts. It affects nothing but metrics, so older nodes may drop it."""
+    """Whether the value only grows, except for restarts.
+
+    It affects nothing but metrics, so nodes before 0.3.0 may drop it.
+    """
     unordered: bool = False
     """Whether the order of a list has no meaning. Its normal form is sorted."""
     real_type: str = ""
@@ -110,7 +113,7 @@ class Attribute(Field, frozen=True, kw_only=True, omit_defaults=True):
     deprecated_use: str = ""
     renamed_from: tuple[str, ...] = ()
     replaced_by: tuple[str, ...] = ()
-    """It affects nothing but a warning, so older nodes may drop it."""
+    """It affects nothing but a warning, so nodes before 0.4.0 may drop it."""
     create_only: bool = False
     """Whether `define` accepts the attribute although it can never be set."""
 
@@ -157,9 +160,12 @@ class ClassDescription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     replication: str = ""
     """`synchronous` or `asynchronous` if failover can run the resources as a primary with replicas."""
     is_restorable: bool = False
-    """Whether the controller can save and restore the resources. Its code decides this, and older nodes drop it."""
+    """Whether the controller can save and restore the resources.
+
+    Its code decides this, and nodes before 0.6.0 drop it.
+    """
     is_previewable: bool = False
-    """Whether the controller can preview a change. Its code decides this, and older nodes drop it."""
+    """Whether the controller can preview a change. Its code decides this, and nodes before 0.6.0 drop it."""
     cluster_scoped: bool = False
     """Whether the resources belong to the whole cluster (`scope: cluster`), and not each to one node."""
     settle: float | None = None
@@ -246,8 +252,8 @@ def from_wire(data: Mapping[str, Any]) -> ClassDescription:
 def for_peer(data: Mapping[str, Any]) -> dict[str, Any]:
     """Prepare the result of `to_wire` for another node.
 
-    Older releases ignore unknown keys but reject unknown types, so maps, records and the types of format 4 are labelled
-    as strings.
+    Nodes ignore unknown keys but reject unknown types. So maps and records (new in 0.2.0) and the types of format 4
+    (new in 0.4.0) are labelled as strings.
     """
     result: dict[str, Any] = _replace_types(_convert_fields(data, _hide_type), lambda field: "string")
     return result

@@ -95,7 +95,7 @@ class ConditionSections(SectionPlanner):
         for name, condition in after["conditions"].items():
             for response in condition.get("responses", ()):
                 if name in checked:
-                    plan.rely_on(stored["responses"], response)  # Older nodes do not update the guard key.
+                    plan.rely_on(stored["responses"], response)  # Release 0.1.0 does not update the guard key.
                 elif RESPONSES_PREFIX + response in plan.delete:
                     users.setdefault(response, []).append(name)
         if users:

@@ -1,7 +1,8 @@
 """Choose the node that evaluates the cluster-wide conditions.
 
-It is the member of `sys.resources` that joined first, among those whose release can. All members see the same order,
-and a node that returns does not take the task back. Revision checks on the records keep a brief overlap harmless.
+It is the member of `sys.resources` that joined first, among those that have `ResourcesCapability.HEALTH_CLASSES`. All
+members see the same order, and a node that returns does not take the task back. Revision checks on the records keep a
+brief overlap harmless.
 """
 
 from __future__ import annotations
@@ -42,6 +43,6 @@ class Election:
     async def _has_health_classes(self, node: int) -> bool:
         try:
             await call_alert_peer(self._bus, node=node, timeout=QUERY_TIMEOUT_SECONDS).health_alerts_local()
-        except NoVerb:
+        except NoVerb:  # The node lacks `ResourcesCapability.HEALTH_CLASSES`.
             return False
         return True

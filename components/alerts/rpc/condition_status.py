@@ -1,6 +1,6 @@
 """The state of the conditions across the cluster: their alerts, and the reasons why they cannot be evaluated.
 
-Expressions are checked here against each node's class, so the result also covers nodes of older releases.
+Expressions are checked here against each node's class, so the result also covers nodes of release 0.1.0.
 """
 
 from __future__ import annotations
@@ -256,7 +256,7 @@ class ConditionStatus:
         try:
             peer = call_alert_peer(self._bus, node=node, timeout=self._settings.peer_deadline)
             cluster.undecided[node] = await peer.undecided_local()
-        except NoVerb:
+        except NoVerb:  # The node lacks `ResourcesCapability.UNDECIDED`.
             cluster.undecided[node] = []
             cluster.old_release_nodes.add(node)
         except CoveyError:
@@ -322,7 +322,7 @@ def _format_transition(transition: Transition) -> AlertTransition:
 def find_incompatibilities(
     condition: Condition, variants: Collection[Variant], older_nodes: Collection[int] = ()
 ) -> Iterator[Problem]:
-    """Yield a problem for each variant that a condition does not compile for, and for nodes of an older release."""
+    """Yield a problem for each variant that a condition does not compile for, and for nodes of release 0.1.0."""
     old_release_nodes = sorted(older_nodes) if condition.cls == EVERY_CLASS else []
     for description, nodes in variants:
         try:

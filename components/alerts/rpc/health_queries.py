@@ -101,5 +101,6 @@ class HealthQueries:
         try:
             return await call_alert_peer(self._bus, node=node, timeout=self._settings.peer_deadline).health_local()
         except CoveyError as error:
+            # NoVerb means that the node lacks `ResourcesCapability.HEALTH_CLASSES`.
             reason = f"its release has no {cls}" if isinstance(error, NoVerb) else error.message
             return RowListing([], [f"node {self._versions.names[node]}: {reason}"])

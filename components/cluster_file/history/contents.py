@@ -58,7 +58,7 @@ async def show_contents(bus: Client, changes: list[Change]) -> list[Change]:
 
 
 def _hide_secrets(change: Change, entry: Any) -> Any:
-    """A fence device that an earlier release stored may have a secret among its parameters."""
+    """A fence device that a release before 0.5.0 stored may have a secret among its parameters."""
     if change.section == "fencing" and entry and "parameters" in entry:
         secrets = [name for name, value in entry["parameters"].items() if is_literal_secret(name, value)]
         entry = entry | {"parameters": entry["parameters"] | dict.fromkeys(secrets, REDACTED)}

@@ -306,7 +306,7 @@ class Relocator:
             located = await relocator.locate(location=own_location, to=number)
             await self._accept_location(number, located.location)
         except NoVerb:
-            # An older release learns the addresses from the registry.
+            # A node without `DcmCapability.LOCATE` learns the addresses from the registry.
             located = None
         except IdentityClone as error:
             # The error may be about the other node, or about a location that this node has left in the meantime.

@@ -52,7 +52,7 @@ class DefinitionResolver:
         if state in ("gone", "begun"):
             key = str(value.get("key", ""))
         else:
-            # The first node of an older cluster has no decision key, so look for its entry.
+            # The first node of a cluster from before 0.1.0 has no decision key, so look for its entry.
             config = await read_global(self._bus, cluster_id)
             entry = config.entry_for_definition(definition_id)
             if entry is None and state == "defined":

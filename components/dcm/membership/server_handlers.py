@@ -101,7 +101,7 @@ class ServerHandlers:
             self._local_node.require_replica()
             if (await call_registry(bus).status()).engine == "etcd":
                 raise Refused("this registry is limited by etcd's quota", "set etcd's --quota-backend-bytes instead")
-            # An older primary enforces no quota. Raising it must still be possible during an upgrade, because a
+            # A primary before 0.3.0 enforces no quota. Raising it must still be possible during an upgrade, because a
             # registry may already be larger than the default.
             if quota_bytes < DEFAULT_QUOTA_BYTES:
                 await require_feature(bus, RegistryCapability.QUOTA.name, "a quota below the default")

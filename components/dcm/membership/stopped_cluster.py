@@ -116,7 +116,7 @@ class StoppedCluster:
     async def _check(self, number: int, force: bool) -> None:
         try:
             await self._request_erasure(number, force, plan=True)
-        except NoVerb:
+        except NoVerb:  # The node lacks `DcmCapability.ERASE`.
             name = self._local_node.require_replica().name_of(number)
             raise Refused(
                 f"the cluster has no quorum, and {name} runs a release that needs one to delete it",

@@ -57,7 +57,7 @@ async def _request_report(bus: Client, networks: Networks, number: int, paths: C
         working = await call_dcm(bus, node=number, timeout=REPORT_TIMEOUT_SECONDS).network_try(
             targets=sorted(by_target)
         )
-    except NoVerb:
+    except NoVerb:  # The node lacks `DcmCapability.ROUTE_TRIALS`.
         return Report(too_old=True)
     except CoveyError as error:
         return Report(error=error.message)
@@ -72,7 +72,7 @@ async def responding_targets(bus: Client, targets: Collection[str]) -> list[str]
         try:
             await call_broker(bus, node=target, timeout=PATH_TIMEOUT_SECONDS).echo(data=payload)
         except CoveyError as error:
-            return isinstance(error, NoVerb)  # An older release has received the request too.
+            return isinstance(error, NoVerb)  # A broker without `BusCapability.ECHO` has received the request too.
         return True
 
     results = await asyncio.gather(*map(responds, targets))

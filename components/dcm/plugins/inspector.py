@@ -100,7 +100,10 @@ class ThreadInspector:
 
 
 def answer_request(moved_modules: Mapping[str, str]) -> None:
-    """Call the function that the request on standard input names. An older DCM may name a module that has moved."""
+    """Call the function that the request on standard input names.
+
+    A DCM before 0.5.0 may name a module that has moved.
+    """
     drop_priority()
     # A DCM of 0.6.0 or earlier does not pass its pid, so only the alarm helps if it has died already.
     parent = int(sys.argv[1]) if len(sys.argv) > 1 else os.getppid()

@@ -37,7 +37,7 @@ class RemovalDecisions:
     failed_additions: Collection[PlacedResource] = ()
     """The resources that only a failed rollout has declared."""
     nodes_use_table: bool = False
-    """Whether all nodes run 0.7.0 or later. An older one deletes whatever it cannot restore."""
+    """Whether all nodes have `ResourcesCapability.REMOVAL_TABLE`. Any other deletes what it cannot restore."""
     nodes_mark_adopted: bool = False
     """Whether all nodes run 0.6.0 or later, so that a row without `is_adopted` is about a created resource."""
 
@@ -111,7 +111,7 @@ class RemovalDecisions:
         descriptions = self.classes.get(row.cls, ())
         can_restore = bool(descriptions) and all(map(is_restorable, descriptions))
         if origin is Origin.UNKNOWN and not self.nodes_use_table:
-            # The node's own version of a plugin may be unable to restore, and an older release would then delete.
+            # The node's own version of a plugin may be unable to restore, and a release before 0.7.0 would then delete.
             can_restore = self.is_file(row.cls)
         return ability_of(row.cls, can_restore=can_restore, can_undefine=row.note != NOT_REMOVABLE)
 

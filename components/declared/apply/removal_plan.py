@@ -123,7 +123,7 @@ async def plan_removals(
             fields = {"restores": file.is_rollback, "needs_record": True, "rollback_to": file.rollback_to}
             added = [msgspec.structs.replace(each, **fields) for each in added]
         if not await has_feature(bus, ResourcesCapability.RESTORE.name):
-            # Some node is too old to undo the removal of any restorable class.
+            # A node without it can undo only the removal of a file.
             added = [msgspec.structs.replace(removal, is_reversible=False) for removal in added]
     elif kept == stored:
         return RemovalUpdate(stored, stored)

@@ -124,7 +124,7 @@ class Review:
         return revised
 
     async def _mark_given_back(self, bus: Client, revised: dict[str, Any], stored: Entries) -> None:
-        """Add `gives_back` to the changed entries of restorable classes, unless some node is too old to know it."""
+        """Add `gives_back` to the changed entries of restorable classes, unless some node is older than 0.6.0."""
         # `revise` keeps the stored object itself for an entry that is unchanged.
         changed = [name for name, entry in revised.items() if entry is not stored.get(name)]
         restorable = [name for name in changed if self._is_restorable(revised[name]["class"])]
@@ -233,8 +233,8 @@ class Review:
     async def _approve(self, bus: Client, revised: dict[str, Any], names: list[str], stored: Entries) -> None:
         """Mark entries as an admin's, so that nodes apply them even if their classes require that role later.
 
-        The approval is `required` if the entry needs an admin now, and otherwise `given`. If some node is too old for
-        approvals, nothing is marked, and a changed entry that needs one is an error.
+        The approval is `required` if the entry needs an admin now, and otherwise `given`. If some node lacks
+        `ResourcesCapability.ROLLOUTS`, nothing is marked, and a changed entry that needs one is an error.
         """
         try:
             await require_feature(bus, ResourcesCapability.ROLLOUTS.name, "a class that requires the role admin")

@@ -65,7 +65,8 @@ async def plan_rollout(
     values = with_actors(await read_prefix(bus, CLUSTER_PREFIXES), actors)
     stored = Stored(prefix="", items=await read_prefix(bus, (PROGRESS_KEY, CHANGES_KEY)))
     progress = decode_progress(stored.values.get(PROGRESS_KEY))
-    # With an older node, no rollout is started. An open one goes on, or its changes would reach all nodes at once.
+    # While a node lacks `ResourcesCapability.ROLLOUTS`, no rollout is started. An open one goes on, or its changes
+    # would reach all nodes at once.
     if why_unsupported and not progress.is_open:
         plan.warnings.append(f"all nodes apply these declarations at once: {why_unsupported}")
         return

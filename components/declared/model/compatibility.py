@@ -1,4 +1,4 @@
-"""What released formats and older nodes need. Pure: no I/O.
+"""What released formats and nodes up to 0.6.0 need. Pure: no I/O.
 
 Up to 0.5.0, covey knew the classes `File` and `Service` by name instead of asking their controllers. So what those
 releases have stored or send does not say that a file can be restored, and only this module supplies that.
@@ -22,15 +22,15 @@ _REMOVED_CONTENT = "found:removed"
 
 
 def is_restorable(description: ClassDescription) -> bool:
-    """Return whether a class can be saved and restored, given a description that an older node may have sent."""
+    """Return whether a class can be saved and restored, given a description that a node before 0.6.0 may have sent."""
     return description.is_restorable or is_built_in_file(description)
 
 
 def may_have_diffs(description: ClassDescription, declaration: Declaration) -> bool:
     """Return whether to ask a node for the diffs of a declaration.
 
-    An older node does not say that its files are previewable, and would render any file as a template. So the built-in
-    class of files is asked only about declarations that have one.
+    A node before 0.6.0 does not say that its files are previewable, and would render any file as a template. So the
+    built-in class of files is asked only about declarations that have one.
     """
     if is_built_in_file(description):
         return bool(declaration.values.get("Template"))
@@ -45,13 +45,13 @@ def is_built_in_file(description: ClassDescription) -> bool:
 
 
 def is_reversible(declaration: Declaration) -> bool:
-    """Return whether a declaration is a removal that can be undone. An older node does not mark that of a file."""
+    """Return whether a declaration is a removal that can be undone. Before 0.6.0, that of a file had no mark."""
     tombstone = declaration.tombstone
     return tombstone is not None and (tombstone.is_reversible or declaration.cls == FILE_CLASS)
 
 
 def released_part(tombstone: Tombstone) -> Tombstone:
-    """Return a tombstone without the fields that an older node drops when it rewrites the pending removals.
+    """Return a tombstone without the fields that a node up to 0.6.0 may drop when it rewrites the pending removals.
 
     A node's digest of a removal covers only this part, so that such a rewrite does not look like a new version.
     """

@@ -183,7 +183,7 @@ class Entry:
         """A digest of the whole declaration, by which a record says what it is about.
 
         For a removal, it covers only the `Tombstone`, because its `after` changes as other removals are carried out.
-        `released_part` leaves out the fields that a node of an older release drops, so that their loss is no change.
+        `released_part` leaves out the fields that a node up to 0.6.0 may drop, so that their loss is no change.
         """
         if self._version is not None:
             cached_for, version = self._version

@@ -58,7 +58,7 @@ class _Header(msgspec.Struct):
 
 
 class _File(msgspec.Struct):
-    """A journal in the present format, or in that of 0.6.0. Earlier releases wrote the formats 1 and 2."""
+    """A journal in the present format, or in that of 0.6.0. 0.4.0 and 0.5.0 wrote the formats 1 and 2."""
 
     format: Literal[3, 4]
     records: Records
@@ -71,8 +71,8 @@ def encode_records(records: Records) -> bytes:
 
 
 def decode_records(data: bytes) -> Records:
-    """Read a journal of this or an earlier release. Raises msgspec.MsgspecError."""
-    if msgspec.msgpack.decode(data, type=_Header).format >= 3:
+    """Read a journal in any format. Raises msgspec.MsgspecError."""
+    if msgspec.msgpack.decode(data, type=_Header).format >= 3:  # Formats 1 and 2 are those of 0.4.0 and 0.5.0.
         return msgspec.msgpack.decode(data, type=_File).records
     return msgspec.convert(upgrade_journal(msgspec.msgpack.decode(data, type=ReleasedJournal)), Records)
 

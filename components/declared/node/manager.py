@@ -470,7 +470,10 @@ class DeclaredResources:
                     self._apply_secrets_at_once()
 
     def _apply_secrets_at_once(self) -> None:
-        """Stop holding changed secrets back until the next assignment, because an older node prevents their rollout."""
+        """Stop holding changed secrets back until the next assignment.
+
+        A node without `ResourcesCapability.PARKING` prevents their rollout.
+        """
         for reconciler in self._reconcilers.values():
             reconciler.declared.secrets_take_turns = False
             reconciler.wake.set()

@@ -193,7 +193,7 @@ class NodePreview:
 
 
 def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChange:
-    """Add what a controller expects to a row. It may know an origin that an older release has not recorded."""
+    """Add what a controller expects to a row. It may know an origin that a release before 0.5.0 has not recorded."""
     row = replace(row, warnings=_warnings_of(preview) or UNSET)
     if row.action != "release":
         return row
@@ -294,8 +294,9 @@ async def _ask(
 def _may_be_shown(entry: Entry) -> bool:
     """Return whether a controller may see a declaration that is not stored: it is valid, and an admin has written it.
 
-    A controller runs as the daemon's user, so its preview could reveal what an operator may not read. A node of an
-    older release lets an operator plan any class, so this node tests the `approval`, the mark of an admin.
+    A controller runs as the daemon's user, so its preview could reveal what an operator may not read. A node without
+    `ResourcesCapability.CHANGE_ROLES` lets an operator plan any class, so this node tests the `approval`, the mark of
+    an admin.
     """
     return entry.target is not None and bool(entry.declaration.approval)
 

@@ -78,8 +78,8 @@ class Workload:
             declared.unselected = assignment.unselected
             declared.finishing_token = assignment.finishing_token
             declared.settings_version = assignment.settings_version
-            # Changed secrets are applied without a turn while a node of an older release prevents their rollout. That
-            # node may be upgraded by now, so each assignment makes them wait for a turn again.
+            # Changed secrets are applied without a turn while a node without `ResourcesCapability.PARKING` prevents
+            # their rollout. That node may be upgraded by now, so each assignment makes them wait for a turn again.
             declared.secrets_take_turns = True
             declared.declare(since, by_class.get(cls, {}), applied)
             self.entries |= declared.entries

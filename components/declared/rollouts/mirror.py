@@ -117,7 +117,7 @@ class DeclarationMirror:
 
     @property
     def caught_up(self) -> CaughtUp:
-        """What this node has stored about its labels. An earlier node with the same number may have left the key."""
+        """What this node has stored about its labels. A former node with the same number may have left the key."""
         stored = self._caught_up.values.get("")  # The key is the whole prefix, which leaves "".
         if stored is None or stored.definition_id != self._definition_id:
             return CaughtUp(self._definition_id)

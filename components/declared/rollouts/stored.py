@@ -61,7 +61,7 @@ class Applied(msgspec.Struct, frozen=True):
 
 
 class Member(NamedTuple):
-    """A defined node. One that `is_outdated` runs a release without rollouts, and takes no turns.
+    """A defined node. One that `is_outdated` lacks `ResourcesCapability.ROLLOUTS`, and takes no turns.
 
     `failing` says why the node keeps retrying some declarations outside a turn.
     """
@@ -86,7 +86,7 @@ def read_members(
     for definition in (*actors, *_values_under(NODES_PREFIX, entries)):
         number = definition["number"]
         features = advertised.get(definition["definition_id"])
-        # The oldest releases advertise no features, but neither does a node that has never been online. So a node
+        # Releases before 0.3.0 advertise no features, but neither does a node that has never been online. So a node
         # without any counts as outdated only while it is online.
         is_outdated = number in online if features is None else ResourcesCapability.ROLLOUTS.name not in features
         # A downgraded node may still have labels in its definition. Its turn must not count as a proof for them.

@@ -135,7 +135,7 @@ class _Succession:
         awaiting = {name for node in self.nodes for name in node.awaiting}
         self.candidates = wanted.keys() & (self._changed | present.changes.keys() | given_up | awaiting)
         """The declarations for which some node may need a turn."""
-        if not self._is_upgraded:  # An older node removes a resource without a turn.
+        if not self._is_upgraded:  # A node that lacks `ResourcesCapability.PARKING` removes a resource without a turn.
             self.candidates = {name for name in self.candidates if not wanted[name].tombstone}
 
         self._inherited = {

@@ -30,7 +30,7 @@ class UnitRecord:
     ) -> Units:
         """Return the recorded units of a class, reading them again if those of `all_values` are not cached.
 
-        Units may be missing, since an older release has recorded none. With `complete`, the missing ones are recorded
+        Units may be missing, since release 0.3.0 has recorded none. With `complete`, the missing ones are recorded
         now. Raises CoveyError.
         """
         cls = description.name

@@ -440,7 +440,7 @@ def _check_hosts(survey: Survey) -> Iterator[Finding]:
 
 
 def check_disk_space(node: int | None, subject: str, free: int, used: int | None) -> Iterator[Finding]:
-    """Yield a finding if a state directory is short of space. Older releases do not report the `used` bytes."""
+    """Yield a finding if a state directory is short of space. Before 0.3.0, nodes do not report `used`."""
     fraction = used / (used + free) if used else 1.0 if used is None or not free else 0.0
     is_error, is_low = (
         free < size and fraction > limit for size, limit in zip(FREE_SPACE_LIMITS_BYTES, DISK_USE_LIMITS, strict=True)

@@ -207,7 +207,7 @@ class DoctorHandlers:
         dcm = call_dcm(self._local_node.bus, node=number, timeout=HEALTH_TIMEOUT_SECONDS)
         try:
             if brief:
-                with suppress(NoVerb):  # Releases before 0.5.0 have only the full report.
+                with suppress(NoVerb):  # A node without `DcmCapability.BRIEF_HEALTH` has only the full report.
                     return await dcm.health_brief()
             health = await dcm.health()
         except CoveyError as error:

@@ -116,7 +116,7 @@ class Servers:
             return
         try:
             engines = await call_registry(self._bus, node=number, timeout=PROBE_TIMEOUT_SECONDS).engines()
-        except NoVerb:
+        except NoVerb:  # The node lacks `RegistryCapability.ENGINES`.
             engines = []
         except CoveyError:
             return  # An offline node may be added. It remains a learner until it connects.

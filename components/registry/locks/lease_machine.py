@@ -216,7 +216,7 @@ class LeaseMachine:
     def _handle_error(self, now: float, error: CoveyError) -> None:
         if isinstance(error, LeaseNotFound) and self.state == "waiting" and not self.adopted:
             self._restart(now)
-        elif isinstance(error, NoVerb):
+        elif isinstance(error, NoVerb):  # This node lacks `RegistryCapability.LEASES`.
             self.end(LeasesUnavailable("this node runs an older release without leases and locks", "upgrade it"))
         elif isinstance(error, LeasesUnavailable) and "unknown" in error.details and self._unknown_release_retries:
             self._unknown_release_retries -= 1

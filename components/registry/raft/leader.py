@@ -323,7 +323,7 @@ class Leadership:
         """Send a follower the entries or the snapshot that it needs, as far as flow control allows."""
         log = self._raft.log
         settings = self._raft.settings
-        if progress.format < self.format:  # It runs an older release, which cannot read the entries.
+        if progress.format < self.format:  # It lacks `RegistryCapability.LEASES`, so it cannot read the entries.
             return
         if self._needs_snapshot(progress):
             self._maybe_send_snapshot(now, server, progress)

@@ -399,7 +399,7 @@ class RequestRouter:
         except TimeoutError:
             old, new = self.names[primary], self.names[self.leading.primary]
             raise NotPrimary(f"node {old} did not respond; the primary is now node {new}", in_doubt=True) from None
-        except (NoVerb, BadArguments) as error:
+        except (NoVerb, BadArguments) as error:  # The primary may lack `RegistryCapability.LEASES`.
             raise older_nodes.explain_rejection(call.request, self.names[primary], error) from None
         finally:
             self._remote_calls.pop(timeout, None)
@@ -543,7 +543,7 @@ class RequestRouter:
             phase="writes" if leading.writable else "reads",
             writable=leading.writable,
             closed_because=remote_report.closed_because,
-            quota_bytes=remote_report.quota_bytes or None,  # An older primary enforces none.
+            quota_bytes=remote_report.quota_bytes or None,  # A primary before 0.3.0 enforces none.
         )
 
     async def _fetch_status(

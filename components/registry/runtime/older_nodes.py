@@ -1,4 +1,4 @@
-"""Refuses what nodes of a release without leases cannot do, with an error that says so."""
+"""Refuses what nodes without `RegistryCapability.LEASES` cannot do, with an error that says so."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PROBE_TIMEOUT_SECONDS = 2.0
 
 def explain_rejection(request: RegistryRequest[Any], primary_name: str, error: NoVerb | BadArguments) -> CoveyError:
     """Return the error to report when the primary rejects a forwarded request."""
-    # Release 0.1.0 has no error code for an unknown field, so only its message identifies that release.
+    # A primary without `RegistryCapability.LEASES` has no error code for an unknown field, only this message.
     is_unsupported = isinstance(error, NoVerb) or "unknown field" in error.message
     if not (is_unsupported and request.needs_leases):
         return error
@@ -35,6 +35,7 @@ async def check_lease_support(bus: Client, status: RegistryStatus) -> None:
     outcomes = await call_each(
         servers, lambda server: call_registry(bus, node=server, timeout=PROBE_TIMEOUT_SECONDS).newest_format()
     )
+    # A server that does not know the method lacks `RegistryCapability.LEASES`.
     outdated = [server for server, outcome in outcomes.items() if isinstance(outcome, NoVerb)]
     require_upgraded(outdated, [server for server, outcome in outcomes.items() if isinstance(outcome, CoveyError)])
 
@@ -43,7 +44,7 @@ async def check_new_server(bus: Client, node: int, name: str) -> None:
     """Raise Refused if a node cannot replicate leases. The primary sends it no data even if it evades this check."""
     try:
         await call_registry(bus, node=node, timeout=PROBE_TIMEOUT_SECONDS).newest_format()
-    except NoVerb:
+    except NoVerb:  # The node lacks `RegistryCapability.LEASES`.
         raise Refused(
             f"node {name} runs an older release that cannot store this cluster's leases",
             "upgrade the node before making it a registry server",

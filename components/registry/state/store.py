@@ -89,7 +89,7 @@ class WatchBatch(msgspec.Struct, frozen=True):
 class Image(msgspec.Struct, array_like=True, frozen=True):
     """The full state as stored in a snapshot. It excludes the watch history.
 
-    Older versions ignore the fields from `format` on. They reject format 2, because it counts toward the state hash.
+    Release 0.1.0 ignores the fields from `format` on. It rejects format 2, because it counts toward the state hash.
     """
 
     cluster_id: str

@@ -36,7 +36,7 @@ def carry_over(description: ClassDescription, reported: Collection[str], record:
         attributes |= check_reported(description, before)[0]
     if "set" in record:
         entries = apply_renames(description, _as_mapping(record["set"]))
-    else:  # An older release wrote it, so assume that an operator set every value that is not the default.
+    else:  # Release 0.1.0 wrote it, so assume that an operator set every value that is not the default.
         changed = (name for name in before if before[name] not in (None, declared[name].default))
         entries = {name: {"value": before[name], "unit": declared[name].unit} for name in changed}
     unapplied = {}

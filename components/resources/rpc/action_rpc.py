@@ -88,7 +88,8 @@ class ActionHandlers:
     async def detach_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> ActionRun:
         """Submit a detached action forwarded by another node's Resource Manager."""
         self._require_peer(request)
-        if change.role is None:  # An older node has checked only for the role of an operator.
+        # A node without `ResourcesCapability.CHANGE_ROLES` has checked only for the role of an operator.
+        if change.role is None:
             change = msgspec.structs.replace(change, role=Role.OPERATOR)
         return await self._changes.detach(change, who, uid, request)
 
@@ -149,7 +150,7 @@ class ActionHandlers:
         outcomes = await call_each(nodes, lambda node: list_runs(call_peer(self._bus, node=node, timeout=timeout)))
         for node, outcome in outcomes.items():
             name = self._cluster.names[node]
-            if isinstance(outcome, NoVerb):
+            if isinstance(outcome, NoVerb):  # The node lacks `ResourcesCapability.ACTION_RUNS`.
                 warnings.append(f"node {name} runs an older release that does not list its actions")
             elif isinstance(outcome, CoveyError):
                 warnings.append(f"node {name}: its actions are missing: {outcome.message}")

@@ -123,7 +123,7 @@ class ChangeRouter:
         try:
             async with self._forwarding(request, node, change) as (methods, forwarded):
                 return await methods.detach_local(change=forwarded, who=request.source, uid=request.uid)
-        except NoVerb:
+        except NoVerb:  # The node lacks `ResourcesCapability.ACTION_RUNS`.
             text = f"node {self._cluster.names[node]} runs an older release that cannot detach actions"
             raise Unsupported(text, "nothing was run; upgrade that node, or do not detach") from None
 
@@ -183,7 +183,8 @@ class ChangeRouter:
         self, request: Request, node: int, change: ChangeRequest
     ) -> AsyncIterator[tuple[PeerMethods, ChangeRequest]]:
         """Yield a peer and the change to send it, and withdraw the change if the call is cancelled."""
-        await self._check(change, node, request.source, request.uid)  # An older node does not check for itself.
+        # A node without `ResourcesCapability.CHANGE_ROLES` does not check for itself.
+        await self._check(change, node, request.source, request.uid)
         change = msgspec.structs.replace(change, run=change.run or _new_id(), values=msgspec.to_builtins(change.values))
         try:
             with headers(request.headers):

@@ -236,7 +236,7 @@ class ClusterQueries:
         try:
             peer = call_peer(self._bus, node=node, timeout=self._settings.peer_deadline)
             return await peer.deadline_local(cls=cls, ids=ids, action=action)
-        except NoVerb:  # In an older release, resources have no timeouts of their own.
+        except NoVerb:  # Without `ResourcesCapability.DEADLINES`, resources have no timeouts of their own.
             return self._settings.read_deadline
 
     async def _select_on_node(self, node: int, cls: str, select: str, fresh: bool) -> LocalSelection | CoveyError:

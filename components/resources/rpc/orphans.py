@@ -1,7 +1,7 @@
 """Find and purge orphans: stored resources that no plugin installed on their node provides any more.
 
 A plugin that is blocked, disabled or failing is still installed, so its resources are not orphans. Neither are those of
-a node that does not respond. Each stored resource names its controller, unless an older release wrote it.
+a node that does not respond. Each stored resource names its controller, unless release 0.1.0 wrote it.
 """
 
 from __future__ import annotations
@@ -200,7 +200,8 @@ def _may_provide(row: PluginRow, plugin: str) -> bool:
     """Whether a controller that does not report a class could still be its owner. `plugin` is the owner, if known."""
     if row.state == "failed" and row.name == plugin:  # It may have described only some of its classes.
         return True
-    is_idle = row.reason.startswith("nothing to do") if row.idle is UNSET else row.idle  # Older nodes omit the field.
+    # Nodes before 0.3.0 omit `idle`.
+    is_idle = row.reason.startswith("nothing to do") if row.idle is UNSET else row.idle
     if row.classes or row.state in ("running", "shadowed") or is_idle:
         return False
     if plugin:

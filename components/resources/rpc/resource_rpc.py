@@ -351,7 +351,8 @@ class ResourceHandlers(ActionHandlers):
     async def change_local(self, request: Request, *, change: ChangeRequest, who: str, uid: int) -> object:
         """Apply a change forwarded by another node's Resource Manager, and return its row or its action's outcome."""
         self._require_peer(request)
-        if change.role is None:  # An older node does not send the role, and has checked only for that of an operator.
+        # A node without `ResourcesCapability.CHANGE_ROLES` has checked only for the role of an operator.
+        if change.role is None:
             change = msgspec.structs.replace(change, role=Role.OPERATOR)
         return await self._changes.execute(change, who, uid, request)
 
