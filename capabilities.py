@@ -2,7 +2,9 @@
 
 A cluster is upgraded one node at a time, so code often needs a second path for a node that lacks something. Each such
 *capability* has a row here, and that code names the row. To find the code that serves a release, search for the rows of
-the releases after it. Failover is a plugin, and has its table in `components/interfaces/failover.py`.
+the releases after it. A difference that needs no name, such as a field that is ignored, has its release in a comment.
+
+Failover is a plugin, and has its table in `components/interfaces/failover.py`.
 """
 
 from __future__ import annotations
@@ -156,6 +158,12 @@ class DcmCapability:
     """The method `cluster_erase`, which deletes a cluster that has no quorum."""
     NODE_USES = Capability("0.6.0")
     """The method `node_uses`."""
+    OTHER_CLUSTER = Capability("0.6.0")
+    """The method `node_other_cluster`."""
+    REJOINING = Capability("0.7.0")
+    """The method `is_rejoining`."""
+    RESTART = Capability("0.7.0")
+    """The daemon restarts on request, and has the methods `restart_check` and `daemon_id`."""
 
 
 class ResourcesCapability:

@@ -64,7 +64,8 @@ def _sharing_of(shares: list[_Share]) -> str | None:
     pools = [share.pool for share in shares if share.pool]
     if any(pool.balanced for pool in pools):
         return "cluster"
-    has_several_workers = any(len(share.clients) > 1 for share in shares)  # An older broker reports no pools.
+    # A broker without `BusCapability.WORKERS` reports no pools.
+    has_several_workers = any(len(share.clients) > 1 for share in shares)
     return "node" if pools or has_several_workers else None
 
 

@@ -89,7 +89,7 @@ def _enrolment_obstacle(status: ClusterStatus) -> str:
     """Return what this node's enrolment is waiting for, or an empty string."""
     if isinstance(status.enrolling, bool):
         return status.reason if status.enrolling else ""
-    # Earlier releases have no `enrolling` field, and can be recognised only by the wording of the reason.
+    # Without `DcmCapability.ENROLLING`, only the wording of the reason tells.
     return status.reason if status.reason.startswith("waiting for ") else ""
 
 
@@ -133,7 +133,7 @@ def define(name: str, if_absent: bool, wait: bool | None) -> int:
         if if_absent:
             defined = await dcm.cluster_define(name=name, if_absent=True)
         else:
-            defined = await dcm.cluster_define(name=name)  # Earlier releases reject the other argument.
+            defined = await dcm.cluster_define(name=name)  # The daemon may lack `DcmCapability.DEFINE_IF_ABSENT`.
         if should_wait(wait) and defined.created is not False:
             await _wait_for_own_state(session, "online")
         return defined
@@ -192,7 +192,7 @@ async def _find_abandoned_services(session: Session, numbers: list[int]) -> list
         try:
             for number in numbers:
                 hazards += (await session.dcm(timeout=USES_TIMEOUT_SECONDS).node_uses(number=number)).hazards
-        except NoVerb:  # An older daemon lacks the method.
+        except NoVerb:  # The daemon lacks `DcmCapability.NODE_USES`.
             return []
         except CoveyError as error:
             hazards.append(f"it is unknown whether a service would keep running: {error.message}")
@@ -253,7 +253,7 @@ def offline(if_safe: bool, wait: bool | None) -> int:
     """Stop the failover services where they run, and then take all nodes offline.
 
     The services start again about 10 s after the quorum has returned. Paused services and the daemons keep running.
-    Without a quorum, or with a node of an older release, the services are not stopped first, and a warning says so.
+    Without a quorum, or with a node older than 0.6.0, the services are not stopped first, and a warning says so.
 
     Prints each node's result. Exits with code 1 if the request or the stop of a service failed on any node. It is safe
     to repeat, on any node.

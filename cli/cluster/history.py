@@ -48,7 +48,7 @@ def history(owner: str | None) -> int:
     """List the versions of the cluster's settings, oldest first.
 
     Each change, by `covey cluster apply` or by a single command, makes a version. The last 100 are kept. The author is
-    unknown for settings that an older release stored. ROLLOUT shows how a change of declared resources has ended.
+    unknown for settings stored before release 0.3.0. ROLLOUT shows how a change of declared resources has ended.
     """
     from ...components.client.operations.questions import name_changes
     from ...components.client.operations.settings_change import newer_options

@@ -110,6 +110,7 @@ async def _mark_failover_services(session: Session, result: Reload) -> Reload:
     except CoveyError as error:
         if isinstance(error, NotOnline) and (await session.dcm().cluster_status()).node_state in IDLE_STATES:
             return result
+        # NoVerb means that this node lacks `FailoverCapability.DEPENDENTS`.
         reason = "this node runs an older release" if isinstance(error, NoVerb) else error.message
         session.warnings.append(f"it is unknown whether a failover service needs a restart: {reason}")
         return result

@@ -56,7 +56,7 @@ async def _call(session: Session, request: Callable[[FailoverMethods], Awaitable
         await session.registry().status()  # explains a node that is offline
     try:
         await session.dcm().component_wake(name="failover", wait=session.remaining_seconds * 0.9)
-    except NoVerb:
+    except NoVerb:  # This node lacks `DcmCapability.WAKE`.
         hint = "upgrade it, or run the command on an upgraded node"
         raise LeasesUnavailable("this node runs an older release without leases and failover", hint) from None
     try:
@@ -243,7 +243,7 @@ async def _last_known(session: Session, error: NoQuorum, name: str | None = None
     from ...components.interfaces.failover import describe_way_out
 
     services = []
-    with suppress(NoService, NoVerb):
+    with suppress(NoService, NoVerb):  # Failover is not running, or lacks `FailoverCapability.LAST_KNOWN`.
         services = [each for each in await call_failover(session).last_known() if name in (None, each.name)]
     status = await session.dcm().cluster_status()
     registry = status.registry
@@ -381,7 +381,7 @@ def resume(name: str | None, force: bool) -> int:
     """
     if force:
         return _run_returning(lambda failover: failover.resume(name=name, force=True), WAIT_TIMEOUT_SECONDS)
-    # An older node lacks the argument `force`.
+    # A node before 0.3.0 lacks the argument `force`.
     return _run_returning(lambda failover: failover.resume(name=name), WAIT_TIMEOUT_SECONDS)
 
 

@@ -160,7 +160,7 @@ def start(file: str) -> int:
 def install(file: Path, unit: Path | None) -> int:
     """Write a systemd unit that starts the node at boot and restarts it on failure.
 
-    Validates FILE as `config check` does. Updates a unit that an earlier release wrote, and never overwrites any other.
+    Validates FILE as `config check` does. Updates a unit that any earlier release wrote, and never overwrites another.
     Start the service with `systemctl enable --now`. The unit uses systemd's readiness notification and watchdog.
     Daemons that actions have started keep running when it stops.
     """
@@ -395,7 +395,7 @@ def modify(
     async def request(session: Session) -> NodeDefinition:
         number = await node_number(session, node)
         change = partial(session.dcm().node_modify, number=number, name=name, addresses=list(addresses) or None)
-        if not force:  # An earlier release does not know that argument.
+        if not force:  # The daemon may lack `DcmCapability.FORCED_NODE_CHANGES`.
             return await change(port=port)
         async with guarding(session, if_safe, "services", [number] if name else []):
             return await change(port=port, force=True)

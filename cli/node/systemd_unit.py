@@ -73,7 +73,7 @@ WantedBy=multi-user.target
 def write(file: Path, name: str, state_dir: Path, unit: Path | None) -> dict[str, Any]:
     """Write the unit and return `{unit, written}`; `written` is False if an equivalent unit exists.
 
-    An unmodified unit of an earlier release is updated. Raises Refused if a different unit exists,
+    An unmodified unit of any earlier release is updated. Raises Refused if a different unit exists,
     and CoveyError if writing fails.
     """
     for used in (file, state_dir):

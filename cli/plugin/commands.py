@@ -188,7 +188,7 @@ async def _find_actor(session: Session, controller: str) -> Maybe[ActorStatus]:
 
     try:
         actors = await session.resources(timeout=ACTOR_TIMEOUT_SECONDS).actors()
-    except (NoService, NoVerb):  # The node is in no cluster, or its release has no actors.
+    except (NoService, NoVerb):  # The node is in no cluster, or lacks `ResourcesCapability.ACTORS`.
         return UNSET
     except CoveyError as error:
         session.warnings.append(f"the actor is not shown: {error.message}")

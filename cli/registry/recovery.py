@@ -170,7 +170,7 @@ async def _begin_backup(session: Session, consistency: Consistency) -> BackupTra
     while True:
         try:
             registry = session.registry(node=node)
-            # An older node lacks the argument.
+            # The node may lack `RegistryCapability.STALE_BACKUPS`.
             return await (registry.backup(consistency="stale") if consistency == "stale" else registry.backup())
         except RETRIED_ERRORS as error:
             node = error.details.get("primary") or None
@@ -616,7 +616,7 @@ def accept_rollback(hold: bool, yes: bool) -> int:
             await _require_hold_support(session)
             return await session.registry().accept_rollback(hold=Hold(timestamp()))
         session.warnings.append(f"without --hold, {HAZARDS.replace('backup', 'snapshot')}")
-        return await session.registry().accept_rollback()  # An older node lacks the argument.
+        return await session.registry().accept_rollback()  # The node may lack `RegistryCapability.ROLLBACK_HOLD`.
 
     def render(result: RollbackResult) -> list[Block]:
         return [f"the registry continues in generation {result.generation}, from revision {result.revision}"]
@@ -631,7 +631,7 @@ async def _require_hold_support(session: Session) -> None:
     async def check(number: int, name: str) -> None:
         try:
             features = await session.dcm(node=number, timeout=FEATURES_TIMEOUT_SECONDS).features()
-        except NoVerb:
+        except NoVerb:  # The node lacks `DcmCapability.FEATURES`.
             features = []
         except CoveyError:
             session.warnings.append(f"{name} does not respond; if it runs an older release, it ignores the hold")

@@ -74,7 +74,10 @@ class ProgressFollower:
         return run
 
     async def follow_submission(self) -> None:
-        """Follow a run that is being submitted. Errors are ignored, since older nodes have no progress to give."""
+        """Follow a run that is being submitted.
+
+        Errors are ignored, since a node may lack `ResourcesCapability.ACTION_RUNS`.
+        """
         import asyncio
 
         with suppress(CoveyError):
@@ -92,7 +95,7 @@ async def timeout_for(session: Session, cls: str, key: str, action: str, of_node
     resources = session.resources(timeout=RESPONSE_MARGIN_SECONDS)
     try:
         deadline = await resources.deadline(cls=cls, key=key, action=action, of_node=of_node)
-    except NoVerb:  # The daemon runs release 0.1.0.
+    except NoVerb:  # The daemon lacks `ResourcesCapability.DEADLINES`.
         declared = (await resources.class_(cls=cls)).action(action)
         deadline = declared.deadline if declared else DEFAULT_DEADLINE_SECONDS
     return deadline + RESPONSE_MARGIN_SECONDS

@@ -78,7 +78,7 @@ async def _read_timeout(session: Session, fresh: bool, cls: str, of_node: int | 
     """Return the timeout of a query. Without --timeout, a fresh one gets as long as its reads may take."""
     if not fresh or session.settings.timeout is not None:
         return session.remaining_seconds
-    with suppress(NoVerb):  # The daemon runs an older release.
+    with suppress(NoVerb):  # The daemon lacks `ResourcesCapability.DEADLINES`.
         resources = session.resources(timeout=QUERY_TIMEOUT_SECONDS)
         return QUERY_TIMEOUT_SECONDS + await resources.deadline(cls=cls, key=key, of_node=of_node)
     return QUERY_TIMEOUT_SECONDS
@@ -105,7 +105,7 @@ def describe(name: str, node: str | None) -> int:
 
         if node:
             details = await session.resources().class_(cls=name, of_node=await node_number(session, node))
-        else:  # Older daemons reject `of_node`.
+        else:  # A daemon without `ResourcesCapability.CLASS_VERSIONS` rejects `of_node`.
             details = await session.resources().class_(cls=name)
         return to_wire(details) | {"node_names": list((await fetch_names(session, details.nodes)).values())}
 

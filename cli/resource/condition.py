@@ -115,7 +115,7 @@ def ls(built_in: bool) -> int:
 
     async def request(session: Session) -> list[ConditionSummary]:
         resources = session.resources()
-        # Older daemons reject `built_in`.
+        # A daemon without `ResourcesCapability.BUILT_IN_CONDITIONS` rejects `built_in`.
         rows = await (resources.condition_ls(built_in=True) if built_in else resources.condition_ls())
         alerts = [alert for row in rows for alert in (*row.fired, *(row.gone or ()))]
         failing = [entry for row in rows for entry in row.failing or ()]

@@ -90,7 +90,7 @@ class Brokers:
             if side != "both":
                 try:
                     return await self._broker(number).latencies(side=side)
-                except BadArguments:
+                except BadArguments:  # The broker lacks `BusCapability.LATENCY_SIDES`.
                     self._warn(number, "runs an older release, so its calls to and from other nodes count twice")
             return await self._broker(number).latencies()
 

@@ -190,7 +190,7 @@ class Capture:
             if "trace" in upstream:
                 self.view.warn(f"warning: finding an OpenTelemetry trace on {self._label(tap)} needs the admin role")
             return await self._attach(tap, timeout)
-        except BadArguments:
+        except BadArguments:  # The broker lacks `BusCapability.HEADERS` or `BusCapability.TAP_BUFFER`.
             if "trace" in upstream:
                 self.view.warn(f"warning: {self._label(tap)} runs an older release, whose tap does not see headers")
                 tap.bodies.upstream = _select_by_cause(tap.bodies.upstream)

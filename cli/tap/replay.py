@@ -130,7 +130,7 @@ async def play_on_node(session: Session, node: str, player: Player) -> None:
         broker = session.broker(node=number, timeout=10.0)
         play = partial(broker.tap_play, topic=event.topic, body=body, cause=event.cause)
         if event.headers:
-            with suppress(BadArguments):  # A release up to 0.6.0 gets the event without them.
+            with suppress(BadArguments):  # A broker without `BusCapability.HEADERS` gets the event without them.
                 return await play(headers=event.headers)
         return await play()
 

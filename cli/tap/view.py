@@ -276,7 +276,7 @@ async def _fetch_status(broker: BrokerMethods) -> BrokerStatus | None:
     with suppress(CoveyError):
         try:
             return await broker.tap_status()
-        except NoVerb:  # The broker is older.
+        except NoVerb:  # The broker lacks `BusCapability.TAP_STATUS`.
             return await broker.status()
     return None
 

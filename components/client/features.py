@@ -10,6 +10,7 @@ from typing import Any
 from ...bus.rpc.client import Client
 from ...errors import CoveyError, KeyNotFound, NoVerb, Refused
 from ..interfaces.dcm import call_dcm
+from ..interfaces.failover import FailoverCapability
 from ..interfaces.liveness import call_liveness
 from ..interfaces.registry import call_registry
 from ..registry.client import read_prefix
@@ -17,7 +18,7 @@ from ..registry.client import read_prefix
 FEATURES_PREFIX = "/features/"
 """Each node stores its features here under its number, for the times when it does not respond."""
 
-UNLISTED_FEATURES = ("failover.2",)
+UNLISTED_FEATURES = (FailoverCapability.ENFORCED_STOPS.name,)
 """Release 0.3.0, the first that lists its features, has these too."""
 
 QUERY_TIMEOUT_SECONDS = 3.0

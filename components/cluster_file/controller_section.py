@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 from ...bus.messages import Role
@@ -26,6 +26,7 @@ from ..dcm.settings import INSPECT_TIMEOUT_SECONDS
 from ..interfaces import failover
 from ..interfaces.cluster_file import Change, Effect
 from ..interfaces.dcm import call_dcm
+from ..interfaces.failover import FailoverCapability
 from ..sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
 from ..sections.section import Section, SectionPlanner
 from ..sections.service import read_stored
@@ -102,28 +103,8 @@ class ControllerPlanner(SectionPlanner):
     async def _check_with_nodes(self, file: ClusterFile, changes: list[Change], plan: Plan) -> list[Problem]:
         """Add what the nodes report to the plan, and return the problems that refuse the file."""
         try:
-            # Removing entries needs no support, so it stays possible while some node lacks these features.
-            if any(change.action != "delete" for change in changes):
-                await require_feature(self._bus, DcmCapability.CONTROLLERS.name, f"the section `{SECTION}`")
-            if any(map(_sets_check_level, changes)):
-                await require_feature(self._bus, "failover.3", "`check_level`")
-            if any(change.name == "postgresql" and change.action != "delete" for change in changes):
-                await require_feature(self._bus, "failover.3", "the controller postgresql")
-            exec_format = max(map(_exec_format, changes), default=0)
-            if exec_format >= 6:
-                await require_feature(
-                    self._bus, ResourcesCapability.CLASS_FORMAT_6.name, "an `exec` class with `replace`"
-                )
-            if exec_format >= 5:
-                await require_feature(
-                    self._bus, ResourcesCapability.CLASS_FORMAT_5.name, "an `exec` class with keys of format 5"
-                )
-            if exec_format >= 4:
-                await require_feature(
-                    self._bus,
-                    ResourcesCapability.ROLLOUTS.name,
-                    "an `exec` class with keys of format 4, such as `set`,",
-                )
+            for feature, subject in _needed_features(changes):
+                await require_feature(self._bus, feature, subject)
         except Refused as error:
             return [Problem((SECTION,), "cluster.refused", error.message, error.hint, at_key=True)]
         if file.role < Role.ADMIN:
@@ -215,6 +196,23 @@ async def check_failover_services(bus: Client, file: ClusterFile, plan: Plan) ->
     if not problems:
         return []
     return await asyncio.to_thread(lambda: Sections(file.text, file.name, {}).findings(problems))
+
+
+def _needed_features(changes: Sequence[Change]) -> Iterator[tuple[str, str]]:
+    """Yield each feature that the changes need on every node, and what needs it. Removing an entry needs none."""
+    if any(change.action != "delete" for change in changes):
+        yield DcmCapability.CONTROLLERS.name, f"the section `{SECTION}`"
+    if any(map(_sets_check_level, changes)):
+        yield FailoverCapability.CHECK_LEVEL.name, "`check_level`"
+    if any(change.name == "postgresql" and change.action != "delete" for change in changes):
+        yield FailoverCapability.REPLICATION.name, "the controller postgresql"
+    exec_format = max(map(_exec_format, changes), default=0)
+    if exec_format >= 6:
+        yield ResourcesCapability.CLASS_FORMAT_6.name, "an `exec` class with `replace`"
+    if exec_format >= 5:
+        yield ResourcesCapability.CLASS_FORMAT_5.name, "an `exec` class with keys of format 5"
+    if exec_format >= 4:
+        yield ResourcesCapability.ROLLOUTS.name, "an `exec` class with keys of format 4, such as `set`,"
 
 
 def _sets_check_level(change: Change) -> bool:

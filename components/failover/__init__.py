@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import covey
 
-from ..interfaces.shutdown import SHUTDOWN_FEATURE
+from ..interfaces.failover import FailoverCapability
 
 FINDINGS = {
     "doctor.failover_blocked": "A failover service could not be stopped, so no node starts it. Stop its resources on "
@@ -51,7 +51,7 @@ def covey_component() -> covey.Component:
         options="covey.components.failover.component.options:Options",
         stop_timeout=10.0,
         on_demand=PREFIX,
-        features=(*(f"failover.{version}" for version in range(2, VERSION + 1)), SHUTDOWN_FEATURE),
+        features=(*(f"failover.{version}" for version in range(2, VERSION + 1)), FailoverCapability.SHUTDOWN.name),
         findings=FINDINGS,
         in_use=(SERVICES, STATES, DEVICES),
         sections=(

@@ -104,7 +104,10 @@ Question = Literal["change", "deletion", "interruption", "hazard"]
 
 
 class Conditions(TypedDict, total=False):
-    """The arguments that make an apply conditional. Older daemons reject them, so send only those that are used."""
+    """The arguments that make an apply conditional.
+
+    They need `DcmCapability.CONDITIONAL_APPLY`, so send only those that are used.
+    """
 
     if_version: int
     ask: list[Question]

@@ -18,7 +18,7 @@ from msgspec import UNSET
 
 from ...bus.rpc.interface import Interface
 from ...bus.rpc.results import Maybe, Result, Time, one_of
-from ...capabilities import Capability, Version
+from ...capabilities import Capability, Feature, Version
 from ...config.labels import format_labels, matches
 from ...config.utilities.procfs import read_host_boot_id
 from .hold import ServiceStep
@@ -66,6 +66,8 @@ class FailoverCapability:
     """The owner records `State.resources`, and starts appended resources without a hand-over."""
     INSPECT = Capability("0.3.0")
     """The method `inspect`."""
+    DEPENDENTS = Capability("0.3.0")
+    """The method `dependents`."""
 
     EDIT_IN_PLACE = FailoverVersion("0.4.0", 3)
     """The owner makes any change of the resources without a hand-over."""
@@ -86,6 +88,8 @@ class FailoverCapability:
     """The choice of a primary respects `Roster.confirmed`, handicaps and promotions by hand."""
     REQUIREMENT_CHECKS = FailoverVersion("0.5.0", 5)
     """A requirement may have a `check`, and may omit `when`."""
+    LAST_KNOWN = Capability("0.5.0")
+    """The method `last_known`."""
 
     START_TIMEOUT = FailoverVersion("0.6.0", 6)
     """The setting `start_timeout`."""
@@ -95,6 +99,8 @@ class FailoverCapability:
     """A service's `nodes` may be a selector of labels."""
     TRY_CHECKS = Capability("0.6.0")
     """The method `try_checks`."""
+    SHUTDOWN = Feature("0.6.0", "failover.shutdown")
+    """The node stops its services while `SHUTDOWN_KEY` exists."""
 
     BACKLOGS = FailoverVersion("0.7.0", 7)
     """The node reports the declarations that it has yet to apply, ranks nodes by them, and keeps `State.exempt`."""

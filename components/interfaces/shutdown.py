@@ -7,9 +7,6 @@ from ...bus.rpc.results import Result, one_of
 SHUTDOWN_KEY = "/shutdown"
 """While this key exists, failover stops its services where they run, and starts none. It has a short lease."""
 
-SHUTDOWN_FEATURE = "failover.shutdown"
-"""A node without this feature ignores the key."""
-
 SHUTDOWN = "the cluster was taken offline"
 
 

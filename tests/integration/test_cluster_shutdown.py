@@ -10,6 +10,7 @@ from covey.components.dcm.membership import shutdown
 from covey.components.dcm.membership.shutdown import Shutdown
 from covey.errors import Failed
 from covey.testing import clock, cluster
+from support.capabilities import hide_feature
 from support.failover.devices import Devices
 from support.failover.ledger import ledger
 from support.failover.pumps import SERVICE, pumps, wait_for_state
@@ -130,6 +131,6 @@ def test_services_start_again_if_a_shutdown_ends_halfway_and_older_nodes_are_nam
     assert not pumps.running
     assert wait_for_state(first, "running") == "n2"
 
-    monkeypatch.setattr(shutdown, "SHUTDOWN_FEATURE", "failover.later")
+    hide_feature(monkeypatch, shutdown, "FailoverCapability.SHUTDOWN")
     errors, (warning,) = take_offline(first)
     assert not errors and "not stopped first" in warning and "runs an older release" in warning

@@ -173,7 +173,7 @@ async def _prepare_file(path: str | os.PathLike[str], *, prune: bool, take_over:
 
 def _known_version(if_version: Maybe[int] | None) -> int | None:
     """Raise Refused for the `current_version` of a plan that has none, rather than drop the condition."""
-    if if_version is UNSET:
+    if if_version is UNSET:  # The daemon lacks `DcmCapability.CONDITIONAL_APPLY`.
         raise Refused("this node runs an older release without if_version", UPGRADE_HINT)
     return if_version
 

@@ -74,7 +74,8 @@ async def _read_uses(operation: Operation, number: int) -> tuple[list[str], list
     """Return the hazards and the warnings of an undefine."""
     try:
         uses = await operation.dcm(timeout=USES_TIMEOUT_SECONDS).node_uses(number=number)
-    except (NotFound, NotOnline, NoVerb):  # The undefine reports the first two. An older daemon lacks the method.
+    except (NotFound, NotOnline, NoVerb):
+        # The undefine reports the first two. With NoVerb, the daemon lacks `DcmCapability.NODE_USES`.
         return [], []
     except CoveyError as error:
         return [f"it is unknown whether a service stays active on the node: {error.message}"], []

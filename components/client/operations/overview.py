@@ -141,7 +141,7 @@ async def _rollout(operation: Operation, status: ClusterStatus) -> RolloutStatus
     _require_quorum(status)
     try:
         return await operation.resources().rollout_status()
-    except NoVerb:  # This node's release has no rollouts.
+    except NoVerb:  # This node lacks `ResourcesCapability.ROLLOUTS`.
         return None
 
 
@@ -185,7 +185,7 @@ async def _silences(operation: Operation, status: ClusterStatus) -> list[Silence
     _require_quorum(status)
     try:
         silences = await operation.resources().condition_silences()
-    except NoVerb:  # This node's release has no silences.
+    except NoVerb:  # This node lacks `ResourcesCapability.SILENCES`.
         return []
     names = {each.node: status.node_names().get(each.node, str(each.node)) for each in silences if each.node}
     return [

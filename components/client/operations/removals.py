@@ -49,7 +49,7 @@ class RemovingChange:
         if removals := resources_to_undefine(result):
             self._change.undefine = sorted(removals)  # Only a plan with the removals shows their effects and warnings.
             operation.warnings.clear()
-            with suppress(BadArguments, Unsupported):  # `commit` deals with a node of an older release.
+            with suppress(BadArguments, Unsupported):  # `commit` deals with a node before 0.4.0.
                 result = await self._change.plan(operation)
         self._planned = resources_to_undefine(result)
         return mark_undefined(result, self._planned)
@@ -59,7 +59,7 @@ class RemovingChange:
         try:
             self._change.undefine = sorted(self._planned)
             result = await self._change.commit(operation)
-        except (BadArguments, Unsupported):  # A node of an older release cannot remember removals.
+        except (BadArguments, Unsupported):  # A node without `ResourcesCapability.ROLLOUTS` cannot remember removals.
             self._change.undefine = []
             result = await self._change.commit(operation)
         if not (self._change.undefine and _stores_removals(result)):

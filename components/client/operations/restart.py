@@ -146,7 +146,7 @@ class Restart:
         failover = call_maintenance(self._bus, node=self._node, timeout=CALL_TIMEOUT_SECONDS)
         try:
             return await failover.pause_for_restart(everywhere=bool(outage))
-        except (NoService, NoVerb) as error:
+        except (NoService, NoVerb) as error:  # Failover is down, or lacks `FailoverCapability.RESTART_PAUSES`.
             await self._check_without_failover(error)
             return []
 
@@ -154,7 +154,7 @@ class Restart:
         """Raise Refused if services are defined. The component has no process until there is one."""
         if not (await call_registry(self._bus).ls(prefix=SERVICES, limit=1)).items:
             return
-        if isinstance(error, NoVerb):
+        if isinstance(error, NoVerb):  # The daemon lacks `FailoverCapability.RESTART_PAUSES`.
             hint = "run `covey failover pause`, restart the unit with systemctl, and run `covey failover resume`"
             raise Refused("the running daemon is too old to pause its services for a restart", hint)
         raise Refused("the failover component is not running on this node", "see `covey plugin why failover`")

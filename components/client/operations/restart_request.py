@@ -21,7 +21,7 @@ async def restart_by_request(operation: Operation, number: int, *, force: bool) 
     node = None if number == operation.bus.node.number else number
     try:
         await operation.dcm(node=node).restart_check()
-    except NoVerb:  # The daemon is older than 0.7.0.
+    except NoVerb:  # The daemon lacks `DcmCapability.RESTART`.
         message = f"{details.name} runs an older release, which cannot restart on request"
         raise postpone(Refused(message, "run `covey node restart` on its host")) from None
     except CoveyError as error:
@@ -62,7 +62,7 @@ async def _wait_for_new_daemon(operation: Operation, node: int | None, previous_
         try:
             if await dcm.daemon_id() != previous_id:
                 return
-        except NoVerb:  # The restart has downgraded the daemon to a release before 0.7.0.
+        except NoVerb:  # The restart has downgraded the daemon to one without `DcmCapability.RESTART`.
             return
         except CoveyError as error:
             if operation.bus.closed:

@@ -35,7 +35,7 @@ async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> 
         try:
             context = "the settings were applied, but " if applied.changed else ""
             rollout = await wait_for_rollout(operation, context, list_own_declarations(applied), applied.owner or None)
-        except NoVerb:  # This node's release has no rollouts.
+        except NoVerb:  # This node lacks `ResourcesCapability.ROLLOUTS`.
             await wait_until_converged(operation)
             return applied
         if names := list_own_declarations(applied):
@@ -51,7 +51,7 @@ async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> 
         try:
             rollout = await _fetch_status(operation)
             return replace(applied, rollout=rollout) if rollout.is_open else applied
-        except NoVerb:
+        except NoVerb:  # This node lacks `ResourcesCapability.ROLLOUTS`.
             pass
         except CoveyError as error:  # The settings are already stored, so the apply must not appear to fail.
             operation.warnings.append(f"the state of the rollout is unknown: {error.message}")
@@ -59,7 +59,10 @@ async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> 
 
 
 def list_own_declarations(applied: Applied) -> set[str] | None:
-    """Return the declarations for which an apply waits, or None for all. An older daemon does not tell."""
+    """Return the declarations for which an apply waits, or None for all.
+
+    A daemon without `DcmCapability.UNFINISHED` does not tell.
+    """
     if not isinstance(applied.unfinished, dict):
         return None
     changed = {change.name for change in applied.changes if change.section == "resources"}
@@ -204,7 +207,7 @@ async def wait_until_converged(operation: Operation) -> ClusterStatus:
             operation.timeout_hint = "waiting longer does not help until somebody resumes the cluster"
             return cluster, [HELD]
         operation.timeout_hint = TIMEOUT_HINT
-        with suppress(NoVerb):
+        with suppress(NoVerb):  # This node lacks `ResourcesCapability.ROLLOUTS`.
             rollout = await _fetch_status(operation)
             if not _has_reached_online_nodes(rollout):
                 return cluster, [rollout.message]

@@ -78,7 +78,7 @@ class SettingsChange:
         elif questions:
             try:
                 result = await self._call(operation, False, {"ask": questions})
-            except BadArguments:
+            except BadArguments:  # The daemon lacks `DcmCapability.CONDITIONAL_APPLY` or `DcmCapability.HAZARDS`.
                 if self.if_safe:
                     raise Refused("this node runs an older release without --if-safe", UPGRADE_HINT) from None
                 result = await self._commit_on_older_node(operation)
@@ -107,7 +107,7 @@ class SettingsChange:
         self._confirmed = planned
 
     async def _commit_on_older_node(self, operation: Operation) -> Applied:
-        """An older daemon cannot make an apply depend on its plan, so fetch and check the plan just before it."""
+        """Fetch and check the plan just before the apply, for a daemon without `DcmCapability.CONDITIONAL_APPLY`."""
         planned = await self.plan(operation)
         if not planned.changed:
             return replace(planned, plan=False)
@@ -122,7 +122,7 @@ class SettingsChange:
         questions = [] if self.yes else list(self.questions)
         if self.confirms_interruptions and not self.yes:
             questions.append("interruption")
-        # Each hazard is an interruption too. An older daemon knows only that question.
+        # Each hazard is an interruption too. A daemon without `DcmCapability.HAZARDS` knows only that question.
         if self.if_safe or (self.announces_hazards and "interruption" not in questions):
             questions.append("hazard")
         return questions
@@ -134,7 +134,7 @@ class SettingsChange:
             return await self.send(operation, plan, conditions)
         try:
             return await self.send(operation, plan, {**conditions, "if_version": self.if_version})
-        except BadArguments:
+        except BadArguments:  # The daemon lacks `DcmCapability.CONDITIONAL_APPLY`.
             raise Refused("this node runs an older release without --if-version", UPGRADE_HINT) from None
 
 
@@ -178,7 +178,10 @@ def prepare_rollback(version: int | None, owner: str | None) -> Send:
 
 @contextmanager
 def newer_options(**options: object) -> Iterator[dict[str, Any]]:
-    """Yield the options that are not None, as arguments of a call. Raise Refused if an older daemon rejects them."""
+    """Yield the options that are not None, as arguments of a call.
+
+    Raise Refused if the daemon rejects them, as it lacks `DcmCapability.OWNERS` or `DcmCapability.VERSION_DUMPS`.
+    """
     given = {name: value for name, value in options.items() if value is not None}
     try:
         yield given

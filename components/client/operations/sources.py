@@ -55,7 +55,7 @@ class Sources:
             return {}
         try:
             missing = await operation.resources().content_missing(references=list(self.contents))
-        except NoVerb:  # This release has no contents, so the values are ordinary mappings.
+        except NoVerb:  # Without `ResourcesCapability.ROLLOUTS`, contents are ordinary mappings.
             return {}
         contents = [self.contents[reference] for reference in missing]
         if sum(map(len, contents)) > MAX_STAGED_BYTES:

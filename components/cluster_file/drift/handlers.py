@@ -175,7 +175,7 @@ class DriftHandlers:
         try:
             peer = _call_peer(self._local_node.bus, node=number, timeout=REPORT_TIMEOUT_SECONDS)
             return await peer.drift_report(nonce=nonce, resources=resources)
-        except NoVerb:
+        except NoVerb:  # The node lacks `DcmCapability.DRIFT`.
             reason, hint = "it runs an older release", "upgrade it"
         except CoveyError as error:
             reason, hint = error.message, "see `covey doctor`"

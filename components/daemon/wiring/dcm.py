@@ -231,7 +231,7 @@ async def _leave(daemon: Daemon) -> None:
 
 
 async def _recover(local_node: LocalNode, spawner: Spawner) -> None:
-    """Load the local state, and clean up after an earlier DCM or daemon that crashed."""
+    """Load the local state, and clean up after a previous DCM or daemon that crashed."""
     for cluster_id in await asyncio.to_thread(_load_and_clean_up, local_node):
         await local_node.audit("dcm", "local_erased", "done", cluster=cluster_id, reason="cleanup after a crash")
     await local_node.report_repairs()

@@ -24,11 +24,11 @@ from ....errors import CoveyError, Failed, NoService, Refused
 from ...client.features import require_feature
 from ...client.stop_extensions import follow_stop_extensions
 from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import SERVICES, STATES, query_failover
+from ...interfaces.failover import SERVICES, STATES, FailoverCapability, query_failover
 from ...interfaces.health import ClusterStatus
 from ...interfaces.nodes import ErrorSummary, NodeOutcome
 from ...interfaces.registry import call_registry
-from ...interfaces.shutdown import SHUTDOWN_FEATURE, SHUTDOWN_KEY, Remainder
+from ...interfaces.shutdown import SHUTDOWN_KEY, Remainder
 from ..lifecycle.rpc_context import RpcContext
 from ..settings import CONTROL_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
 
@@ -121,7 +121,7 @@ class Shutdown:
             return False
         # An offline node takes over no service, so its release does not matter.
         exempt = {node.name: True for node in status.nodes if node.state == "offline"}
-        await require_feature(self._bus, SHUTDOWN_FEATURE, "that", component="failover", known=exempt)
+        await require_feature(self._bus, FailoverCapability.SHUTDOWN.name, "that", component="failover", known=exempt)
         await self._store_key()
         return True
 

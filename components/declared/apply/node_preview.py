@@ -148,7 +148,7 @@ class NodePreview:
             if controller:
                 number = await self._directory.require(controller, ACTOR_WAIT_SECONDS)  # The real node that acts.
             peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
-            # `actor` is left out for a real node, because an older release does not know that argument.
+            # `actor` is left out for a real node, because that argument needs `ResourcesCapability.ACTORS`.
             rows = await peer.declared_preview(before=old, after=new, **({"actor": controller} if controller else {}))
             if self._file.role >= Role.ADMIN:  # Only an admin may see what is on a host.
                 rows = await self._with_diffs(node, number, new, rows)
@@ -228,7 +228,7 @@ class NodePreview:
             peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
             rows = await peer.declared_diffs(after=templates, contents=contents)
         except (NoVerb, BadAttribute, ResourceNotFound):
-            # An older node lacks the method, or treats the declarations of any class as files and so rejects them.
+            # The node lacks `ResourcesCapability.DIFFS`, or runs 0.5.0, which takes every declaration for a file.
             self._warn_unrendered(node, list(templates), "that needs a newer release")
             return {}
         except Timeout:

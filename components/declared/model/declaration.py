@@ -127,7 +127,7 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
 
     @property
     def needs_rollouts(self) -> bool:
-        """Whether it has a key that a release without rollouts would ignore."""
+        """Whether it has a key that a node without `ResourcesCapability.ROLLOUTS` would ignore."""
         return bool(self.per_node or self.after or self.on_change or self.rollout)
 
     @property

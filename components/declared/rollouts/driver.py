@@ -206,7 +206,8 @@ class RolloutDriver:
         status = self._describe(members)
         findings = list(_find_failing_nodes(self._mirror.rollout, members))
         findings += _find_standstill(self._mirror.rollout, members, status)
-        # An older node matters only during a rollout, or if some declaration has a key that it would ignore.
+        # A node without `ResourcesCapability.ROLLOUTS` matters only during a rollout, or if some declaration has a key
+        # that it would ignore.
         if status.is_open or any(each.needs_rollouts for each in self._mirror.declarations.values()):
             findings += _find_outdated_nodes(status)
         if any(each.selector for each in self._mirror.declarations.values()):
@@ -249,8 +250,8 @@ class RolloutDriver:
     async def roll_out_secrets(self) -> bool:
         """Start a rollout for the nodes with changed secrets, if this node needs one and none is running.
 
-        No failed declaration is retried. Return False only if some node is too old for such a rollout, so that the
-        caller must apply the secrets without one. After True, it asks again while they wait. Raises CoveyError.
+        No failed declaration is retried. Return False only if some node lacks `ResourcesCapability.PARKING`, so that
+        the caller must apply the secrets without one. After True, it asks again while they wait. Raises CoveyError.
         """
         cluster = await self._fetch_cluster()
         if not all(member.node.is_upgraded for member in cluster.members):
@@ -460,7 +461,7 @@ def _find_standstill(rollout: Rollout, members: list[Member], status: RolloutSta
 
 
 def _find_outdated_nodes(status: RolloutStatus) -> Iterator[Finding]:
-    """Yield a warning for each node whose release has no rollouts."""
+    """Yield a warning for each node without `ResourcesCapability.ROLLOUTS`."""
     for row in status.nodes:
         if row.state == "unsupported":
             message = (
@@ -471,7 +472,7 @@ def _find_outdated_nodes(status: RolloutStatus) -> Iterator[Finding]:
 
 
 def _find_nodes_without_selectors(members: Iterable[Member]) -> Iterator[Finding]:
-    """Yield an error for each node whose release has no selectors. To it, no node needs a turn for such a change."""
+    """Yield an error for each node without `DcmCapability.LABELS`. To it, no node needs a turn for such a change."""
     for member in members:
         if member.ignores_selectors:
             message = (

@@ -62,9 +62,9 @@ class Node(NamedTuple):
     given_up: Mapping[str, str] = {}
     """The reason for each declaration that has failed on the node outside a turn, and that it no longer tries."""
     is_upgraded: bool = True
-    """Whether its release understands parked and unchecked changes, and takes turns for removals."""
+    """Whether it has `ResourcesCapability.PARKING`."""
     checks_skipped: bool = True
-    """Whether its release understands `Progress.skipped`, and so checks such a change in a later turn."""
+    """Whether it has `ResourcesCapability.RESTORE`, and so checks a change in `Progress.skipped` in a later turn."""
     awaiting: frozenset[str] = frozenset()
     """The declarations for which it needs a turn, because their secret files have changed there."""
     labels: Mapping[str, str] = {}

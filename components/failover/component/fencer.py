@@ -252,7 +252,7 @@ class Fencer:
             return ""
         try:
             return await call_dcm(self._bus).node_other_cluster(number=mirror.nodes[node].number, wait=seconds)
-        except covey.NoVerb:  # The daemon predates 0.6.0, and has not been restarted since the upgrade.
+        except covey.NoVerb:  # The daemon lacks `DcmCapability.OTHER_CLUSTER` until it is restarted.
             return ""
 
     async def _has_departed(self, mirror: Mirror, node: str) -> bool:

@@ -135,7 +135,7 @@ class Manager:
             except covey.Timeout:
                 if await self._read_membership() == "member":
                     return False
-            except covey.CoveyError:  # The DCM has crashed, or is still that of release 0.6.0.
+            except covey.CoveyError:  # The DCM has crashed, or still lacks `DcmCapability.REJOINING`.
                 return False
 
     async def _read_membership(self) -> Literal["member", "expelled", "unknown"]:

@@ -63,7 +63,7 @@ class GuardFiles:
         threading.Thread(target=self._write, name="files", daemon=True).start()
 
     def load_record(self, service: str) -> StartRecord | None:
-        """Return what an earlier guard has left active since the host booted."""
+        """Return what a previous guard has left active since the host booted."""
         record = self._records.get(self._path(service))
         return record if record is not None and record.boot_id == self._boot_id else None
 

@@ -519,7 +519,7 @@ class GuardedService:
         return Targets(roots=[each for each, session in find_sessions(daemons, earlier).items() if session in sessions])
 
     def _find_members(self) -> set[int]:
-        """Return the processes in the service's cgroup, which include those that an earlier guard has started."""
+        """Return the processes in the service's cgroup, which include those that a previous guard has started."""
         return find_processes([self._cgroup] if self._cgroup else [], *self._workers.pids)
 
     def _find_daemons(self) -> set[int]:

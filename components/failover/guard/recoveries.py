@@ -25,7 +25,7 @@ class Recoveries:
     """
 
     def __init__(self, *, should_be_active: bool, has_record: bool) -> None:
-        """`should_be_active` means that the service ran under an earlier guard.
+        """`should_be_active` means that the service ran under a previous guard.
 
         If that guard left no record, it has stopped the service itself, and has exited because no daemon was connected.
         """
