@@ -16,7 +16,7 @@ class Setting:
 
     A support bundle shows the value of a `public` setting, or only the part at the path that `public` gives, such as
     `"0"` for the program of a command. `since` is the feature that every node needs before the setting may differ
-    from its default, because a node without it would drop it.
+    from its default, because a node without that feature would drop it.
     """
 
     public: bool | str = False
