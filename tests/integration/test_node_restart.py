@@ -48,7 +48,11 @@ async def rejoin(node: HostedNode, absence: float = 3.0) -> None:
 
 
 def restart(node: HostedNode, action: Callable[[], Awaitable[None]] | None = None, *, force: bool = False) -> Any:
-    return node.run(Restart(LoggedOperation(node.bus, None, 120), force=force).run(action or (lambda: rejoin(node))))
+    async def run() -> Restarted:
+        procedure = Restart(LoggedOperation(node.bus, None, 120), force=force)
+        return await procedure.run(action or (lambda: rejoin(node)))
+
+    return node.run(run())
 
 
 async def must_not_restart() -> None:
