@@ -24,6 +24,7 @@ ENTRY_KIND = "group"  # The kind of the registry log entries. Each group's name 
 VOTED_TOPIC = "groups.voted"  # Published on the coordinator's node when a vote ends.
 TAKEOVER_SLOT = "/coordinator"  # This is not a valid group name.
 FORGOTTEN_SLOT = "/forgotten"
+FORGETTING_KEY = "/groups/forgetting"  # Written before the first batch. Unlike the floor, any primary can report it.
 UNNUMBERED = 0  # The announcement number of a `Fast`, or the number of a `Proposal`, that has not been given one.
 
 ViewId = tuple[int, int]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import deque
 from functools import partial
 from typing import Any, TypeVar
 
@@ -23,7 +24,7 @@ from ...bus.rpc.retry_delay import RetryDelay
 from ...bus.rpc.service import Request, Seconds, verb
 from ...bus.server.interface import call_broker
 from ...capabilities import GroupsCapability
-from ...errors import CoveyError, Denied, Refused
+from ...errors import CoveyError, Denied, KeyNotFound, Refused
 from ..interfaces.dcm import call_dcm
 from ..interfaces.groups import (
     AwaitedVote,
@@ -40,12 +41,13 @@ from ..interfaces.groups import (
     VoteTranscript,
 )
 from ..interfaces.liveness import call_liveness
+from ..interfaces.registry import call_registry
 from ..liveness.messages import VIEW_TOPIC, ViewChanged
 from ..registry.client import SystemLog, fetch_leading, parse_leading, read_nodes
 from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
 from .forgetting import CHECK_SUPPORT
 from .machine import MISSED, SYNCED, GroupsMachine
-from .messages import SERVICE, ClientGone, GroupsMessage, SupportChecked, VoteRules
+from .messages import FORGETTING_KEY, SERVICE, ClientGone, GroupsMessage, SupportChecked, VoteRules
 from .requests import (
     AwaitVote,
     Broadcast,
@@ -80,6 +82,9 @@ PING_TIMEOUT_SECONDS = 20.0
 MAX_QUEUED_MESSAGES = 20_000
 """Maximum messages queued for the local broker. Further ones are dropped and retried."""
 
+MAX_GONE_CLIENTS = 1000
+"""Disconnected clients that are remembered, since the event of a disconnection can overtake the client's join."""
+
 
 class GroupsEngine:
     """Feeds bus events to the state machine and performs its effects."""
@@ -96,6 +101,8 @@ class GroupsEngine:
         self._log = SystemLog(context.bus)
         self._primary = 0  # The node of the registry primary, or 0 while it is unknown.
         self._view: tuple[int, int] = (0, 0)  # The id of the membership view, or (0, 0) while it is unknown.
+        self._gone_clients: deque[str] = deque(maxlen=MAX_GONE_CLIENTS)
+        self._must_check_members = asyncio.Event()
         self.synced = asyncio.Event()
 
     async def run(self) -> None:
@@ -107,6 +114,7 @@ class GroupsEngine:
                 tasks.create_task(self._watch_primary())
                 tasks.create_task(self._watch_views())
                 tasks.create_task(self._watch_clients())
+                tasks.create_task(self._check_late_joins())
                 tasks.create_task(self._poll_missed_events())
                 self._driver.feed()
         finally:
@@ -118,6 +126,19 @@ class GroupsEngine:
         submit = self._driver.long_poll if isinstance(operation, Poll) else self._driver.request
         result: T = await submit(operation, cause)
         return result
+
+    async def join(self, operation: JoinGroup, cause: str) -> JoinResult:
+        """Submit a join. If a client of that name has disconnected, make sure that this is a new one."""
+        try:
+            return await self.submit(operation, cause)
+        finally:
+            if operation.client in self._gone_clients:
+                self._must_check_members.set()
+
+    @property
+    def group_count(self) -> int:
+        """The number of groups in the local replica."""
+        return len(self._machine.replica.groups)
 
     def receive(self, body: bytes, node: int, cause: str) -> None:
         """Handle a message from another node."""
@@ -158,7 +179,16 @@ class GroupsEngine:
             self._background.start(self._check_support(), "check the nodes' releases")
 
     async def _check_support(self) -> None:
-        check = partial(call_dcm(self._bus).has_feature, feature=GroupsCapability.FORGETTING.name)
+        async def check() -> bool:
+            if not await call_dcm(self._bus).has_feature(feature=GroupsCapability.FORGETTING.name):
+                return False
+            registry = call_registry(self._bus)
+            try:
+                await registry.get(key=FORGETTING_KEY)
+            except KeyNotFound:
+                await registry.put(key=FORGETTING_KEY, value=True)
+            return True
+
         retry = RetryDelay(RETRY_SECONDS, REFRESH_SECONDS)
         is_supported = await retry.until_success(check, partial(log.info, "cannot check the nodes' releases: %s"))
         self._driver.feed(SupportChecked(is_supported))
@@ -185,9 +215,17 @@ class GroupsEngine:
             async for event in events:
                 # A retained event (`welcome`) repeats an old state. `party` is the released name for the client.
                 if event.body["state"] == "gone" and not event.welcome:
+                    self._gone_clients.append(event.body["party"])
                     self._driver.feed(ClientGone(event.body["party"]))
                 if event.missed:  # A disconnection may be among the missed events.
                     await self._fail_disconnected_members()
+
+    async def _check_late_joins(self) -> None:
+        while True:
+            await self._must_check_members.wait()
+            self._must_check_members.clear()
+            await self._fail_disconnected_members()
+            await asyncio.sleep(RETRY_SECONDS)  # Listing the clients is too costly for each join.
 
     async def _poll_missed_events(self) -> None:
         """Query the primary and the view while they are unknown or the groups are frozen: events can be missed."""
@@ -254,7 +292,7 @@ class GroupsService:
         operation = JoinGroup(
             group, self._local_client(request), _encode_value(state), request.role >= Role.COMPONENT, voted
         )
-        return await self._engine.submit(operation, request.cause)
+        return await self._engine.join(operation, request.cause)
 
     @verb(Role.OPERATOR)
     async def leave(self, request: Request, *, group: str) -> GroupPosition:
@@ -348,6 +386,11 @@ class GroupsService:
     async def ls(self, request: Request) -> list[GroupSummary]:
         """List non-empty groups as `{name, view, members, sequence, phase}`, where `members` is a count."""
         return await self._engine.submit(ListGroups(), request.cause)
+
+    @verb(Role.COMPONENT)
+    def count(self) -> int:
+        """Return the number of groups, including the empty ones that are not forgotten."""
+        return self._engine.group_count
 
     @verb()
     async def show(self, request: Request, *, name: str) -> GroupDetails:
