@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from covey.capabilities import Feature
 from covey.components.alerts.definitions import BUILT_IN_CONDITIONS
 from covey.components.dcm.membership import preflight_probes
 from covey.components.diagnostics.doctor import checks, groups, probes
@@ -68,7 +70,7 @@ def test_an_older_node_is_reported_where_it_affects_groups(
         node.call("groups", "join", group=name)
         node.call("groups", "leave", group=name)
     assert not limit_hints()
-    monkeypatch.setattr(groups, "FORGETTING_FEATURE", "groups.missing")
+    monkeypatch.setattr(groups, "GroupsCapability", SimpleNamespace(FORGETTING=Feature("0.7.0", "groups.missing")))
     (hint,) = limit_hints()
     assert "empty groups count" in hint
 

@@ -6,9 +6,10 @@ from contextlib import suppress
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.fan_out import call_each
+from ....capabilities import GroupsCapability
 from ....errors import CoveyError, NoVerb
 from ...dcm.settings import HEALTH_TIMEOUT_SECONDS
-from ...groups.messages import FORGETTING_FEATURE, FORGETTING_KEY
+from ...groups.messages import FORGETTING_KEY
 from ...groups.settings import Settings
 from ...interfaces.dcm import call_dcm
 from ...interfaces.groups import call_groups
@@ -38,7 +39,7 @@ async def _check_with_empty_groups(bus: Client) -> list[Finding]:
     count = await call_groups(bus, timeout=HEALTH_TIMEOUT_SECONDS).count()
     hint = "empty groups count until all nodes run 0.7.0; upgrade or undefine the others"
     findings = check_limit("groups", count, LIMITS.max_groups, hint)
-    if findings and await call_dcm(bus).has_feature(feature=FORGETTING_FEATURE):
+    if findings and await call_dcm(bus).has_feature(feature=GroupsCapability.FORGETTING.name):
         return []
     return findings
 
@@ -52,7 +53,8 @@ async def check_server_releases(bus: Client, survey: Survey) -> list[Finding]:
 
     async def is_outdated(node: int) -> bool:
         try:
-            return FORGETTING_FEATURE not in await call_dcm(bus, node=node, timeout=HEALTH_TIMEOUT_SECONDS).features()
+            features = await call_dcm(bus, node=node, timeout=HEALTH_TIMEOUT_SECONDS).features()
+            return GroupsCapability.FORGETTING.name not in features
         except NoVerb:  # Releases before 0.3.0 list no features.
             return True
 
