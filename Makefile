@@ -17,7 +17,7 @@ RELEASES := 52fbf17 6645589 60d644b 60786a9 27fcddd 407499e
 MINIMUM := $(VENV)/minimum
 NEWEST := $(VENV)/newest
 ANSIBLE := $(VENV)/ansible
-STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py
+STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py tests/test_capabilities.py
 # The fast suite has no Hypothesis tests, and that plugin would spend seconds preparing for the deselected ones.
 FAST_SUITE := --suite=fast -p no:hypothesispytest
 
@@ -120,7 +120,7 @@ define install
 	$(BIN)/python -m compileall -qq *.py $(dir $(wildcard */__init__.py)) tests/support & \
 	$(PIP_INSTALL) $(1)
 	@stubs="$$($(BIN)/python -I -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/covey-stubs" && mkdir -p "$$stubs" && \
-		for part in $(dir $(wildcard */__init__.py)) errors.py testing.py; do ln -sf "$(CURDIR)/$${part%/}" "$$stubs"; done && \
+		for part in $(dir $(wildcard */__init__.py)) capabilities.py errors.py testing.py; do ln -sf "$(CURDIR)/$${part%/}" "$$stubs"; done && \
 		ln -sf "$(CURDIR)/__init__.py" "$$stubs/__init__.pyi"
 endef
 

@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from ..capabilities import BusCapability, list_features
 from ..errors import ConnectionLost, CoveyError, WrongCluster
 
 PROTOCOL = 2
@@ -248,9 +249,9 @@ class Welcome(msgspec.Struct, frozen=True):
     """The response to `Hello`, repeated when the node's identity changes. `proof` lets the client reclaim `name`.
 
     `channel` is the client's topic on the feed socket. Brokers that send it also support `SYNC`. `read_only` confirms
-    that request of the `Hello`, which an older broker ignores. `features` lists additions to the protocol.
-    `awaited` lists the client's draining services for which other nodes may still have requests. `unsolicited`
-    marks a repetition, which answers no `Hello`.
+    that request of the `Hello`, which a broker without `BusCapability.READ_ONLY` ignores. `features` lists additions to
+    the protocol. `awaited` lists the client's draining services for which other nodes may still have requests.
+    `unsolicited` marks a repetition, which answers no `Hello`.
     """
 
     name: str
@@ -369,10 +370,8 @@ from the first `WELCOME`, inclusive. `hello?` is not counted and resets the tota
 above what was sent are ignored.
 """
 
-WORKERS_FEATURE = "workers"
-BINDING_FEATURE = "cluster"
-FEATURES = (CANCEL, WORKERS_FEATURE, "uncompressed", BINDING_FEATURE)
-"""What this broker announces in a `Welcome`: it knows `CANCEL`, and these fields of `Hello`."""
+FEATURES = list_features(BusCapability)
+"""What this broker announces in a `Welcome`."""
 
 # The topics of the events that every broker publishes about itself.
 CLIENT_TOPIC = "bus.party"

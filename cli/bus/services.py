@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ...config.utilities.control_characters import one_line
 from ...config.utilities.routine import is_long_poll
-from ..core.output import Block, Table, one_line
+from ..core.output import Block, Table
 from ..core.session import Session
 from ..tap.brokers import Brokers, Histograms, Measurement
 from ..tap.latency import latency_rows
@@ -63,7 +64,8 @@ def _sharing_of(shares: list[_Share]) -> str | None:
     pools = [share.pool for share in shares if share.pool]
     if any(pool.balanced for pool in pools):
         return "cluster"
-    has_several_workers = any(len(share.clients) > 1 for share in shares)  # An older broker reports no pools.
+    # A broker without `BusCapability.WORKERS` reports no pools.
+    has_several_workers = any(len(share.clients) > 1 for share in shares)
     return "node" if pools or has_several_workers else None
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
+from ...config.utilities.control_characters import one_line
 from ...config.utilities.node_names import NodeFormatter
 from ...config.utilities.suggestions import closest_match
-from ..core.output import Block, Table, fields_of, one_line
+from ..core.output import Block, Table, fields_of
 from ..core.session import Session
 from ..tap.brokers import TIMEOUT_SHARE, Brokers, fetch_names
 from ..tap.processes import is_built_in
@@ -65,7 +66,7 @@ async def _add_link_backlogs(session: Session, rows: list[dict[str, Any]]) -> No
     publishers = {number for row in rows for number in _remote_publishers(row)}
     timeout = session.remaining_seconds * TIMEOUT_SHARE
     outcomes = await call_each(publishers, lambda node: session.broker(node=node, timeout=timeout).link_backlogs())
-    backlogs = without_errors(outcomes)  # The other nodes do not respond, or are older than 0.6.0.
+    backlogs = without_errors(outcomes)  # The other nodes do not respond, or lack `BusCapability.PACING`.
     for row in rows:
         counts = [_count_waiting(row, backlogs.get(number)) for number in _remote_publishers(row)]
         known = sum(count or 0 for count in counts)

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...components.client.operations.hazards import IDLE_STATES, predict_labels, relabelling
 from ...errors import CoveyError, Denied, InvalidFile, NotOnline, NoVerb, Refused
 from ..core.command_types import standalone_command
-from ..core.hazards import IDLE_STATES, if_safe_option, predict_labels, relabelling
+from ..core.hazards import if_safe_option
 from ..core.output import Block, Table
 from ..core.session import Session, run_query
 from ..plugin.options import RESTART_TIMEOUT_SECONDS, force_argument, force_option
@@ -109,6 +110,7 @@ async def _mark_failover_services(session: Session, result: Reload) -> Reload:
     except CoveyError as error:
         if isinstance(error, NotOnline) and (await session.dcm().cluster_status()).node_state in IDLE_STATES:
             return result
+        # NoVerb means that this node lacks `FailoverCapability.DEPENDENTS`.
         reason = "this node runs an older release" if isinstance(error, NoVerb) else error.message
         session.warnings.append(f"it is unknown whether a failover service needs a restart: {reason}")
         return result

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...capabilities import ResourcesCapability
+from ...components.client.operations.waiting import TRANSIENT_ERRORS
 from ...errors import Busy, CoveyError, InvalidFile, NoQuorum, NoVerb, Refused, UsageError
 from ..core.command_types import standalone_command
 from ..core.file_arguments import FileName, read_input
@@ -31,7 +33,7 @@ from ..core.output import (
     write_bytes,
 )
 from ..core.session import Session, command_schema, print_local_result, run_in_session, run_query
-from ..core.waiting import TRANSIENT_ERRORS, confirm, yes_option
+from ..core.waiting import confirm, yes_option
 from .backups import read_newest
 from .bulk import TRANSFER_TIMEOUT_SECONDS
 
@@ -168,7 +170,7 @@ async def _begin_backup(session: Session, consistency: Consistency) -> BackupTra
     while True:
         try:
             registry = session.registry(node=node)
-            # An older node lacks the argument.
+            # The node may lack `RegistryCapability.STALE_BACKUPS`.
             return await (registry.backup(consistency="stale") if consistency == "stale" else registry.backup())
         except RETRIED_ERRORS as error:
             node = error.details.get("primary") or None
@@ -614,7 +616,7 @@ def accept_rollback(hold: bool, yes: bool) -> int:
             await _require_hold_support(session)
             return await session.registry().accept_rollback(hold=Hold(timestamp()))
         session.warnings.append(f"without --hold, {HAZARDS.replace('backup', 'snapshot')}")
-        return await session.registry().accept_rollback()  # An older node lacks the argument.
+        return await session.registry().accept_rollback()  # The node may lack `RegistryCapability.ROLLBACK_HOLD`.
 
     def render(result: RollbackResult) -> list[Block]:
         return [f"the registry continues in generation {result.generation}, from revision {result.revision}"]
@@ -626,17 +628,15 @@ async def _require_hold_support(session: Session) -> None:
     """Ask the nodes themselves, because the features that they have stored cannot be read now."""
     import asyncio
 
-    from ...components.interfaces.hold import HOLD_FEATURE
-
     async def check(number: int, name: str) -> None:
         try:
             features = await session.dcm(node=number, timeout=FEATURES_TIMEOUT_SECONDS).features()
-        except NoVerb:
+        except NoVerb:  # The node lacks `DcmCapability.FEATURES`.
             features = []
         except CoveyError:
             session.warnings.append(f"{name} does not respond; if it runs an older release, it ignores the hold")
             return
-        if HOLD_FEATURE not in features:
+        if ResourcesCapability.ROLLOUTS.name not in features:
             raise Refused(
                 f"{name} runs an older release, which ignores a hold", "upgrade or stop it; nothing was changed"
             )

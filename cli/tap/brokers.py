@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeVar
 
+from ...components.client.operations.node_numbers import node_number
 from ...config.utilities.node_names import NodeFormatter
 from ...errors import BadArguments, CoveyError
-from ..core.node_names import node_number
 from ..core.session import Session
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ class Brokers:
             if side != "both":
                 try:
                     return await self._broker(number).latencies(side=side)
-                except BadArguments:
+                except BadArguments:  # The broker lacks `BusCapability.LATENCY_SIDES`.
                     self._warn(number, "runs an older release, so its calls to and from other nodes count twice")
             return await self._broker(number).latencies()
 

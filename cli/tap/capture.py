@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from ...bus.capture.record import RecordedPeriods
 from ...bus.server.interface import BrokerMethods, TapAttached, TapBatch
+from ...components.client.operations.node_numbers import node_number
 from ...config.expressions.expression import quote
 from ...errors import (
     BadArguments,
@@ -19,7 +20,6 @@ from ...errors import (
     Denied,
     NotFound,
 )
-from ..core.node_names import node_number
 from ..core.output import print_error
 from ..core.session import OUTAGES, Session
 from .body_filter import BodyFilter
@@ -190,7 +190,7 @@ class Capture:
             if "trace" in upstream:
                 self.view.warn(f"warning: finding an OpenTelemetry trace on {self._label(tap)} needs the admin role")
             return await self._attach(tap, timeout)
-        except BadArguments:
+        except BadArguments:  # The broker lacks `BusCapability.HEADERS` or `BusCapability.TAP_BUFFER`.
             if "trace" in upstream:
                 self.view.warn(f"warning: {self._label(tap)} runs an older release, whose tap does not see headers")
                 tap.bodies.upstream = _select_by_cause(tap.bodies.upstream)

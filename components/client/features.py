@@ -1,4 +1,4 @@
-"""Refuse a new setting until all nodes support it, because an older node would silently ignore it."""
+"""Refuse a new setting until all nodes support it, because a node without its feature would silently ignore it."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 from ...bus.rpc.client import Client
 from ...errors import CoveyError, KeyNotFound, NoVerb, Refused
 from ..interfaces.dcm import call_dcm
+from ..interfaces.failover import FailoverCapability
 from ..interfaces.liveness import call_liveness
 from ..interfaces.registry import call_registry
 from ..registry.client import read_prefix
@@ -17,7 +18,7 @@ from ..registry.client import read_prefix
 FEATURES_PREFIX = "/features/"
 """Each node stores its features here under its number, for the times when it does not respond."""
 
-UNLISTED_FEATURES = ("failover.2",)
+UNLISTED_FEATURES = (FailoverCapability.ENFORCED_STOPS.name,)
 """Release 0.3.0, the first that lists its features, has these too."""
 
 QUERY_TIMEOUT_SECONDS = 3.0
@@ -81,7 +82,7 @@ async def has_feature(bus: Client, feature: str) -> bool:
 async def _query_node(bus: Client, node: int, feature: str, component: str) -> bool:
     """Return whether a node has a feature, or is exempt. Raises CoveyError only if its features are unknown."""
     dcm = call_dcm(bus, node=node, timeout=QUERY_TIMEOUT_SECONDS)
-    with suppress(NoVerb):  # Its release has no features.
+    with suppress(NoVerb):  # The node lacks `DcmCapability.FEATURES`.
         if _includes(await dcm.features(), feature):
             return True
     if component:

@@ -1,13 +1,12 @@
 """The methods and results of the service `failover`, besides those that `interfaces/failover.py` has for the core."""
 
-from collections.abc import Sequence
 from typing import Annotated, Protocol
 
 import covey
 
 from ...bus.rpc.results import Result, Time, one_of
-from ..interfaces.cluster_file import Effect
-from ..interfaces.failover import Definition, FailoverQueries, Service
+from ..interfaces.failover import Definition, Service
+from ..interfaces.maintenance import MaintenanceMethods
 from .model.messages import ASYNCHRONOUS_STALL_SECONDS, Device, Digests, Hazard
 
 
@@ -53,6 +52,11 @@ class Inspection(Result, frozen=True):
     hazards: dict[str, tuple[Hazard, ...]] = {}
     digests: dict[str, dict[str, Digests]] = {}
 
+    @property
+    def takes_part(self) -> bool:
+        """False for a node that lacks the plugin, or has blocked it."""
+        return self.version != 0
+
 
 class DeviceProblem(Result, frozen=True):
     """Why a device cannot work. `path` leads from the section `fencing` to the value at fault."""
@@ -79,14 +83,10 @@ class FenceResult(Result, frozen=True):
     devices: list[DeviceStatus]
 
 
-class FailoverMethods(FailoverQueries, Protocol):
+class FailoverMethods(MaintenanceMethods, Protocol):
     """The handlers are in `rpc.py`."""
 
     async def why(self, *, name: str) -> ExplainedService: ...
-    async def predict(
-        self, *, absent: Sequence[str] = ..., standby: Sequence[str] = ..., loses_quorum: bool = ...
-    ) -> list[Effect]: ...
-    async def predict_labels(self, *, name: str, labels: dict[str, str]) -> list[Effect]: ...
     async def history(self, *, name: str | None = ...) -> list[ServiceEvent]: ...
     async def inspect(self, *, services: dict[str, Definition]) -> Inspection: ...
     async def try_checks(self, *, commands: list[list[str]]) -> list[str]: ...
@@ -100,7 +100,6 @@ class FailoverMethods(FailoverQueries, Protocol):
     async def standby(self, *, name: str | int, wait: bool = ...) -> list[Service]: ...
     async def unstandby(self, *, name: str | int) -> list[Service]: ...
     async def pause(self, *, name: str | None = ...) -> list[Service]: ...
-    async def pause_for_restart(self, *, everywhere: bool = ...) -> list[str]: ...
     async def resume(self, *, name: str | None = ..., force: bool = ...) -> list[Service]: ...
     async def clear(self, *, name: str | None = ..., force: bool = ...) -> list[Service]: ...
     async def undefine(self, *, name: str) -> UndefinedService: ...

@@ -23,6 +23,7 @@ from ...bus.rpc.interface import ping
 from ...bus.rpc.retry_delay import RetryDelay
 from ...bus.rpc.service import Request, Seconds, verb
 from ...bus.server.interface import call_broker
+from ...capabilities import GroupsCapability
 from ...errors import CoveyError, Denied, KeyNotFound, Refused
 from ..interfaces.dcm import call_dcm
 from ..interfaces.groups import (
@@ -46,7 +47,7 @@ from ..registry.client import SystemLog, fetch_leading, parse_leading, read_node
 from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
 from .forgetting import CHECK_SUPPORT
 from .machine import MISSED, SYNCED, GroupsMachine
-from .messages import FORGETTING_FEATURE, FORGETTING_KEY, SERVICE, ClientGone, GroupsMessage, SupportChecked, VoteRules
+from .messages import FORGETTING_KEY, SERVICE, ClientGone, GroupsMessage, SupportChecked, VoteRules
 from .requests import (
     AwaitVote,
     Broadcast,
@@ -179,7 +180,7 @@ class GroupsEngine:
 
     async def _check_support(self) -> None:
         async def check() -> bool:
-            if not await call_dcm(self._bus).has_feature(feature=FORGETTING_FEATURE):
+            if not await call_dcm(self._bus).has_feature(feature=GroupsCapability.FORGETTING.name):
                 return False
             registry = call_registry(self._bus)
             try:

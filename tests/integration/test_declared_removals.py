@@ -7,7 +7,8 @@ import zlib
 
 import pytest
 import yaml
-from covey.cli.cluster.node_changes import _mark_undefined, _resources_to_undefine, render_node_changes
+from covey.cli.cluster.node_changes import render_node_changes
+from covey.components.client.operations.removals import mark_undefined, resources_to_undefine
 from covey.components.declared.apply import removal_plan
 from covey.components.declared.apply.removal_decisions import RemovalDecisions
 from covey.components.declared.node import journal
@@ -15,6 +16,7 @@ from covey.components.interfaces.cluster_file import RETURNS_FROM_COPY, RolledBa
 from covey.errors import Refused
 from covey.testing import clock, cluster
 from msgspec import convert, msgpack
+from support.capabilities import hide_feature
 from support.nodes.fake_packages import put_package
 
 __all__ = ["clock", "cluster"]  # fixtures
@@ -139,7 +141,7 @@ def test_a_rollback_deletes_only_what_covey_has_created(site):
     assert warning.endswith("Bucket found cannot be restored; before covey changed it, Content was 'theirs'")
 
     typed = convert(result, RolledBack)
-    (table,) = render_node_changes(_mark_undefined(typed, _resources_to_undefine(typed)))
+    (table,) = render_node_changes(mark_undefined(typed, resources_to_undefine(typed)))
     shown = {row[1]: row[3:] for row in table.rows}
     assert shown["File-found"] == ("restore", "it goes back to what covey has found, and loses all later changes")
     assert shown["Bucket-found"] == ("release", "it stays as it is: covey is not known to have created it")
@@ -269,7 +271,7 @@ def test_a_listing_that_misses_a_found_resource_after_a_restart_does_not_make_it
 def test_a_rollback_as_0_6_0_stores_it_deletes_only_what_covey_has_created(site, monkeypatch):
     site.apply(site.entries("found") | site.entries("new"))
     monkeypatch.setattr(RemovalDecisions, "list_allowed", lambda self, *_: self.file.undefine)
-    monkeypatch.setattr(removal_plan, "REMOVALS_FEATURE", "missing")
+    hide_feature(monkeypatch, removal_plan, "ResourcesCapability.REMOVAL_TABLE")
     site.roll_back(site.first)
     assert site.contents("found") == ["theirs", "theirs", "ours"]
     assert site.contents("new") == [None] * 3
@@ -284,7 +286,7 @@ def test_the_journal_of_an_actor_keeps_format_3_until_all_nodes_are_upgraded(sit
         return stored["format"], "overwritten" in record
 
     with monkeypatch.context() as patch:
-        patch.setattr(journal, "REMOVALS_FEATURE", "missing")
+        hide_feature(patch, journal, "ResourcesCapability.REMOVAL_TABLE")
         assert store("first") == (3, False)
     assert store("second") == (4, True)
 

@@ -66,6 +66,7 @@ from ..hosting.feature_handlers import FeatureHandlers
 from ..hosting.host import ComponentHost
 from ..hosting.plugin_handlers import PluginHandlers
 from ..reload import ReloadHandlers
+from ..restart import RestartHandlers
 
 log = logging.getLogger(__name__)
 
@@ -151,6 +152,7 @@ async def main(context: DcmContext) -> None:
         ModifyHandlers(rpc, watcher),
         ReadinessHandlers(rpc, plugins, host, enrolment.is_forming, controller_settings.pending_reason),
         RemovalHandlers(rpc, definer, watcher),
+        RestartHandlers(rpc),
         ServerHandlers(rpc),
         SponsorHandlers(rpc, enrolment, definer, watcher),
         TrustHandlers(rpc, definer, undefiner, enrolment),
@@ -230,7 +232,7 @@ async def _leave(daemon: Daemon) -> None:
 
 
 async def _recover(local_node: LocalNode, spawner: Spawner) -> None:
-    """Load the local state, and clean up after an earlier DCM or daemon that crashed."""
+    """Load the local state, and clean up after a previous DCM or daemon that crashed."""
     for cluster_id in await asyncio.to_thread(_load_and_clean_up, local_node):
         await local_node.audit("dcm", "local_erased", "done", cluster=cluster_id, reason="cleanup after a crash")
     await local_node.report_repairs()

@@ -24,11 +24,12 @@ from ....config.utilities.suggestions import format_some
 from ....controllers.schema.content import is_content_reference
 from ....errors import BadAttribute, CoveyError, NoVerb, ResourceNotFound, Timeout
 from ...interfaces.cluster_file import NODE_IS_OFFLINE, RETURNS_FROM_COPY, NodeChange
+from ...interfaces.declarations import controller_of
 from ...interfaces.resources import DeclaredChange
 from ...resources.actors.directory import ActorDirectory
 from ...resources.messages import SERVICE
 from ...sections.plan import ClusterFile
-from ..model.actors import Actors, actor_definitions, controller_of
+from ..model.actors import Actors, actor_definitions
 from ..model.compatibility import may_have_diffs
 from ..model.declaration import SECTION, Declaration
 from ..model.removal_table import Origin
@@ -147,7 +148,7 @@ class NodePreview:
             if controller:
                 number = await self._directory.require(controller, ACTOR_WAIT_SECONDS)  # The real node that acts.
             peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
-            # `actor` is left out for a real node, because an older release does not know that argument.
+            # `actor` is left out for a real node, because that argument needs `ResourcesCapability.ACTORS`.
             rows = await peer.declared_preview(before=old, after=new, **({"actor": controller} if controller else {}))
             if self._file.role >= Role.ADMIN:  # Only an admin may see what is on a host.
                 rows = await self._with_diffs(node, number, new, rows)
@@ -227,7 +228,7 @@ class NodePreview:
             peer = call_peer(self._bus, node=number, timeout=PREVIEW_TIMEOUT_SECONDS)
             rows = await peer.declared_diffs(after=templates, contents=contents)
         except (NoVerb, BadAttribute, ResourceNotFound):
-            # An older node lacks the method, or treats the declarations of any class as files and so rejects them.
+            # The node lacks `ResourcesCapability.DIFFS`, or runs 0.5.0, which takes every declaration for a file.
             self._warn_unrendered(node, list(templates), "that needs a newer release")
             return {}
         except Timeout:

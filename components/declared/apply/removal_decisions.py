@@ -6,13 +6,13 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from ....bus.rpc.client import Client
+from ....capabilities import ResourcesCapability
 from ....errors import ChangedMeanwhile, Refused
 from ...client.features import has_feature
 from ...interfaces.cluster_file import MAY_NOT_EXIST, NOT_REMOVABLE, NodeChange
 from ...interfaces.resources import DeclaredChange
 from ...sections.plan import ClusterFile
 from ..model.compatibility import is_built_in_file, is_restorable
-from ..model.declaration import REMOVALS_FEATURE, RESTORE_FEATURE
 from ..model.removal_table import (
     MISSED_RELEASE,
     Ability,
@@ -37,14 +37,14 @@ class RemovalDecisions:
     failed_additions: Collection[PlacedResource] = ()
     """The resources that only a failed rollout has declared."""
     nodes_use_table: bool = False
-    """Whether all nodes run 0.7.0 or later. An older one deletes whatever it cannot restore."""
+    """Whether all nodes have `ResourcesCapability.REMOVAL_TABLE`. Any other deletes what it cannot restore."""
     nodes_mark_adopted: bool = False
     """Whether all nodes run 0.6.0 or later, so that a row without `is_adopted` is about a created resource."""
 
     async def fetch_features(self, bus: Client) -> None:
         """Find out what the oldest node can do."""
-        self.nodes_use_table = await has_feature(bus, REMOVALS_FEATURE)
-        self.nodes_mark_adopted = self.nodes_use_table or await has_feature(bus, RESTORE_FEATURE)
+        self.nodes_use_table = await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name)
+        self.nodes_mark_adopted = self.nodes_use_table or await has_feature(bus, ResourcesCapability.RESTORE.name)
 
     def decide(self, row: DeclaredChange, node: str) -> Decision:
         """Return what `--undefine` does with the resource of one node's `release` row."""
@@ -111,7 +111,7 @@ class RemovalDecisions:
         descriptions = self.classes.get(row.cls, ())
         can_restore = bool(descriptions) and all(map(is_restorable, descriptions))
         if origin is Origin.UNKNOWN and not self.nodes_use_table:
-            # The node's own version of a plugin may be unable to restore, and an older release would then delete.
+            # The node's own version of a plugin may be unable to restore, and a release before 0.7.0 would then delete.
             can_restore = self.is_file(row.cls)
         return ability_of(row.cls, can_restore=can_restore, can_undefine=row.note != NOT_REMOVABLE)
 

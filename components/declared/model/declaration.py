@@ -19,24 +19,13 @@ from ....controllers.schema.conformance import (
 )
 from ....controllers.schema.values import from_text
 from ....errors import BadAttribute, CoveyError
+from ...interfaces.declarations import ACTOR_NAME_PREFIX, RESOURCES_SECTION
 from ...resources.change_roles import requires_admin
 from ...sections.plan import GUARDS
 from .units import parse_quantities
 
-SECTION = "resources"
+SECTION = RESOURCES_SECTION
 
-FEATURE = "rollouts"
-"""A node with this feature takes turns, and understands every key of a declaration."""
-
-CHECKS_FEATURE = "rollouts.2"
-"""A node with this feature also understands parked and unchecked changes, and takes its turn for a removal."""
-
-RESTORE_FEATURE = "rollouts.3"
-"""A node with this feature also undoes the removals of any restorable class, gives attributes back, and checks
-a skipped change in a later turn."""
-
-REMOVALS_FEATURE = "rollouts.4"
-"""A node with this feature, from 0.7.0, also follows `removal_table.py`."""
 
 PREFIX = "/declared/"
 """A `Declaration` for each name."""
@@ -46,8 +35,6 @@ GUARD_KEY = GUARDS + SECTION
 
 FILE_CLASS = "File"
 
-ACTOR_NAME_PREFIX = "actor:"
-"""Begins the name of an actor, which no real node can have. See `actors.py`."""
 
 MAX_DECLARATIONS = 2000
 """Replacing all of them takes twice as many operations, which must fit in one transaction."""
@@ -140,7 +127,7 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
 
     @property
     def needs_rollouts(self) -> bool:
-        """Whether it has a key that a release without rollouts would ignore."""
+        """Whether it has a key that a node without `ResourcesCapability.ROLLOUTS` would ignore."""
         return bool(self.per_node or self.after or self.on_change or self.rollout)
 
     @property

@@ -16,6 +16,7 @@ import msgspec
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
+from ....capabilities import ResourcesCapability
 from ....config.utilities.atomic_files import write_atomic
 from ....errors import ChangedMeanwhile
 from ...client.features import has_feature
@@ -24,7 +25,6 @@ from ...resources.messages import Term
 from ...sections.service import read_stored, revision_of
 from ..model.actors import JOURNALS_PREFIX
 from ..model.compatibility import ReleasedJournal, upgrade_journal
-from ..model.declaration import REMOVALS_FEATURE
 from .record import Records
 
 log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ class _Header(msgspec.Struct):
 
 
 class _File(msgspec.Struct):
-    """A journal in the present format, or in that of 0.6.0. Earlier releases wrote the formats 1 and 2."""
+    """A journal in the present format, or in that of 0.6.0. 0.4.0 and 0.5.0 wrote the formats 1 and 2."""
 
     format: Literal[3, 4]
     records: Records
@@ -71,8 +71,8 @@ def encode_records(records: Records) -> bytes:
 
 
 def decode_records(data: bytes) -> Records:
-    """Read a journal of this or an earlier release. Raises msgspec.MsgspecError."""
-    if msgspec.msgpack.decode(data, type=_Header).format >= 3:
+    """Read a journal in any format. Raises msgspec.MsgspecError."""
+    if msgspec.msgpack.decode(data, type=_Header).format >= 3:  # Formats 1 and 2 are those of 0.4.0 and 0.5.0.
         return msgspec.msgpack.decode(data, type=_File).records
     return msgspec.convert(upgrade_journal(msgspec.msgpack.decode(data, type=ReleasedJournal)), Records)
 
@@ -185,7 +185,9 @@ class RegistryJournal(Journal):
     async def _write(self, data: bytes) -> str:
         """Store the content compressed and as text. Only its size can make this fail, since the rest is retried."""
         if not self._uses_format_4:
-            self._uses_format_4 = await self._retry(partial(has_feature, self._bus, REMOVALS_FEATURE))
+            self._uses_format_4 = await self._retry(
+                partial(has_feature, self._bus, ResourcesCapability.REMOVAL_TABLE.name)
+            )
         content = data if self._uses_format_4 else _as_format_3(data)
         value = base64.b64encode(zlib.compress(content)).decode()
         if len(value) > MAX_STORED_BYTES:

@@ -11,7 +11,7 @@ import covey
 import msgspec
 
 from ....config.labels import explain_no_match, format_labels
-from ...interfaces.failover import Service, ServiceResource
+from ...interfaces.failover import FailoverCapability, Service, ServiceResource
 from ...interfaces.health import Severity
 from ...interfaces.hold import HELD
 from ...interfaces.shutdown import SHUTDOWN
@@ -58,7 +58,9 @@ def is_owner_lost(situation: Situation) -> bool:
 def old_terms(situation: Situation) -> str:
     """Return a note if the owner's lock predates the defined lease or stop time, or ""."""
     state = situation.state
-    if not (state.active and situation.holder and state.terms) or state.terms == situation.definition.terms:
+    if not state.active or not situation.holder:
+        return ""
+    if state.terms is None or state.terms == situation.definition.terms:
         return ""
     lease, stop = state.terms
     return f"{situation.name} keeps its lease of {lease:g} s and its stop time of {stop:g} s until it moves"
@@ -289,7 +291,8 @@ def row(situation: Situation, essential: Collection[str] | None = None, absent_s
     )
     if (replication := situation.replication) is None:
         return service
-    runs = state == "paused" or (status is not None and status.phase == "running" and not status.failing)
+    is_healthy = status is not None and status.phase == "running" and not status.failing
+    runs = state == "paused" or is_healthy
     return msgspec.structs.replace(
         service,
         reason="; ".join(filter(None, [reason, *copies.reasons(replication)])),
@@ -595,7 +598,7 @@ def _safety_hazards(situation: Situation, node: str) -> list[Hazard]:
     definition = situation.definition
     status = situation.status(node)
     hazards = list(status.hazards) if status else []
-    if situation.members[node].version == 1 and not definition.fence:
+    if not situation.members[node].has(FailoverCapability.ENFORCED_STOPS) and not definition.fence:
         hazards.append(OLD_RELEASE)
     if lacks_fence_device(situation, node):
         hazards.append(NO_FENCE_DEVICE)

@@ -99,10 +99,11 @@ def node_parameters(device: Device, metadata: Metadata, node: str) -> dict[str, 
     parameters = {"nodename": node} if "nodename" in metadata.parameters else {}
     plug = metadata.plug_parameter
     is_required = any(plug in names for names in metadata.required)
+    needs_plug = is_required or len(device.nodes) > 1
     is_set = not {"plug", "port"}.isdisjoint(device.parameters)
     if isinstance(device.nodes, dict):
         parameters[plug] = device.nodes[node]
-    elif plug and not is_set and (is_required or len(device.nodes) > 1):
+    elif plug and needs_plug and not is_set:
         parameters[plug] = node
     return parameters
 
@@ -119,7 +120,7 @@ async def run_agent(device: Device, metadata: Metadata, node: str, action: str) 
             parameters[name] = value
         else:
             parameters[name] = await asyncio.to_thread(read_secret, value["file"])
-        # An earlier release may have stored a secret as a literal value.
+        # Release 0.4.0 recognised fewer names of secrets, and so may have stored one as a literal value.
         if not isinstance(value, str) or covey.is_literal_secret(name, value):
             secrets.append(parameters[name])
     lines = "".join(f"{name}={value}\n" for name, value in (parameters | {"action": action}).items())

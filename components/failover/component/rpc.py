@@ -14,7 +14,18 @@ from msgspec.structs import asdict, replace
 
 from ...interfaces.cluster_file import Effect
 from ...interfaces.dcm import call_dcm
-from ...interfaces.failover import SERVICES, STANDBY, STATES, VERSION, Definition, Dependent, Service, State, has_guard
+from ...interfaces.failover import (
+    SERVICES,
+    STANDBY,
+    STATES,
+    VERSION,
+    Definition,
+    Dependent,
+    FailoverCapability,
+    Service,
+    State,
+    has_guard,
+)
 from ...interfaces.hold import HELD, ServiceStep
 from ...interfaces.limits import check_limit
 from ...interfaces.registry import call_registry
@@ -263,7 +274,8 @@ class FailoverService:
             raise covey.Denied("force requires the admin role")
         node = await self._node_name(to)
         if force:
-            await covey.require_feature(self._bus, "failover.7", "`failover move --force`", component="failover")
+            feature = FailoverCapability.BACKLOGS.name
+            await covey.require_feature(self._bus, feature, "`failover move --force`", component="failover")
         else:
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(BACKLOG_WAIT_SECONDS, request.budget / 2 or BACKLOG_WAIT_SECONDS)):
@@ -347,7 +359,7 @@ class FailoverService:
     @covey.verb(covey.Role.OPERATOR)
     async def stop(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
         """Stop a service and keep it stopped, and wait until its node has confirmed that or is unreachable."""
-        await (await self._load(name)).require_version(2, "`failover stop`")
+        await (await self._load(name)).require_version(FailoverCapability.STOP_AND_STANDBY.number, "`failover stop`")
 
         def change(situation: Situation) -> State:
             _check_managed(situation)
@@ -378,7 +390,7 @@ class FailoverService:
     @covey.verb(covey.Role.OPERATOR)
     async def restart(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
         """Stop a service and start it on the same node with the current settings, and wait until it runs."""
-        await (await self._load(name)).require_version(3, "`failover restart`")
+        await (await self._load(name)).require_version(FailoverCapability.RESTART.number, "`failover restart`")
         node = ""
         see_why = f"see `covey failover why {name}`"
 
@@ -411,7 +423,7 @@ class FailoverService:
     async def standby(self, request: covey.Request, *, name: str | int, wait: bool = True) -> list[Service]:
         """Keep all services off a node, given by name or number, and wait until they have left. It keeps its vote."""
         node = await self._node_name(name)
-        await (await self._load()).require_version(2, "`failover standby`")
+        await (await self._load()).require_version(FailoverCapability.STOP_AND_STANDBY.number, "`failover standby`")
         mirror = await self._load()
         moving = [each for each in _service_names(mirror) if _is_active_on(mirror.situation(each), node)]
         if paused := [each for each in moving if mirror.states[each].paused]:
@@ -440,7 +452,9 @@ class FailoverService:
             before = mirror.situation(service.name)
             after = (await self._load()).situation(service.name)
             _check_not_fenced(service, before.state, after.state)
-            was_to_move = before.defined and set(before.ranking) - {node} and not (after.held or after.state.stopped)
+            had_other_node = before.defined and any(other != node for other in before.ranking)
+            must_not_start = after.held or after.state.stopped
+            was_to_move = had_other_node and not must_not_start
             if was_to_move and service.state not in ("running", "failing", "paused"):
                 message = f"{node} is in standby, but {service.name} is {service.state}: {service.reason}"
                 raise covey.Failed(message, f"`covey failover unstandby {node}` lets it return")
@@ -553,14 +567,16 @@ class FailoverService:
 
         def change(situation: Situation) -> State:
             state = situation.state
-            unconfirmed = {state.owner} if name and state.active and not situation.defined else set()
+            is_left_over = state.active and not situation.defined
+            unconfirmed = {state.owner} if name and is_left_over else set()
             if not force and (silent := sorted((state.blocked.keys() | unconfirmed) - situation.members.keys())):
                 message = f"{situation.name} may still be running on {silent[0]}, which does not report"
                 raise covey.Refused(message, "bring that node back, or make sure that it is down and use --force")
-            if force and (state.owner not in situation.members or (state.blocked and not situation.defined)):
-                state = state.ended(
-                    f"{state.owner} was lost"
-                )  # a lock that the owner still holds must expire all the same
+            will_not_probe = bool(state.blocked) and not situation.defined
+            cannot_confirm_stop = state.owner not in situation.members or will_not_probe
+            if force and cannot_confirm_stop:
+                # A lock that the owner still holds must expire all the same.
+                state = state.ended(f"{state.owner} was lost")
             return replace(state.unblocked(), target="", fenced="", epoch=state.epoch + 1)
 
         names = [name] if name is not None else _service_names(await self._load())
@@ -607,7 +623,9 @@ class FailoverService:
         state = situation.state
         spares = situation.spares(node)
         is_asynchronous = state.roster is not None and not state.roster.synchronous
-        if not (is_asynchronous and spares and _has_started(situation)) or situation.held:
+        if not is_asynchronous or not spares:
+            return
+        if not _has_started(situation) or situation.held:
             return
 
         def has_ended(later: Situation) -> bool:
@@ -768,7 +786,9 @@ def _has_started(situation: Situation) -> bool:
     """Whether the service runs, possibly without an addition that has never started."""
     state, node, _ = explain.summary(situation)
     status = situation.status(node)
-    return state == "running" or (state == "failing" and status is not None and not status.failing)
+    if state == "failing":
+        return status is not None and not status.failing
+    return state == "running"
 
 
 def _is_being_fenced(situation: Situation) -> bool:

@@ -163,7 +163,8 @@ class GuardedService:
             if (text := getattr(status, field)) and (before is None or text != getattr(before, field)):
                 log.warning("%s: %s", self._name, text)
         problem = status.instance.problem if status.instance else ""
-        if problem and not (before and before.instance and before.instance.problem == problem):
+        logged_problem = before.instance.problem if before and before.instance else ""
+        if problem and problem != logged_problem:
             log.warning("%s: its instance: %s", self._name, problem)
         if before is None or before.phase != status.phase:
             cause = f", because {status.stop_cause}" if status.phase == "stopping" else ""
@@ -200,7 +201,8 @@ class GuardedService:
     def _is_misconfigured(self) -> bool:
         """Whether all that is left of a failed stop is unreadable, has never worked, or has an unrunnable stop."""
         active = set(self.runner.active)
-        return bool(active) and active <= self.runner.unreadable.union(self._unrunnable_stops, self.runner.additions)
+        misconfigured = self.runner.inventory.unreadable.union(self._unrunnable_stops, self.runner.additions)
+        return bool(active) and active <= misconfigured
 
     async def close(self) -> None:
         """End the worker, and remove the cgroup unless the service is left running."""
@@ -257,7 +259,8 @@ class GuardedService:
         cleared = runner.phase == "blocked" and order.epoch != runner.failures.epoch
         claimed = order.mode != "run" or order.fingerprint == self._wanted.definition.fingerprint
         needs_new_worker = self._needs_new_plan() or bool(self._workers.stuck)
-        return (runner.phase == "stopped" or cleared) and claimed and needs_new_worker
+        is_inactive = runner.phase == "stopped" or cleared
+        return is_inactive and claimed and needs_new_worker
 
     def _follow_plan(self) -> None:
         runner = self.runner
@@ -322,7 +325,8 @@ class GuardedService:
         """Corrected settings may name another address or path, so those of the start still verify the stop."""
         if step.corrected:
             return self._newer_sources().get(step.ref) or self._used.source(step.ref)
-        if step.ref in self._corrections and (step.operation == "stop" or step.ref in self.runner.unreadable):
+        uses_correction = step.operation == "stop" or step.ref in self.runner.inventory.unreadable
+        if uses_correction and step.ref in self._corrections:
             return self._corrections[step.ref]
         return self._used.source(step.ref)
 
@@ -515,7 +519,7 @@ class GuardedService:
         return Targets(roots=[each for each, session in find_sessions(daemons, earlier).items() if session in sessions])
 
     def _find_members(self) -> set[int]:
-        """Return the processes in the service's cgroup, which include those that an earlier guard has started."""
+        """Return the processes in the service's cgroup, which include those that a previous guard has started."""
         return find_processes([self._cgroup] if self._cgroup else [], *self._workers.pids)
 
     def _find_daemons(self) -> set[int]:
