@@ -120,7 +120,7 @@ define install
 	$(BIN)/python -m compileall -qq *.py $(dir $(wildcard */__init__.py)) tests/support & \
 	$(PIP_INSTALL) $(1)
 	@stubs="$$($(BIN)/python -I -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/covey-stubs" && mkdir -p "$$stubs" && \
-		for part in $(dir $(wildcard */__init__.py)) capabilities.py errors.py testing.py; do ln -sf "$(CURDIR)/$${part%/}" "$$stubs"; done && \
+		for part in $(dir $(wildcard */__init__.py)) errors.py testing.py; do ln -sf "$(CURDIR)/$${part%/}" "$$stubs"; done && \
 		ln -sf "$(CURDIR)/__init__.py" "$$stubs/__init__.pyi"
 endef
 

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from ..capabilities import BusCapability, list_features
+from ..config.capabilities import BusCapability, list_features
 from ..errors import ConnectionLost, CoveyError, WrongCluster
 
 PROTOCOL = 2

@@ -10,7 +10,7 @@ import re
 import unicodedata
 from collections.abc import Iterable, Mapping
 
-from ..capabilities import DcmCapability
+from .capabilities import DcmCapability
 from .utilities.suggestions import closest_match, format_some
 
 LABELS_FEATURE = DcmCapability.LABELS.name

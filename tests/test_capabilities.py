@@ -1,4 +1,4 @@
-"""Code for nodes of other releases must say which ones it serves. See `capabilities.py`."""
+"""Code for nodes of other releases must say which ones it serves. See `config/capabilities.py`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from covey import capabilities
 from covey.components.interfaces.failover import FailoverCapability
+from covey.config import capabilities
 
 pytestmark = pytest.mark.xdist_group("capabilities")  # One worker then reads all sources once.
 

@@ -25,10 +25,7 @@ SOURCES = sorted(
     path.relative_to(ROOT)
     for path in [*ROOT.glob("*.py"), *(p for package in PACKAGES for p in (ROOT / package).rglob("*.py"))]
 )
-LAYERS = {
-    "capabilities": -1, "errors": -1, "config": 0, "plugins": 1, "bus": 1, "controllers": 2, "components": 3, "cli": 4,
-    "testing": 4,
-}  # fmt: skip
+LAYERS = {"errors": -1, "config": 0, "plugins": 1, "bus": 1, "controllers": 2, "components": 3, "cli": 4, "testing": 4}
 COMPONENT_PACKAGES = (
     "interfaces", "registry", "liveness", "groups", "client", "sections", "resources", "alerts", "declared", "dcm",
     "cluster_file", "backups", "diagnostics", "daemon", "tracing", "queue", "failover",
@@ -264,7 +261,6 @@ def test_top_level_stays_small() -> None:
         "bench",
         ".ci",
         "__init__.py",
-        "capabilities.py",
         "errors.py",
         "testing.py",
         "py.typed",

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 
-from ...capabilities import BusCapability
+from ...config.capabilities import BusCapability
 from ...errors import CoveyError, Refused, WrongCluster
 from ..messages import NodeInfo, suspension_error
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from ...capabilities import BusCapability
+from ...config.capabilities import BusCapability
 from ...errors import (
     ConnectionLost,
     CoveyError,

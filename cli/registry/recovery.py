@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...capabilities import ResourcesCapability
 from ...components.client.operations.waiting import TRANSIENT_ERRORS
+from ...config.capabilities import ResourcesCapability
 from ...errors import Busy, CoveyError, InvalidFile, NoQuorum, NoVerb, Refused, UsageError
 from ..core.command_types import standalone_command
 from ..core.file_arguments import FileName, read_input

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import covey
 
-from ...capabilities import BackupsCapability, list_features
+from ...config.capabilities import BackupsCapability, list_features
 
 SCHEDULES_PREFIX = "/backups/"
 

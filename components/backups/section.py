@@ -10,7 +10,7 @@ import covey
 import msgspec
 from pydantic import AfterValidator, BaseModel, Field
 
-from ...capabilities import BackupsCapability
+from ...config.capabilities import BackupsCapability
 from ...config.fields.quantities import format_seconds
 from ...config.fields.setting_marks import PUBLIC
 from ...config.loading.error_messages import validation_error

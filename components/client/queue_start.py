@@ -5,7 +5,7 @@ from __future__ import annotations
 from ...bus.rpc.client import Client
 from ...bus.rpc.header_context import housekeeping
 from ...bus.rpc.interface import Caller
-from ...capabilities import DcmCapability
+from ...config.capabilities import DcmCapability
 from ...errors import NoQuorum, NoVerb, QueuesDown, Refused
 from ..interfaces.dcm import call_dcm
 from ..interfaces.queue import PREFIX, SERVICE, explain_plugin_fault

@@ -15,7 +15,7 @@ from ...bus.messages import MAX_NAME_LENGTH, Role, topic_matches
 from ...bus.rpc.fan_out import call_each, without_errors
 from ...bus.rpc.service import verb
 from ...bus.server.names import RESERVED_PREFIXES, SERVICE_NAME
-from ...capabilities import DcmCapability
+from ...config.capabilities import DcmCapability
 from ...config.fields.setting_marks import PUBLIC, Setting
 from ...config.host.local_users import uids_of
 from ...config.loading.error_messages import validation_error

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
-from ...capabilities import DcmCapability, ResourcesCapability
+from ...config.capabilities import DcmCapability, ResourcesCapability
 from ...config.loading.error_locator import Problem
 from ...config.loading.error_messages import suggestion_hint
 from ...config.loading.findings import Finding, quoted

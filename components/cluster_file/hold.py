@@ -11,7 +11,7 @@ import msgspec
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
 from ...bus.rpc.service import Request, verb
-from ...capabilities import ResourcesCapability
+from ...config.capabilities import ResourcesCapability
 from ...errors import ChangedMeanwhile, CoveyError, Denied, NoService, Refused
 from ..client.features import require_feature
 from ..dcm.compare_and_swap import submit_transaction

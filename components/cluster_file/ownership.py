@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator
 
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
-from ...capabilities import DcmCapability
+from ...config.capabilities import DcmCapability
 from ...config.loading.error_locator import Problem
 from ...config.loading.findings import Finding
 from ...config.utilities.suggestions import closest_match, format_some

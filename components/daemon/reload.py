@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from ...bus.messages import Role
 from ...bus.rpc.service import Request, verb
-from ...capabilities import DcmCapability
+from ...config.capabilities import DcmCapability
 from ...errors import CoveyError, InvalidFile, Refused
 from ...plugins import discovery
 from ...plugins.discovery import Candidate

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...capabilities import DcmCapability, list_features
+from ...config.capabilities import DcmCapability, list_features
 from ...plugins.hookspecs import Component, hookimpl
 
 

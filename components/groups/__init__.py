@@ -13,7 +13,7 @@ on a node that has lost quorum or contact with the coordinator.
 
 from __future__ import annotations
 
-from ...capabilities import GroupsCapability, list_features
+from ...config.capabilities import GroupsCapability, list_features
 from ...plugins.hookspecs import Component, hookimpl
 
 

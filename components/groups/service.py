@@ -23,7 +23,7 @@ from ...bus.rpc.interface import ping
 from ...bus.rpc.retry_delay import RetryDelay
 from ...bus.rpc.service import Request, Seconds, verb
 from ...bus.server.interface import call_broker
-from ...capabilities import GroupsCapability
+from ...config.capabilities import GroupsCapability
 from ...errors import CoveyError, Denied, KeyNotFound, Refused
 from ..interfaces.dcm import call_dcm
 from ..interfaces.groups import (

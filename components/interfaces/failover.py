@@ -18,7 +18,7 @@ from msgspec import UNSET
 
 from ...bus.rpc.interface import Interface
 from ...bus.rpc.results import Maybe, Result, Time, one_of
-from ...capabilities import Capability, Feature, Version
+from ...config.capabilities import Capability, Feature, Version
 from ...config.labels import format_labels, matches
 from ...config.utilities.procfs import read_host_boot_id
 from .hold import ServiceStep
@@ -49,7 +49,7 @@ class FailoverVersion(Version):
 
 
 class FailoverCapability:
-    """What each release has added to failover; see `capabilities.py`. Release 0.5.0 went from version 3 to 5."""
+    """What each release has added to failover; see `config/capabilities.py`. Release 0.5.0 went from version 3 to 5."""
 
     COMPONENT = Capability("0.2.0")
     """The node has the failover component at all. Its first version is 1."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ...capabilities import RegistryCapability, list_features
+from ...config.capabilities import RegistryCapability, list_features
 from ...plugins.hookspecs import Component, hookimpl
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from ...capabilities import RegistryCapability
+from ...config.capabilities import RegistryCapability
 
 KIB = 1024
 MIB = 1024 * KIB

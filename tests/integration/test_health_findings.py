@@ -9,12 +9,12 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from covey.capabilities import Feature
 from covey.components.alerts.definitions import BUILT_IN_CONDITIONS
 from covey.components.dcm.membership import preflight_probes
 from covey.components.diagnostics.doctor import checks, groups, probes
 from covey.components.diagnostics.doctor import handlers as doctor
 from covey.components.groups.settings import Settings
+from covey.config.capabilities import Feature
 from covey.testing import Clock, HostedCluster, HostedNode, clock, cluster
 
 __all__ = ["clock", "cluster"]  # fixtures

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ....bus.rpc.client import Client
-from ....capabilities import ResourcesCapability
+from ....config.capabilities import ResourcesCapability
 from ....config.utilities.node_names import NodeNames
 from ....errors import CoveyError, Failed
 from ...client.features import require_feature

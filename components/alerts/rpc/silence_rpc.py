@@ -14,7 +14,7 @@ from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.service import Request, verb
 from ....bus.wall_clock import current_timestamp
-from ....capabilities import ResourcesCapability
+from ....config.capabilities import ResourcesCapability
 from ....config.utilities.timestamps import format_time
 from ....errors import NotFound, Refused, UsageError
 from ...client.features import require_feature

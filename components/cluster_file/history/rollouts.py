@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ....bus.rpc.client import Client
-from ....capabilities import ResourcesCapability
+from ....config.capabilities import ResourcesCapability
 from ....errors import CoveyError
 from ...client.features import has_feature
 from ...declared.model.declaration import SECTION

@@ -13,7 +13,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
-from ....capabilities import RegistryCapability
+from ....config.capabilities import RegistryCapability
 from ....errors import BadArguments, CoveyError, NoQuorum, ReadOnly, Refused, Timeout
 from ...client.features import require_feature
 from ...interfaces.dcm import call_dcm

@@ -18,7 +18,7 @@ import msgspec
 
 from ....bus.codec import DECODE_ERRORS
 from ....bus.transport.keys import load_keys
-from ....capabilities import ResourcesCapability
+from ....config.capabilities import ResourcesCapability
 from ....config.host.host_addresses import addresses_of
 from ....errors import AlreadyDefined, BackupDamaged, CoveyError
 from ....plugins.hookspecs import IdentitySource

@@ -10,7 +10,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....capabilities import DcmCapability, ResourcesCapability
+from ....config.capabilities import DcmCapability, ResourcesCapability
 from ....controllers.runtime.lifecycle import VALIDATION_SECONDS
 from ....controllers.schema.classes import from_wire
 from ....errors import CoveyError, Refused

@@ -15,7 +15,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ....bus.rpc.client import Client
-from ....capabilities import ResourcesCapability
+from ....config.capabilities import ResourcesCapability
 from ...client.features import has_feature
 from ...interfaces.cluster_file import NodeChange
 from ...interfaces.hold import REMOVALS_KEY

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from ....bus.rpc.client import Client
-from ....capabilities import ResourcesCapability
+from ....config.capabilities import ResourcesCapability
 from ....errors import ChangedMeanwhile, Refused
 from ...client.features import has_feature
 from ...interfaces.cluster_file import MAY_NOT_EXIST, NOT_REMOVABLE, NodeChange

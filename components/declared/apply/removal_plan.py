@@ -14,7 +14,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....capabilities import ResourcesCapability
+from ....config.capabilities import ResourcesCapability
 from ....config.utilities.suggestions import format_some
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.file_declarations import ABSENT, is_absence

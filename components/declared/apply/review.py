@@ -17,7 +17,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....capabilities import ResourcesCapability
+from ....config.capabilities import ResourcesCapability
 from ....controllers.schema.classes import ClassDescription, Field, from_wire
 from ....controllers.schema.file_declarations import is_absence
 from ....controllers.schema.key_notation import key_text

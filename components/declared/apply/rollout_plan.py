@@ -13,7 +13,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from ....bus.rpc.client import Client
-from ....capabilities import ResourcesCapability
+from ....config.capabilities import ResourcesCapability
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....errors import BadAttribute, CoveyError, Refused, TooLarge
 from ...client.features import require_feature

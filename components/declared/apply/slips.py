@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....capabilities import ResourcesCapability
+from ....config.capabilities import ResourcesCapability
 from ....controllers.schema.key_notation import key_text
 from ...client.features import has_feature
 from ...sections.owners import entry_path

@@ -16,7 +16,7 @@ import msgspec
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.retry_delay import RetryDelay
-from ....capabilities import ResourcesCapability
+from ....config.capabilities import ResourcesCapability
 from ....config.utilities.atomic_files import write_atomic
 from ....errors import ChangedMeanwhile
 from ...client.features import has_feature

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ....capabilities import DcmCapability, ResourcesCapability
+from ....config.capabilities import DcmCapability, ResourcesCapability
 from ...client.features import FEATURES_PREFIX
 from ...registry.client import NODES_PREFIX
 from ...resources.messages import APPLIED_PREFIX, ROLLOUT_KEY

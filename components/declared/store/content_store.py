@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any
 
 from ....bus.rpc.client import Client
-from ....capabilities import ResourcesCapability
+from ....config.capabilities import ResourcesCapability
 from ....controllers.schema.classes import ClassDescription, from_wire
 from ....controllers.schema.content import (
     MAX_CONTENT_BYTES,

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.fan_out import call_each
-from ....capabilities import GroupsCapability
+from ....config.capabilities import GroupsCapability
 from ....errors import CoveyError, NoVerb
 from ...dcm.settings import HEALTH_TIMEOUT_SECONDS
 from ...groups.messages import FORGETTING_KEY

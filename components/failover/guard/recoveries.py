@@ -7,8 +7,8 @@ service's state instead, and the next node to claim the service reports it.
 
 from __future__ import annotations
 
-from ..model.messages import FOUND_ACTIVE, Order, Recovery, Status
-from .runner import FOUND_FAILED, NO_RENEWAL, UNAVAILABLE
+from ..model.messages import FOUND_ACTIVE, NO_RENEWAL, Order, Recovery, Status
+from .runner import FOUND_FAILED, UNAVAILABLE
 
 UNPLANNED_STOP_CAUSES = (NO_RENEWAL, FOUND_FAILED, UNAVAILABLE)
 """The causes of the unplanned stops that do not count as failures."""

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from ....bus.lease_clock import lease_clock
 from ....bus.rpc.retry_delay import RetryDelay
-from ....capabilities import ResourcesCapability
+from ....config.capabilities import ResourcesCapability
 from ....controllers.runtime.interface import ControllerMethods, call_controller
 from ....errors import CoveyError
 from ...client.connection import Connection
