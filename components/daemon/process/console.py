@@ -44,9 +44,13 @@ class ConsoleLog(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write a record."""
-        # The reader has gone, or the message does not match its arguments.
-        with suppress(OSError, ValueError, TypeError):
-            self.write(self.encode(record))
+        try:
+            line = self.encode(record)
+        except Exception:  # The message does not match its arguments, or one of them cannot be printed.
+            self.handleError(record)
+            return
+        with suppress(OSError):  # The reader has gone.
+            self.write(line)
 
     def encode(self, record: logging.LogRecord) -> bytes:
         """Return a record in the console's format."""

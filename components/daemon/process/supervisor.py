@@ -215,7 +215,8 @@ class Supervisor:
             try:
                 channels = (parent_end, *self._channels.values())
                 # The exit unwinds through run(), which must not kill the siblings.
-                self._pids, self._channels = {}, {}
+                self._pids = {}
+                self._channels = {}
                 for channel in channels:
                     os.close(channel)
                 for key in list(self._selector.get_map().values()):
