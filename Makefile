@@ -232,7 +232,8 @@ minimum-test:
 		--ignore=tests/unit/controllers/test_kit_types.py \
 		-k 'not a_changed_password_file and not a_rollback_of_an_etcd_with_passwords' \
 		tests/unit/bus tests/unit/cli tests/unit/config tests/unit/controllers tests/unit/plugins tests/wire \
-		tests/integration/test_bus_real.py tests/integration/test_bus_security.py tests/integration/test_registry_etcd.py \
+		tests/integration/bus/test_bus_real.py tests/integration/bus/test_bus_security.py \
+		tests/integration/components/registry/test_registry_etcd.py \
 		tests/cluster/test_cluster_daemon.py tests/cluster/test_cluster_messaging.py tests/cluster/test_tracing.py
 	$(MINIMUM)/bin/pip install --quiet --disable-pip-version-check -c $(MINIMUM)/extras.txt textual
 	$(MINIMUM)/bin/pytest -q tests/unit/cli/test_cli_top*.py

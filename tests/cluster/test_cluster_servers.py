@@ -243,7 +243,7 @@ def test_a_hung_primary_is_replaced_and_steps_down_when_it_resumes(three_servers
 
 
 def test_a_primary_that_shuts_down_offers_leadership_and_writes_continue(three_servers: Cluster) -> None:
-    """A busy host may delay the successor, so tests/integration/test_primary_shutdown.py checks the transfer itself."""
+    """A busy host may delay the successor, so `test_primary_shutdown.py` checks the transfer itself."""
     primary = three_servers[status(three_servers[1])["primary"]]
     other = three_servers[primary.number % 3 + 1]
     logged = len(primary.log.read_text())

@@ -1,7 +1,7 @@
 """The interface that a registry engine implements on a registry server. `RequestRouter` routes requests to it.
 
 `EmbeddedEngine` is the embedded engine and `EtcdEngine` the one for etcd. Both pass the conformance tests in
-`tests/integration/test_registry_engines.py`, which define the behaviour.
+`tests/integration/components/registry/test_registry_engines.py`, which define the behaviour.
 """
 
 from __future__ import annotations

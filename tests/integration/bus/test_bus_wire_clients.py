@@ -19,7 +19,7 @@ from covey.bus.server.broker_service import run_broker
 from msgspec import msgpack
 from support.bus.brokers import cluster
 
-EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "zeromq" / "serve.py"
+EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "zeromq" / "serve.py"
 
 
 @asynccontextmanager

@@ -17,7 +17,7 @@ from covey.bus.server import broker
 from support.bus.brokers import Brokers, cluster
 from support.waiting import wait_until
 
-EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "nodejs"
+EXAMPLES = Path(__file__).resolve().parents[3] / "examples" / "nodejs"
 PACKAGES = Path(sys.prefix) / "nodejs" / "node_modules"
 
 pytestmark = [

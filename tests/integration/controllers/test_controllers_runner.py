@@ -25,7 +25,7 @@ from covey.plugins.manager import PluginManager
 from support.nodes.local import make_local
 from support.waiting import once_hung, wait_until
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "controller-loadavg"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "controller-loadavg"
 
 YAML = """
 covey: 1
