@@ -21,7 +21,7 @@ STRUCTURAL_TESTS := tests/test_meta.py tests/test_interfaces.py tests/test_capab
 # The fast suite has no Hypothesis tests, and that plugin would spend seconds preparing for the deselected ones.
 FAST_SUITE := --suite=fast -p no:hypothesispytest
 
-.PHONY: nodejs-packages release-check pythons-test newest-python-test scale-test network-test bench-test etcd-test help demo demo-failover demo-test test test-system test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test actor-test queue-test year-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
+.PHONY: nodejs-packages release-check pythons-test newest-python-test scale-test network-test bench-test etcd-test help demo demo-failover demo-test test test-system extended-test test-quick explore explore-known upgrade-test minimum-test ansible-test template-test ha-test actor-test queue-test year-test deb deb-test nginx-test monitoring-test check docs reference screenshots sim sim-long sim-locks sim-declared sim-replication sim-liveness sim-hours soak chaos moves failovers crash-points fuzz clean
 
 SEEDS ?= 200
 FIRST ?= 0
@@ -34,7 +34,7 @@ TARGETS ?= $(sort $(basename $(notdir $(wildcard tests/fuzz/targets/*.py))))
 DAYS ?= 365
 REVISION ?= 1
 PYTHONS ?= 3.11 3.12 3.13 3.14
-PARTS ?= demo-test minimum-test etcd-test queue-test fuzz upgrade-test deb-test ha-test pythons-test scale-test network-test year-test explore
+PARTS ?= extended-test demo-test minimum-test etcd-test queue-test fuzz upgrade-test deb-test ha-test pythons-test scale-test network-test year-test explore
 
 help:
 	@echo "To try and build covey:"
@@ -83,6 +83,7 @@ help:
 	@echo
 	@echo "Before a release:"
 	@echo "  release-check       run this group and short forms of ha-test and explore, on the last commit (root, an idle host; PARTS=; hours, resumes)"
+	@echo "  extended-test       run the system tests that are too expensive for CI (root, CI's Debian packages; OPTIONS=; minutes)"
 	@echo "  demo-test           run both demos, also interrupted; check their output and that nothing is left (minutes)"
 	@echo "  pythons-test        run demo, test and the slow tests in a fresh clone, as an ordinary user, on Python $(PYTHONS) (PYTHONS=; resumes)"
 	@echo "  upgrade-test        upgrade clusters under load from the releases $(RELEASES), and run their manuals (needs the git history; WORKERS=)"
@@ -176,6 +177,9 @@ test: $(TEST_INSTALLED)
 # OPTIONS are passed to pytest.
 test-system: $(INSTALLED) | $(COMPILED)
 	$(BIN)/pytest -n auto --suite=system $(OPTIONS)
+
+extended-test: $(INSTALLED) | $(COMPILED)
+	$(BIN)/pytest -n auto --suite=extended $(OPTIONS)
 
 # The tests of examples/nodejs are skipped without these. zeromq ships its binaries, so no script needs to run.
 nodejs-packages: $(VENV)/nodejs/.installed

@@ -1,6 +1,6 @@
 """Shared test setup.
 
-`tests/support/` is importable, `--suite` selects one of the two suites, `--rewrite` updates the expected scenario
+`tests/support/` is importable, `--suite` selects one of the suites, `--rewrite` updates the expected scenario
 output, and anyio's plugin runs each `async def` test and its fixtures on a new asyncio event loop.
 """
 
@@ -32,10 +32,15 @@ MEMORY = Path("/dev/shm")
 MIN_FREE_MEMORY_BYTES = 2 * 2**30
 
 SYSTEM_DIRECTORIES = [TESTS / name for name in ("cluster", "ha", "netns", "web")]
-SUITES = ("fast", "system", "long")
-"""CI runs the first two. The third has whole files, which need the preparations of their own make targets."""
-SUITE_MARKERS = {"fast": ("smoke",), "system": ("system", "slow")}
-"""For each suite, the markers that move a test into it from a directory or file of the other suite."""
+SUITES = ("fast", "system", "extended", "long")
+"""CI runs the first two, and `make release-check` the third.
+
+The last has whole files, which need the preparations of their own make targets.
+"""
+SYSTEM_SUITES = ("system", "extended")
+"""The suites whose time goes mostly to real daemons."""
+SUITE_MARKERS = {"fast": ("smoke",), "extended": ("extended",), "system": ("system", "slow")}
+"""For each suite, the markers that move a test into it. The first suite that matches has the test."""
 SYSTEM_FILE_MARKER = re.compile(r"^pytestmark = .*mark\.(slow|system)\b", re.MULTILINE)
 """Moves a whole file, which the fast suite then does not import."""
 
@@ -98,8 +103,9 @@ def possible_suites(file: Path) -> set[str]:
 
 def suite_of(item: pytest.Item) -> str:
     default = default_suite(item.path)
-    for suite in possible_suites(item.path) - {default}:
-        if any(map(item.get_closest_marker, SUITE_MARKERS[suite])):
+    others = possible_suites(item.path) - {default}
+    for suite, markers in SUITE_MARKERS.items():
+        if suite in others and any(map(item.get_closest_marker, markers)):
             return suite
     return default
 
@@ -120,7 +126,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Spare workers fill the time that tests spend waiting. With more of them, the product's own timers expire."""
-    spare_workers = 2 if config.getoption("suite") == "system" else 1
+    spare_workers = 2 if config.getoption("suite") in SYSTEM_SUITES else 1
     return len(os.sched_getaffinity(0)) + spare_workers
 
 
@@ -134,7 +140,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         # The tests with real daemons come first, so that one worker runs them and they share their clusters.
         # Mix the other modules in a fixed order. Otherwise all workers end in the integration tests, and wait at once.
         items.sort(key=lambda item: 0 if is_in_system_directory(item.path) else zlib.crc32(item.path.name.encode()))
-    if suite == "system" and hasattr(config, "workerinput"):
+    if suite in SYSTEM_SUITES and hasattr(config, "workerinput"):
         # Slow tests only compute, so beside tests with daemons they would make those daemons' timers expire.
         # At the end, they occupy the workers that would otherwise wait for the last long test.
         slow = [item for item in items if is_only_slow(item)]

@@ -40,6 +40,7 @@ def apply(node: Node, path: Path, **sections: Any) -> None:
     assert result.code == 0, result.err
 
 
+@pytest.mark.extended
 def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags) -> None:
     flags: Flags = start_flags(3, up=False)
     cluster, directory, file = flags.cluster, flags.folder / "backups", flags.folder / "cluster.yaml"

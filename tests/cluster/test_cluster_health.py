@@ -64,6 +64,7 @@ def test_the_loss_and_return_of_a_node_reach_the_receiver(cluster: Callable[...,
     expect(receiver, "node-down", "n2", "fired", "rearmed")
 
 
+@pytest.mark.extended
 def test_each_failure_fires_once_and_resolves(nodes: Callable[..., Cluster], receiver: Receiver) -> None:
     flags = Flags(nodes(3, hardware=True, servers=3))
     try:

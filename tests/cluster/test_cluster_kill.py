@@ -116,6 +116,7 @@ def is_alive(pid: int, name: str) -> bool:
     return f"({name})" in text and text.rpartition(")")[2].split()[0] not in "ZX"
 
 
+@pytest.mark.extended
 def test_a_hung_process_is_killed_and_restarted(nodes: Callable[..., Cluster]) -> None:
     """A suspended groups process would otherwise block the groups of all other nodes."""
     lab = nodes(1, "process")

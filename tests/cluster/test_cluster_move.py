@@ -110,6 +110,7 @@ def test_a_node_moves_back_and_forth_without_restarting_its_processes(nodes: Clu
     assert first.call("registry", "get", key="/app/where")["value"] == "in A"
 
 
+@pytest.mark.extended
 def test_a_node_killed_during_a_move_returns_in_exactly_one_cluster(nodes: ClusterFactory) -> None:
     first, second, third = two_clusters(nodes(3))
     current = "A"

@@ -132,6 +132,7 @@ def full_disk_stops_only_its_server(three_servers: Cluster, load: Workload) -> N
         wait_for_three_voters(three_servers)
 
 
+@pytest.mark.extended
 def test_the_registry_stays_linearizable_through_host_and_disk_faults(three_servers: Cluster) -> None:
     """The scenarios share one cluster, because its start takes longer than any of them."""
     for scenario in (

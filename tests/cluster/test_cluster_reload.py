@@ -91,6 +91,7 @@ def test_a_reload_applies_all_changes_or_none(cluster: ClusterFactory, isolation
     assert node.ended is None and last_reload(node) == "done"
 
 
+@pytest.mark.extended
 def test_a_crash_at_any_step_of_a_reload_restarts_with_the_whole_new_file(cluster: ClusterFactory) -> None:
     node = cluster(1, hardware=True)[1]
     text = node.file.read_text()

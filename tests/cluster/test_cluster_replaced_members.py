@@ -20,6 +20,7 @@ def succeed(node: Node, *lines: str) -> None:
         assert answer.code == 0, answer
 
 
+@pytest.mark.extended
 def test_nodes_rejoin_with_the_secret_although_their_files_list_removed_servers(nodes: ClusterFactory) -> None:
     cluster = nodes(5)
     configure(cluster, servers=3)

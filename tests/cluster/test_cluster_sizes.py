@@ -40,6 +40,7 @@ def assert_voters(cluster: Cluster, *numbers: int, via_node: int = 1) -> None:
     cluster[via_node].wait(f"only the servers {numbers}", holds, ask=("registry", "status"))
 
 
+@pytest.mark.extended
 def test_resizing_between_one_and_five_servers_stays_linearizable_even_with_a_dead_server() -> None:
     with closing(Cluster(5, isolation="inline")) as cluster:
         cluster.up()

@@ -12,6 +12,7 @@ from support.nodes.slow_stop import SlowStop
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.extended
 def test_only_the_default_timeout_of_a_command_follows_an_extended_stop(
     nodes: Callable[..., Cluster], tmp_path: Path
 ) -> None:

@@ -12,11 +12,18 @@ from support.nodes.fake_packages import run_example_tests
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 PACKAGES = {path.parent.name for path in EXAMPLES.glob("*/pyproject.toml")}
+PACKAGES_WITH_LONG_TESTS = {"controller-certs", "controller-roles"}
 
 pytestmark = pytest.mark.cluster
 
 
-@pytest.mark.parametrize("name", sorted(PACKAGES - {"controller-redis"}))  # `make ha-test` has that one.
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.extended) if name in PACKAGES_WITH_LONG_TESTS else name
+        for name in sorted(PACKAGES - {"controller-redis"})  # `make ha-test` has that one.
+    ],
+)
 def test_an_installed_example_passes_its_tests(name: str, tmp_path: Path) -> None:
     python = run_example_tests(EXAMPLES / name, tmp_path)
     if name == "component-tally":
@@ -31,6 +38,7 @@ def test_a_readme_shows_the_cluster_file_that_is_tested(name: str) -> None:
     assert f"```yaml\n{(example / 'cluster.yaml').read_text()}```" in (example / "README.md").read_text()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*.yaml")), ids=lambda path: path.stem)
 def test_an_example_scenario_succeeds(path: Path) -> None:
     result = run_covey(["lab", "run", str(path), "-o", "json"], os.environ, 120)

@@ -68,6 +68,7 @@ def test_examples_run_in_a_shared_lab(lab: Shell, script: Path) -> None:
     run_script(lab, script)
 
 
+@pytest.mark.extended
 @pytest.mark.cluster
 @pytest.mark.parametrize("script", scripts_in("own_directory"), ids=lambda script: script.stem)
 def test_examples_run_in_an_empty_directory(script: Path) -> None:

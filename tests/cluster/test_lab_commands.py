@@ -112,6 +112,7 @@ def test_lab_commands_work_from_up_to_down(lab: Lab) -> None:
     assert (lab.directory / "n3.yaml").exists()
 
 
+@pytest.mark.extended
 def test_clone_and_swap_disk_trigger_identity_checks(lab: Lab) -> None:
     lab.lab("up", "--nodes", "3", "--servers", "1", "--isolation", "inline", "--detach")
     (copy,) = lab.lab("clone", "3")

@@ -139,6 +139,7 @@ def package(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.extended
 def test_a_controller_is_debugged_on_a_development_node(package: Path) -> None:
     with in_terminal(package, "plugin", "dev", "--pdb") as dev:
         dev.expect("COVEY_STATE=")
@@ -179,6 +180,7 @@ def test_a_controller_is_debugged_on_a_development_node(package: Path) -> None:
         assert "Fatal" not in dev.transcript
 
 
+@pytest.mark.extended
 def test_a_breakpoint_does_not_time_tests_out(package: Path) -> None:
     with in_terminal(package, "plugin", "test", "--", "-k", "not deselected", "--color=no") as tests:
         for _ in range(3):  # The contract runs the action twice.

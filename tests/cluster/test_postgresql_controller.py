@@ -10,7 +10,7 @@ from covey.errors import Failed
 from covey.testing import replication_contract
 from support.postgresql import Database, needs_postgresql, on_instances
 
-pytestmark = needs_postgresql
+pytestmark = [needs_postgresql, pytest.mark.extended]
 
 CONNECTION_LIMIT = "SELECT current_setting('max_connections')::int"
 

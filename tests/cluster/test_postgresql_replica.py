@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import wait
 
+import pytest
 from covey.controllers.kit.replication_contract import BLOCKED_SECONDS
 from support.postgresql import Database, needs_postgresql, on_instances
 from support.postgresql_replicas import (
@@ -69,6 +70,7 @@ def test_a_copy_of_a_replica_cannot_confirm_commits_for_it(first, second, third)
         second.expect_rows("after a failover", 1, 2)
 
 
+@pytest.mark.extended
 @on_instances
 def test_a_rewind_keeps_the_unarchived_segments_and_the_settings_of_its_host(first, second, _):
     archive = Archive(first)

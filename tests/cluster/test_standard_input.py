@@ -325,6 +325,7 @@ def test_every_command_that_can_ask_has_a_case() -> None:
     assert asking == QUESTIONS.keys() | with_own_test
 
 
+@pytest.mark.extended
 def test_a_question_without_a_terminal_is_an_error_that_changes_nothing(lab: Shell) -> None:
     before = lab.check(STATE)
     for name, question in QUESTIONS.items():
@@ -403,6 +404,7 @@ def test_a_script_is_warned_of_an_interruption(lab: Shell) -> None:
         lab.check("retry 'covey failover ls | has \"web .*running\"'")
 
 
+@pytest.mark.extended
 def test_the_commands_that_ask_only_on_a_terminal_proceed_in_a_script() -> None:
     """Their help says so. After the restore, n2 is defined but down, so it can be fenced, and then replaced."""
     with temporary_shell() as shell:

@@ -72,6 +72,7 @@ def fetch(port: int, path: str, method: str = "GET") -> tuple[int, Any]:
         return response.status, json.load(response)
 
 
+@pytest.mark.extended
 @pytest.mark.cluster
 def test_a_rolling_restart_under_load_fails_no_request(
     cluster: Callable[..., Cluster], start: Start, tmp_path: Path

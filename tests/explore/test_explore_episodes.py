@@ -13,6 +13,7 @@ from explore.steps import draw_steps, parse_steps
 STEPS = 6
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [505])  # Its steps are cheap.
 def test_a_short_exploration_finds_nothing_new(seed: int, tmp_path: Path) -> None:
@@ -22,6 +23,7 @@ def test_a_short_exploration_finds_nothing_new(seed: int, tmp_path: Path) -> Non
     assert not reports, "\n".join([*reports, f"logs: {tmp_path / 'logs'}"])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_second_owner_is_noticed(tmp_path: Path) -> None:
     violations = run_isolated("inline", parse_steps("start_everywhere unit=db"), tmp_path / "logs", {"two-owners"})

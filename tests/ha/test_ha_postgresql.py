@@ -28,6 +28,7 @@ def cluster(tmp_path: Path) -> Iterator[DatabaseCluster]:
             print(*cluster.events, f"The logs are in {tmp_path}.", sep="\n")
 
 
+@pytest.mark.extended
 def test_database_that_does_not_stop_is_killed_before_the_takeover(cluster: DatabaseCluster) -> None:
     """Afterwards, the checker that has found nothing must report planted violations."""
     run_round(cluster, Round.stuck_stop_and_partition, "short")

@@ -121,6 +121,7 @@ def wait_for_addresses(cluster: NetCluster, addresses: Mapping[int, str]) -> Non
         )
 
 
+@pytest.mark.extended
 def test_a_whole_cluster_is_renumbered() -> None:
     with running_cluster(3, 2) as cluster:
         hosts = cluster.folder / "hosts"
@@ -152,6 +153,7 @@ def test_a_whole_cluster_is_renumbered() -> None:
         wait_for_addresses(cluster, rotated | {3: "fd00:78::33/64"})
 
 
+@pytest.mark.extended
 def test_an_absent_address_is_bound_when_it_appears() -> None:
     with running_cluster(2, 2, networks=2) as cluster:
         first, second = cluster

@@ -103,6 +103,7 @@ def wait_for_no_drift(host: Host) -> None:
     block_until(is_clean, "no drift", TIMEOUT_SECONDS)
 
 
+@pytest.mark.extended
 def test_one_file_configures_the_hosts_through_absence_drift_and_rollback(hosts: Hosts) -> None:
     everyone, file = list(hosts), hosts.folder / "cluster.yaml"
     file.write_text(FILE)

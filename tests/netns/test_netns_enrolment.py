@@ -42,6 +42,7 @@ def wait_for_complete_cluster(hosts: Hosts) -> tuple[str, dict[str, str]]:
     return cluster, {node["name"]: node["definition_id"] for node in statuses[0]["nodes"]}
 
 
+@pytest.mark.extended
 def test_five_hosts_form_a_cluster_and_survive_renumbering() -> None:
     with closing(Hosts(extra_settings="isolation: inline\n")) as hosts:
         try:

@@ -24,6 +24,7 @@ def site() -> Iterator[Site]:
         made.show()
 
 
+@pytest.mark.extended
 def test_the_address_is_never_on_two_hosts_and_service_returns(site: Site) -> None:
     for number, (fault, outage, recovery) in enumerate(storm(WebCluster(site, "inline"), ROUNDS, SEED), 1):
         print(f"round {number}: {fault}, {outage:.2f} s without service, recovered in {recovery:.1f} s", flush=True)

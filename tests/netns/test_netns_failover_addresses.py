@@ -81,6 +81,7 @@ def wait_until_reachable_on(site: Site, name: str) -> None:
     block_until(lambda: subprocess.run(connect, capture_output=True, check=False).returncode == 0, "a response", 10)
 
 
+@pytest.mark.extended
 def test_an_ipv6_address_follows_its_link_and_passes_to_another_service(site: Site) -> None:
     cluster = WebCluster(site, "inline")
 

@@ -40,6 +40,7 @@ def test_a_unit_that_survives_its_stop_is_killed_before_it_moves(two_hosts: list
     assert not (tmp_path / "overlap").exists()
 
 
+@pytest.mark.extended
 def test_a_unit_that_starts_slowly_runs_under_its_alias(systemd_shell: SystemdShell, tmp_path: Path) -> None:
     slow_start = f"ExecStartPre=/bin/sh -c 'echo start >> {tmp_path}/starts; sleep 12'\nTimeoutStartSec=900\n"
     systemd_shell.add_units({"mariadb.service": DAEMON + slow_start})
@@ -50,6 +51,7 @@ def test_a_unit_that_starts_slowly_runs_under_its_alias(systemd_shell: SystemdSh
     assert (tmp_path / "starts").read_text() == "start\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("command", "stop_seconds"), [("stop covey", 23), ("start --job-mode=replace-irreversibly shutdown.target", 2)]
 )

@@ -97,6 +97,7 @@ def registry_bytes(node: Node) -> dict[str, int]:
     return {row["network"]: row["bytes_out"] + row["bytes_in"] for row in rows if row["service"] == "registry"}
 
 
+@pytest.mark.extended
 def test_registry_traffic_follows_priorities_and_fails_over_and_back(cluster: NetCluster) -> None:
     first = cluster[1]
     networks = {"A": "10.78.1.0/24", "B": "10.78.2.0/24", "C": "10.78.3.0/24"}

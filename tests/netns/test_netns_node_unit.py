@@ -14,6 +14,7 @@ from support.waiting import block_until
 __all__ = ["systemd_shell"]  # fixtures
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("isolation", ["process", "inline"])
 def test_systemctl_stop_waits_for_an_extended_stop(systemd_shell: SystemdShell, tmp_path: Path, isolation: str) -> None:
     slow = SlowStop(tmp_path)

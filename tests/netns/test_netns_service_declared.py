@@ -7,6 +7,7 @@ import shlex
 import sys
 from typing import Any
 
+import pytest
 import yaml
 from support.nodes import service_driver
 from support.nodes.systemd_shell import SystemdShell, systemd_shell
@@ -59,6 +60,7 @@ def test_set_changes_what_it_can_and_explains_the_rest(systemd_shell: SystemdShe
     assert systemd_shell.run("systemctl is-active slow@a real stays").split() == ["active", "inactive", "active"]
 
 
+@pytest.mark.extended
 def test_a_declared_unit_is_kept_running_and_left_alone_afterwards(systemd_shell: SystemdShell) -> None:
     shell = systemd_shell
 

@@ -23,6 +23,7 @@ def test_a_fault_removes_exactly_the_failed_nodes(name: str) -> None:
         SCENARIOS[name](n)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["10 % killed", "10 % without power", "1 % with 80 % loss", "slow observers"])
 def test_a_thousand_nodes_remove_failed_nodes_within_ten_seconds(name: str) -> None:

@@ -126,6 +126,7 @@ def test_the_generated_module_runs(package: Path) -> None:
         typed.of(covey.Resource("Fan", {}, "1-x"))
 
 
+@pytest.mark.extended
 @pytest.mark.system
 def test_mypy_accepts_what_covey_writes_and_finds_the_errors(package: Path, tmp_path: Path) -> None:
     """One run for everything, because mypy takes long to read covey's dependencies."""

@@ -63,6 +63,7 @@ def recover(monkeypatch: pytest.MonkeyPatch, *returning: HostedNode) -> None:
         restart(node)
 
 
+@pytest.mark.extended
 def test_nothing_is_ended_when_every_node_returns_with_its_list(
     cluster: Start, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:

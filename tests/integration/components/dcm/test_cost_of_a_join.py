@@ -75,6 +75,7 @@ def calls_during_a_join(cluster: HostedCluster, patch: pytest.MonkeyPatch) -> li
     return calls
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_join_tells_each_other_node_only_about_the_new_one(
     cluster: Callable[..., HostedCluster], monkeypatch: pytest.MonkeyPatch
