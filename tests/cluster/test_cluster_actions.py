@@ -118,6 +118,7 @@ def test_the_cli_detaches_follows_and_cancels_long_actions(nodes: Callable[..., 
     assert "begin-2" not in jobs.marks
 
 
+@pytest.mark.extended
 def test_the_memory_limit_applies_to_the_controller_but_not_its_commands(
     nodes: Callable[..., Cluster], tmp_path: Path
 ) -> None:

@@ -97,6 +97,7 @@ def obstacles(node: Node) -> list[str]:
     return [item["hint"] for item in node.call("resources", "declared", fresh=True, wait=30, timeout=60)["items"]]
 
 
+@pytest.mark.extended
 def test_failover_limits_corrections_and_only_undefine_removes_resources(cluster: Cluster) -> None:
     first, second = cluster
     service = "failover: {light: {nodes: [n1, n2], resources: [{class: Lamp, key: desk}]}}"

@@ -30,6 +30,7 @@ def audited(node: Node, what: str, outcome: str) -> None:
     node.wait(f"{what}: {outcome} in the audit log", holds, ask=("dcm", "log_audit"))
 
 
+@pytest.mark.extended
 def test_servers_wait_for_each_other_and_a_wiped_one_is_rebuilt(nodes: ClusterFactory) -> None:
     cluster = nodes(4)
     generating_keys(cluster)
@@ -103,6 +104,7 @@ def test_a_grown_cluster_survives_a_stale_list_a_lost_secret_and_a_rebuilt_serve
     assert len(formed(rebuilt, "n1 n2 n3", "n1 n2 n3")["nodes"]) == 3
 
 
+@pytest.mark.extended
 def test_a_rebuilt_host_keeps_its_name_and_a_namesake_waits_for_a_name_that_settings_use(
     nodes: ClusterFactory, tmp_path: Path
 ) -> None:

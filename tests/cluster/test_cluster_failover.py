@@ -183,6 +183,7 @@ def test_a_leaving_node_keeps_its_lease_until_a_slow_stop_ends(start_flags) -> N
     assert "took over" not in [event["event"] for event in failover(first, "history", "web")]
 
 
+@pytest.mark.extended
 def test_force_works_while_a_candidate_is_fencing(start_flags) -> None:
     flags = start_flags(2)
     first, second = flags.cluster

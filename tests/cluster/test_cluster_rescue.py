@@ -119,6 +119,7 @@ def test_surviving_nodes_continue_with_a_restored_registry(cluster: Any) -> None
     two.call("groups", "join", group="app")
 
 
+@pytest.mark.extended
 def test_an_abandoned_registry_generation_never_leads_again(cluster: Any) -> None:
     """Of two forced recoveries from the same replicas, the later one wins.
 

@@ -224,7 +224,14 @@ def fill_arguments(method: dict[str, Any], text: str) -> Iterator[dict[str, Any]
         yield from (arguments | {"cls": cls} for cls in ("Spool", "File"))
 
 
-@pytest.mark.parametrize("user", [VISITOR, APPLICATION, OPERATOR])
+@pytest.mark.parametrize(
+    "user",
+    [
+        pytest.param(VISITOR, marks=pytest.mark.extended),
+        pytest.param(APPLICATION, marks=pytest.mark.extended),
+        OPERATOR,
+    ],
+)
 def test_no_method_takes_its_text_for_a_path_a_command_or_a_url(lab: Lab, user: str) -> None:
     calls = [
         (name, arguments)

@@ -635,7 +635,6 @@ def test_a_scenario_passes_without_mutants(scenario: Callable[[], None]) -> None
     scenario()
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("mutate", "scenario", "invariant"), CASES, ids=[case[0].__name__ for case in CASES])
 def test_a_mutant_violates_its_invariant(
