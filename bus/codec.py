@@ -276,7 +276,10 @@ def encode_error(error: CoveyError, may_have_run: bool = True) -> bytes:
 
 
 def _shorten_error(body: ErrorBody, size: int) -> ErrorBody:
-    """Return the start of an error that exceeds a message. The broker would disconnect a client that sent it whole."""
+    """Return a truncated copy of an error whose `size` bytes do not fit in a message.
+
+    The broker would disconnect a client that sent the whole error.
+    """
     message = f"{body.message[:SHORTENED_ERROR_CHARACTERS]} (shortened from an error of {size} bytes)"
     hint = body.hint[:SHORTENED_ERROR_CHARACTERS]
     return msgspec.structs.replace(body, message=message, hint=hint, details={}, attributes=msgspec.UNSET)

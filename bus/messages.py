@@ -133,7 +133,10 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def is_one_way(self) -> bool:
-        """Whether no caller waits for these requests. This does not apply to a mixed batch."""
+        """Whether no caller waits for these requests: they have no ids, or ids that a broker chose.
+
+        Do not use this on a mixed batch, which can have both calls and one-way requests.
+        """
         return not self.ids or self.ids[0] >= FIRST_RECEIPT_ID
 
     def cause(self, index: int = 0) -> str:

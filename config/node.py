@@ -311,7 +311,7 @@ class NodeConfig(Settings, ConditionalDefaults):
 
     @staticmethod
     def suggest_default(path: tuple[str | int, ...]) -> str:
-        """Suggest the `cluster` section for each key that it supplies."""
+        """Return a hint to add a `cluster` section if that would give the missing key at `path` a default, or ""."""
         if _get_nested(with_cluster_defaults({"cluster": {}}), *map(str, path)) is None:
             return ""
         return "add a 'cluster:' section (name, servers, secret)"
@@ -479,7 +479,10 @@ def _unknown_users(roles: Any) -> Iterator[Problem]:
 
 
 def _middleware_problems(names: Any, check: MiddlewareCheck | None) -> Iterator[Problem]:
-    """Refuse a repeated name, and warn about an unusable one. A broken package must not prevent startup."""
+    """Yield an error for each repeated middleware name, and a warning for each name that `check` finds unusable.
+
+    An unusable name is only a warning, because a broken package must not keep the node from starting.
+    """
     for index, name in enumerate(names if isinstance(names, list) else ()):
         if not isinstance(name, str):
             continue  # The model reports it.

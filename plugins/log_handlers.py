@@ -37,7 +37,10 @@ def node_level() -> str:
 
 
 def set_node_level(level: str) -> None:
-    """Apply the node file's `log.level`. A level that an operator has set for a plugin stays in force."""
+    """Apply the node file's `log.level`.
+
+    A logger whose level an operator has overridden keeps the override, and gets the new level when the override ends.
+    """
     global _node_level
     _node_level = level
     if not _installed:  # Logging is not set up yet, or belongs to a test that hosts the node.

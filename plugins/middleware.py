@@ -123,6 +123,7 @@ def _hint_for(offer: Offer, error: BaseException) -> str:
 
 
 def _describe_invalid_offer(factories: dict[Any, Any]) -> str:
+    """Return the first problem in the result of a plugin's `covey_middleware` hook, or "" if the result is valid."""
     for name, factory in factories.items():
         if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
             return f"the name {name!r} must be 1 to 64 letters, digits, '-' or '_'"

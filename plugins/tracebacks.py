@@ -109,7 +109,10 @@ def format_failure(step: str, error: BaseException, root: PluginRoot) -> str:
 
 
 def _format_fix(error: BaseException) -> str:
-    """Return the hint for the first finding in an invalid file, which the first line of its message lacks, or ""."""
+    """Return the hint of an InvalidFile's first finding, in parentheses, or "" if there is no such hint.
+
+    The first line of the error's message does not include this hint.
+    """
     if isinstance(error, InvalidFile):
         match error.details.get("findings"):
             case [{"hint": str(hint)}, *_] if hint:

@@ -9,6 +9,8 @@ three stores, which a replay merges by time:
 
 A response has the topic and the trace id of its request, so both go to the same store. Messages are stored without
 copying, and only the bodies of routine errors are decoded.
+
+`config/utilities/routine.py` defines routine traffic. A *fault* is an unexpected error response.
 """
 
 from __future__ import annotations
@@ -74,6 +76,7 @@ class Replay:
         return message.with_records([record for record in message.records if self._outlasts_routine(record)])
 
     def _outlasts_routine(self, record: Record) -> bool:
+        """Whether an item is kept longer than routine traffic: a user's message, a fault or a fault's request."""
         if not is_routine_traffic(record.topic, record.cause):
             return True
         return is_fault(record) or (record.source, record.id) in self._failed
@@ -152,7 +155,7 @@ class Recorder:
         return time.monotonic() - max(self._users.evicted_until, self._routine.evicted_until)
 
     def periods(self, limit: float) -> RecordedPeriods:
-        """Return for how many seconds back, up to `limit`, it has each kind of message."""
+        """Return how many seconds of history the recorder has for each kind of message, at most `limit`."""
         self._sort_into_stores()
         now = time.monotonic()
         limit = min(limit, now - self._started_at)
@@ -176,7 +179,11 @@ class Recorder:
 
 
 def _is_routine_batch(envelope: Envelope, source: str) -> bool:
-    """Whether all items are routine in a batch with several topics or trace ids. Its envelope may be invalid."""
+    """Whether every item of a batch is routine. The items may differ in topic and in trace id (`causes`).
+
+    An item without a trace id is judged by its caller's address. The envelope may be invalid, and an item whose topic
+    cannot be found is not routine.
+    """
     caller = envelope.destination if envelope.kind in RESPONSE_KINDS else source
     causes = envelope.causes or ("",)
     for index in range(max(len(causes), len(envelope.which))):

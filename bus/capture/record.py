@@ -186,7 +186,10 @@ class CapturedMessage:
 
 
 def _has_valid_headers(envelope: Envelope) -> bool:
-    """Whether an envelope has headers that a broker accepts. Rejected messages are captured too."""
+    """Whether an envelope has headers, and a broker would accept them.
+
+    The check is needed because messages that the broker rejects are captured too.
+    """
     if not envelope.headers or len(envelope.headers) not in (1, envelope.count):
         return False
     try:

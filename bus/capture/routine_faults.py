@@ -69,6 +69,7 @@ class RoutineFaults:
         return sorted(entries, key=lambda entry: entry.at)
 
     def _remember_request(self, ids: tuple[int, ...], request: Entry) -> None:
+        """Keep a request until its response arrives. A large body is replaced by its size, an int."""
         if type(request.body) is not int and len(request.body) > MAX_REQUEST_BYTES:
             request = msgspec.structs.replace(request, body=len(request.body))
         for number in ids:
@@ -77,6 +78,7 @@ class RoutineFaults:
             self._open_requests.popitem(last=False)
 
     def _keep_if_fault(self, error: Entry) -> None:
+        """Store an unexpected error with the requests that it answers, and evict the oldest faults to make room."""
         calls = [(record.destination, record.id) for record in error.decode().records if is_fault(record)]
         if not calls:
             return

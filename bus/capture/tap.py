@@ -116,7 +116,10 @@ class Matcher:
         self._awaited: dict[tuple[str, int], None] = {}
 
     def match_envelope(self, key: Key | None) -> bool | None:
-        """Whether a message matches by its envelope alone, or None if each item must be checked."""
+        """Return whether a message matches the filter by its envelope alone, or None if each item must be checked.
+
+        `key` has the envelope fields that all items share. It is None for a batch whose items differ in those fields.
+        """
         if key is None:
             return None
         if self.filter is None:
@@ -148,6 +151,11 @@ class Matcher:
         return self._filter_and_sample(in_trace) if in_trace else None
 
     def _filter_and_sample(self, message: CapturedMessage) -> CapturedMessage | None:
+        """Return the message with only the items that pass the filter and the sampling, or None if no item does.
+
+        With the option `pairs`, the tap shows only calls and their responses. A request without an id is one-way, and
+        is then left out.
+        """
         if self._matches_everything:
             self.matched += message.count
             return message

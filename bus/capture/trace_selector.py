@@ -64,6 +64,10 @@ class TraceSelector:
 
 
 def _identify_call(caller: str, record: Record) -> _Call:
+    """Return the key that pairs a request with its response.
+
+    A one-way request has no id that its sender chose, so its topic and cause identify it instead.
+    """
     if 0 < record.id < FIRST_RECEIPT_ID:
         return caller, record.id
     return caller, record.topic, record.cause

@@ -149,6 +149,7 @@ class Backlog:
         return _IN_ORDER
 
     def _enqueue_if_released(self, message: Waiting) -> None:
+        """Add a message to its flow, unless `event_order` holds it back behind messages that must arrive first."""
         if not self._queue_key(message).has_events or self.event_order.add(message):
             self._enqueue(message)
 

@@ -71,7 +71,11 @@ class EventOrder:
 
 
 def _sequences_of(message: Waiting) -> list[_Sequence]:
-    """Return a message's sequences. An event is in those of all patterns, since the peer may yet subscribe to one."""
+    """Return the sequences to which a message belongs.
+
+    An event belongs to its publisher's sequence and to the sequence of every pattern that matches its topic, since the
+    peer may yet subscribe to any such pattern. Other messages belong to the subscriptions that they name.
+    """
     envelope = message.envelope
     body = message.frames[1]
     if envelope.kind is Kind.EVENT:

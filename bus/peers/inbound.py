@@ -150,7 +150,10 @@ class InboundLinks:
         return envelope
 
     def follow_subscriptions(self, key: bytes, subscriptions: Container[tuple[int, str]]) -> None:
-        """Keep the order of a session's events within each of these subscriptions, which the caller keeps current."""
+        """Give the session `key` its peer's subscriptions, so that events stay in order within each subscription.
+
+        The container is not copied, and the caller keeps it up to date.
+        """
         if inbound := self._acceptor.sessions.get(int.from_bytes(key, "big")):
             inbound.session.backlog.event_order.subscriptions = subscriptions
 

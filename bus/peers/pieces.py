@@ -33,7 +33,7 @@ def make_piece(number: int, frames: list[Any], offset: int, size: int) -> list[A
 
 
 def envelope_in(piece: list[Any]) -> bytes:
-    """Return the encoded envelope of a message from its last piece. It is empty for a withdrawal."""
+    """Return a message's encoded envelope from its last piece, or b"" if the sender has withdrawn the message."""
     return bytes(piece[0][_PREFIX.size :])
 
 

@@ -456,6 +456,7 @@ class Session:
     # --- sending ------------------------------------------------------------------------------------------------
 
     def _is_within_limit(self, now: float, size: int) -> bool:
+        """Whether the pacer allows `size` more bytes in flight. A session that is not paced has no such limit."""
         return not self.is_paced or self._in_flight_bytes + size <= self.pacer.limit(now)
 
     def _has_room_for(self, now: float, kind: Kind, message: Waiting) -> bool:

@@ -53,7 +53,10 @@ class Waiting:
 
     @property
     def caller(self) -> str:
-        """Who waits for these requests or responses. It is empty if any item, such as a one-way request, is no call."""
+        """The address of the client that has made the calls to which this message's requests or responses belong.
+
+        It is "" if any item is not part of a call, such as an event or a one-way request.
+        """
         envelope = self.envelope
         if not envelope.ids or self.flow.has_events:
             return ""

@@ -538,7 +538,11 @@ class Client:
     def _wrap_request(
         self, kind: str, topic: str, destination: str, arguments: object, keywords: dict[str, Any]
     ) -> AbstractContextManager[None]:
-        """Return the block in which `call` or `send` calls itself again. A helper would slow down every request."""
+        """Return a context manager that runs the outgoing middleware around one request.
+
+        Inside it, middleware is skipped, so `call` and `send` call themselves again to send the request. Moving the
+        sending into a helper method instead would slow down every request, even without middleware.
+        """
         try:
             body = keywords if arguments is None else _merge_arguments(arguments, keywords)
         except CoveyError as error:
@@ -671,7 +675,10 @@ class Client:
             self._outbox.add_control(READ, b"", (self._acked_messages, self._acked_bytes, *lost))
 
     def _report_progress(self) -> None:
-        """Send the finished responses now. One-way requests have none, so an acknowledgement is added."""
+        """Show the broker that this client is working: send an acknowledgement and the finished responses now.
+
+        The acknowledgement is needed because one-way requests have no responses.
+        """
         self._send_ack()
         self._outbox.flush()
 

@@ -52,7 +52,12 @@ PARTIAL_EFFECT_HINT = "the request may have partly taken effect; check before re
 
 
 def error_for_caller(envelope: Envelope, error: CoveyError, relays_errors: bool) -> CoveyError:
-    """Return what a handler's error becomes. That of a nested call must not read as if this request had not run."""
+    """Return the error to send to the caller when a handler has raised `error`.
+
+    If `error.failed_call` is set, the error comes from a nested call: one that the handler made itself. The caller must
+    not mistake a rejection of that call for a rejection of its own request, which has run. Such a rejection therefore
+    becomes an UpstreamError, unless the service `relays_errors`.
+    """
     if not error.failed_call:
         return error
     if relays_errors:

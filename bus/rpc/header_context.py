@@ -95,12 +95,15 @@ def headers(values: Mapping[str, str], /) -> AbstractContextManager[None]:
 
 
 def housekeeping() -> AbstractContextManager[None]:
-    """Return a `with` block for housekeeping. It extends to the tasks, timers and subscriptions created in it."""
+    """Return a `with` block in which messages have no headers and skip middleware.
+
+    The same applies to the tasks, timers and subscriptions that are created in the block.
+    """
     return HeaderBlock(NO_HEADERS)
 
 
 def clear_headers() -> None:
-    """Make the current context that of a program which has set no headers and handles no request."""
+    """Remove all headers from the current context, and stop skipping middleware."""
     current_headers.set(NO_HEADERS)
     explicit_headers.set(NO_HEADERS)
     skips_middleware.set(False)

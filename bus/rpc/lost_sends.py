@@ -12,7 +12,10 @@ QUIET_SECONDS = 10.0
 
 
 def log_crashed_provider(services: tuple[str, ...], pid: int, seconds_since_send: float) -> None:
-    """Log the end of a program that was given one-way requests. Without receipts, the number lost is unknown."""
+    """Warn that a program's connection has broken after the program was given one-way requests.
+
+    The program did not report which requests it had finished, so the warning cannot say how many were lost.
+    """
     log.warning(
         "one-way requests lost: any that process %d, serving %.100r, had not finished when its connection broke; "
         "it got the last one %.1f s earlier",

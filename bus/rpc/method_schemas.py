@@ -33,7 +33,7 @@ def describe_arguments(arguments_type: type[msgspec.Struct]) -> dict[str, Any]:
 
 
 def describe_result(handler: Callable[..., Any], handles_batches: bool) -> dict[str, Any]:
-    """Return the schema of what a caller receives. It is empty, and so allows anything, if the type is unknown."""
+    """Return the schema of a method's result, or the empty schema, which allows anything, if the type is unknown."""
     if handles_batches:
         return {}  # The annotation describes the whole batch, including its errors.
     try:
@@ -43,7 +43,10 @@ def describe_result(handler: Callable[..., Any], handles_batches: bool) -> dict[
 
 
 def _describable_field(field: msgspec.structs.FieldInfo) -> tuple[str, Any, Any]:
-    """Return a field's definition without a default that JSON lacks, and without a type that contains one."""
+    """Return a field's definition for `msgspec.defstruct`, without the parts that JSON Schema cannot express.
+
+    A type for which no schema can be made becomes `Any`. A default that cannot be serialized becomes `UNSET`.
+    """
     annotation = field.type
     try:
         _make_schema(annotation)

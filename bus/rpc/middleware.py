@@ -49,7 +49,10 @@ class Middleware:
     """
 
     def __init_subclass__(cls, **keywords: Any) -> None:
-        """Warn about a misspelt method. Both are optional, so it would silently let every message pass."""
+        """Warn if a subclass seems to misspell `outgoing` or `incoming`.
+
+        Both methods are optional, so a misspelling would otherwise let every message pass unnoticed.
+        """
         from difflib import get_close_matches  # Only a program that has middleware pays for this import.
 
         super().__init_subclass__(**keywords)
@@ -69,7 +72,7 @@ class Middleware:
 
 
 def select_middleware(middleware: Iterable[Middleware], direction: Direction) -> tuple[Middleware, ...]:
-    """Return the middleware that has its own method for a direction; raises UsageError for what is no middleware."""
+    """Return the middleware that overrides the method `direction`; raises UsageError for an invalid entry."""
     default = getattr(Middleware, direction)
     selected = []
     for each in middleware:
@@ -126,6 +129,7 @@ class Wrapping:
             raise outcome
 
     def _enter_one(self, middleware: Middleware) -> None:
+        """Enter one middleware, and validate the headers that it has set. Any failure is raised as a CoveyError."""
         explicit_before = explicit_headers.get()
         try:
             manager = getattr(middleware, self._direction)(self.message)
@@ -145,7 +149,7 @@ class Wrapping:
     def _leave_one(
         self, middleware: Middleware, manager: AbstractContextManager[object], error: BaseException | None
     ) -> BaseException | None:
-        """Leave one middleware, and return the message's error after that."""
+        """Exit one middleware's context manager, and return the error to pass outwards: `error`, or a new one."""
         try:
             # The result is ignored, because suppressing an error would report a success that has not happened.
             if error is None:
@@ -162,8 +166,12 @@ class Wrapping:
         return error
 
     def _blame(self, middleware: Middleware, error: BaseException, may_have_run: bool) -> CoveyError:
-        """Return a middleware's exception as an error that names it. A CoveyError of its own keeps its class."""
-        name = type(getattr(middleware, "__wrapped__", middleware)).__name__  # The node puts a filter around its own.
+        """Convert a middleware's exception into a CoveyError that names the middleware.
+
+        A CoveyError that the middleware raised itself keeps its class. Anything else becomes an InternalError.
+        """
+        # A node wraps its middleware in a filter. Name the middleware, not the filter.
+        name = type(getattr(middleware, "__wrapped__", middleware)).__name__
         topic = self.message.topic
         if isinstance(error, CoveyError) and not self._is_of_other_call(error):
             failure = error
@@ -184,7 +192,10 @@ class Wrapping:
 
     @staticmethod
     def _is_of_other_call(error: CoveyError) -> bool:
-        """Whether the middleware's own use of the bus has failed. That must not read as this message's rejection."""
+        """Whether an error comes from a bus call that the middleware made itself.
+
+        Passed on unchanged, such an error would look like a rejection of the message that the middleware wraps.
+        """
         return bool(error.failed_call) and "middleware" not in error.details
 
 

@@ -32,4 +32,5 @@ class Progress:
             self._report()
 
     def _cancel_report(self) -> None:
+        """Drop the planned report. The event loop has run this timer callback, so the loop is not blocked."""
         self._report_at = None

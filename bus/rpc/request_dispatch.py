@@ -193,6 +193,7 @@ class RequestDispatcher:
         return self._running_count + count_requests(position) <= limit and limit not in self._waiting.queues
 
     def _queue_or_refuse(self, waiting: Waiting, limit: int) -> None:
+        """Queue a request that the concurrency `limit` keeps from starting, or else refuse it with Overloaded."""
         if not self._waiting.add(limit, waiting):
             self._refuse(waiting.envelope, waiting.position, _overloaded_error(waiting.envelope, limit))
         elif not self._running_count:  # This batch alone exceeds the limit, and no handler's end would start it.
@@ -214,12 +215,15 @@ class RequestDispatcher:
             )
 
     def _log_if_lost(self, envelope: Envelope, position: Position, reason: str) -> None:
-        """Log dropped requests if they are a user's one-way requests. The components' protocols expect losses."""
+        """Log dropped requests if they are one-way and come from a user. Components tolerate the loss of theirs."""
         if envelope.is_one_way and envelope.role != Role.COMPONENT:
             self._lost_sends.add(count_requests(position), envelope.topic, reason)
 
     def _log_if_interrupted(self, running: _Running) -> None:
-        """Log a one-way request that is about to be cancelled, unless a thread has it and will finish it."""
+        """Log a one-way request as lost, because its handler is about to be cancelled.
+
+        A handler that has already started in a thread cannot be cancelled and will finish, so it is not logged.
+        """
         execution = executions.get(running.future)
         job = execution.thread_job if execution else None
         if job is None or job.cancel():
@@ -241,7 +245,7 @@ class RequestDispatcher:
         make_request: Callable[[int, str], Request] | None,
         arguments: Any,
     ) -> None:
-        """Like `_run_handler`, for a single request, unless the middleware refuses it."""
+        """Enter the service's middleware and run the handler for one request. If entering fails, refuse the request."""
         index = position if isinstance(position, int) else position[0]
         current_cause.set(envelope.cause(index))
         message = Message(
@@ -447,7 +451,7 @@ class RequestDispatcher:
         number = envelope.ids[index] if envelope.ids else 0
         causes = envelope.causes or ("",)
         cause = causes[index] if len(causes) > 1 else causes[0]
-        # The error of a one-way request is for nobody, but the broker counts it.
+        # A one-way request has the number 0. Its error has no destination, and is sent only for the broker to count.
         self._outbox.add(kind, envelope.source if number else "", envelope.topic, item, number, cause)
 
 
@@ -464,6 +468,7 @@ def _overloaded_error(envelope: Envelope, limit: int) -> Overloaded:
 
 
 def _is_call(source: str, call_id: int, request: _Running | Waiting) -> bool:
+    """Whether `request` is the call `call_id` of the client `source`. A run of a batch handler never matches."""
     envelope = request.envelope
     if not envelope.ids or not isinstance(request.position, int):
         return False
@@ -471,7 +476,10 @@ def _is_call(source: str, call_id: int, request: _Running | Waiting) -> bool:
 
 
 def _headers_to_inherit(envelope: Envelope, position: Position) -> dict[str, str]:
-    """Return a request's headers. A batch handler acts for all its requests, so it inherits none if theirs differ."""
+    """Return the headers that a handler's own calls inherit from the request or requests at `position`.
+
+    A batch handler acts for several requests, so it inherits headers only if all those requests have the same ones.
+    """
     if len(envelope.headers) == 1:
         return envelope.headers[0]
     if isinstance(position, int):
@@ -481,7 +489,10 @@ def _headers_to_inherit(envelope: Envelope, position: Position) -> dict[str, str
 
 
 def _as_batches_of_one(envelope: Envelope, decoded: list[Any]) -> Iterator[tuple[Position, Any]]:
-    """Like `_as_batch`, but with a run for each request, which can then have a context of its own."""
+    """Yield the error of each invalid request, and each valid request as a batch of its own.
+
+    The batch handler then runs once per request, so each request can have its own context variables.
+    """
     for index, arguments in enumerate(decoded):
         if isinstance(arguments, CoveyError):
             yield index, arguments

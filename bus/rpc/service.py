@@ -159,6 +159,7 @@ def _bound_keywords(function: Callable[..., Any]) -> set[str]:
 
 
 def unbound_parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
+    """Return a function's parameters, except those that `functools.partial` has already bound."""
     bound = _bound_keywords(function)
     if isinstance(function, partial):  # update_wrapper would hide the bound positional arguments.
         function = partial(function.func, *function.args)

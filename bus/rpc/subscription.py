@@ -395,9 +395,10 @@ class Subscription:
             self._events = filter(None, map(self._pass_middleware, self._events))
 
     def _pass_middleware(self, event: Event) -> Event | None:
-        """Return an event as the middleware leaves it, or count it as missed and return None if that raises.
+        """Run the incoming middleware on an event, and return the event with the resulting headers.
 
-        The middleware is left before the reader gets the event, because nothing tells when a reader is done with one.
+        If a middleware raises, count the event as missed and return None. The middleware exits before the reader gets
+        the event, because there is no way to know when the reader has finished with an event.
         """
         key = (event.source, event.topic)
         missed = event.missed + self._undelivered.pop(key, 0)

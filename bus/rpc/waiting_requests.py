@@ -65,7 +65,10 @@ class WaitingRequests:
         return True
 
     def take_next(self, running_count: int) -> Waiting | None:
-        """Remove and return a request that may start beside this many running ones."""
+        """Remove and return the oldest request of the queue with the highest concurrency limit.
+
+        Return None if no request waits, or if `running_count` has reached that limit.
+        """
         limit = max(self.queues, default=0)
         if running_count >= limit:
             return None

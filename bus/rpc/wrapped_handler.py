@@ -60,7 +60,10 @@ class WrappedHandler:
         return self._leave_with(result)
 
     def _leave_with(self, result: Any) -> Any:
-        """Leave the middleware and return the result. A handler can also fail by returning its error."""
+        """Exit the middleware and return `result`. If the result is a CoveyError, the middleware sees a failure.
+
+        A batch handler returns a list, whose only item is the result of this request.
+        """
         outcome = result
         if self._verb.handles_batches and isinstance(result, list) and result:
             outcome = result[0]

@@ -358,12 +358,13 @@ class Broker:
             self.links.keep_open(self.router.required_links())
 
     def _withdraw_requests(self, client: LocalClient, ids: Iterable[int]) -> None:
+        """Take a client's cancelled calls back from the links on which they still wait to be sent."""
         self._flush()  # A request may have arrived in this wake-up, and not be on its link yet.
         self._outputs += withdraw_requests(self.router.exchange, self.links, client, ids)
 
     def _on_inbound_message(self, key: bytes, frames: list[bytes], sender: Incoming) -> None:
         """Register a peer on its hello, or route its message. The session ends if the key is not that node's."""
-        envelope = self._read_peer_header(key, sender.host, frames)
+        envelope = self._read_peer_envelope(key, sender.host, frames)
         if envelope is None:
             return
         if envelope.kind is CONTROL and envelope.topic == HELLO:
@@ -400,7 +401,7 @@ class Broker:
         self._flush()
 
     def _on_link_message(self, key: LinkKey, frames: list[bytes]) -> None:
-        envelope = self._read_peer_header(key, self.links.host(key), frames)
+        envelope = self._read_peer_envelope(key, self.links.host(key), frames)
         if envelope is None:
             return
         if envelope.kind is CONTROL and envelope.topic == HELLO_WANTED:
@@ -425,7 +426,7 @@ class Broker:
                 return msgspec.structs.replace(envelope, compressed=False), codec.unpack_body(body, compressed=True)
         return envelope, body
 
-    def _read_peer_header(self, key: LinkKey | bytes, host: str, frames: list[bytes]) -> Envelope | None:
+    def _read_peer_envelope(self, key: LinkKey | bytes, host: str, frames: list[bytes]) -> Envelope | None:
         """Return the envelope of another node's message, and note it for the traffic counters. None means malformed."""
         try:
             envelope = codec.decode_envelope(frames[0])
@@ -585,7 +586,11 @@ class Broker:
         self._flush()
 
     def _log_unacknowledged_sends(self, frames: Sequence[bytes], reason: str, reached: bool) -> None:
-        """Log users' one-way requests among a link's last messages. The link has counted them as `messages_lost`."""
+        """Log the one-way requests of users that were unacknowledged when a link went down.
+
+        `frames` are encoded envelopes, in which a one-way request has no id or the id 0. The link has already counted
+        these messages as `messages_lost`.
+        """
         outcome = "the link ended before confirming their arrival" if reached else "the node cannot be reached"
         for frame in frames:
             with suppress(Malformed):
@@ -656,7 +661,10 @@ class Broker:
         self.links.set_slow_nodes(self._vouched[0])
 
     def _is_provided(self, service: str) -> bool:
-        """Whether a service is on this node. covey's own always are, because the class `Network` has their counters."""
+        """Whether a service is provided on this node, and so keeps its traffic counters even while it is idle.
+
+        covey's own services always count as provided, because the resource class `Network` reports their counters.
+        """
         return service == BULK or self.router.is_reserved_topic(service) or self.router.exchange.is_provided(service)
 
     def _save_retained(self) -> None:

@@ -53,6 +53,7 @@ class EarlyLookups:
 
 
 def _names_a_node(envelope: Envelope, body: Any) -> bool:
+    """Whether a control message refers to one node by name, so that handling it needs the list of nodes."""
     if envelope.topic not in _NODE_KEYS or len(body) > MAX_LOOKUP_BYTES:
         return False
     try:

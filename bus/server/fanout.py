@@ -172,7 +172,10 @@ class Fanout:
         return time.monotonic() - started_at if started_at else 0.0
 
     def accept(self, node: int, topic: str) -> list[Output]:
-        """Record that another node has accepted a subscription, and tell those that wait for its confirmation."""
+        """Record that `node` has accepted a subscription to `topic`, and return notices for the local subscribers.
+
+        An acceptance (`SUBSCRIBING`) comes ahead of a confirmation (`SUBSCRIBED`) that is delayed on a congested link.
+        """
         key = (node, topic)
         if key in self.confirmed or key not in self._subscribers:
             return []
@@ -402,7 +405,10 @@ class Fanout:
 
 
 def make_acceptance(endpoint: Endpoint, node: int, topic: str) -> list[Output]:
-    """Return `SUBSCRIBING` for a subscriber. One of release 0.6.0 or older gets nothing, and waits for `SUBSCRIBED`."""
+    """Return the message `SUBSCRIBING`, which tells a subscriber that `node` has accepted its subscription.
+
+    A subscriber of release 0.6.0 or older does not know this message. It gets none, and waits for `SUBSCRIBED`.
+    """
     if SUBSCRIBING not in endpoint.accepts:
         return []
     return broker_message(endpoint, Envelope(Kind.CONTROL, topic=SUBSCRIBING), codec.encode(Subscribe(topic, node)))

@@ -35,11 +35,14 @@ class _Response:
         return len(self.body) + codec.MAX_ENVELOPE_BYTES
 
     def has_expired(self, now: float) -> bool:
-        """Whether it has waited too long. Only a large response to another node states its caller's timeout."""
+        """Whether the response has waited for `MAX_WAIT_SECONDS`, or for its caller's timeout if that is shorter.
+
+        The timeout is in `budget`, which is set only in large responses to other nodes and is otherwise 0.
+        """
         return now - self.held_at >= min(self.envelope.budget or MAX_WAIT_SECONDS, MAX_WAIT_SECONDS)
 
     def envelope_at(self, now: float) -> Envelope:
-        """Return its envelope, with the timeout that remains."""
+        """Return the response's envelope, with the time spent waiting here deducted from its timeout (`budget`)."""
         if not self.envelope.budget:
             return self.envelope
         return msgspec.structs.replace(self.envelope, budget=self.envelope.budget - (now - self.held_at))

@@ -53,7 +53,7 @@ class Job:
         return now < self.expires_at and not self.is_abandoned
 
     def envelope_at(self, now: float) -> Envelope:
-        """Return its envelope, with the timeout that remains."""
+        """Return the request's envelope, with the timeout that remains at `now`."""
         return with_remaining_timeout(self.envelope, self.expires_at, now)
 
 

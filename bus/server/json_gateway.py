@@ -197,7 +197,10 @@ def _parse_request(number: int, frames: list[Any]) -> tuple[Envelope, bytes]:
 
 
 def _checked_headers(options: _Options | _EventOptions) -> tuple[dict[str, str], ...]:
-    """Return the envelope's `headers`; raises TooLarge. The router's check is too late for what no envelope holds."""
+    """Validate a client's headers, and return them as the value of `Envelope.headers`; raises TooLarge.
+
+    The router checks headers too, but headers that are too large to encode in an envelope would never reach it.
+    """
     if not options.headers:
         return ()
     check_headers(options.headers)

@@ -1,6 +1,9 @@
 """Request latency by topic, measured at the broker.
 
 The histogram is log-linear, like HdrHistogram: 16 buckets (steps) per doubling from one microsecond, accurate to 3%.
+
+Histograms are cumulative. To report recent latencies, time is divided into periods. A histogram's *baseline* is a copy
+of its buckets from before its first use in a period.
 """
 
 from __future__ import annotations
@@ -101,12 +104,14 @@ class Latencies:
         return state
 
     def _recent_buckets(self, histogram: Histogram) -> dict[int, int]:
+        """Return the counts that a histogram has gained in the previous and the current period, by bucket."""
         for baselines in self._baselines:
             if histogram in baselines:
                 return Counter(histogram.buckets) - Counter(baselines[histogram])
         return {}
 
     def _find_histogram(self, route: Route, topic: str) -> Histogram:
+        """Return and cache a topic's histogram. If there are too many topics, return the shared histogram `OTHER`."""
         name = without_user_label(topic)
         if not self._names.admit(name):
             return self._open_histogram(route, OTHER)
@@ -115,10 +120,11 @@ class Latencies:
         return histogram
 
     def _open_histogram(self, route: Route, topic: str) -> Histogram:
-        """Return a histogram that has a baseline in the current period."""
+        """Return a topic's histogram, creating it if necessary. Save its baseline at its first use in this period."""
         if topic not in self._topics:
             self._topics[topic] = {}
-            self._clear_cache()  # Otherwise a busy topic would seem older than a burst of new ones.
+            # A topic's use is noticed only on a cache miss. A busy topic that stayed cached would seem idle.
+            self._clear_cache()
         histogram = self._topics[topic].setdefault(route, Histogram())
         if histogram not in self._baselines[-1]:
             self._baselines[-1][histogram] = dict(histogram.buckets)

@@ -94,7 +94,7 @@ class Worker:
 
     @property
     def is_unresponsive(self) -> bool:
-        """Whether it has stopped answering the broker."""
+        """Whether the worker has stopped answering the broker."""
         return self.client.is_unresponsive
 
 
@@ -550,7 +550,10 @@ class Pools:
         return outputs + self._invite(pool, before_turn=math.inf, now=now)
 
     def _dispatch_to_unresponsive(self, pool: Pool, now: float) -> list[Output]:
-        """Assign the requests that only unresponsive workers can take. The pool has no responsive local worker."""
+        """Assign waiting requests to unresponsive workers, as a last resort when no local worker is responsive.
+
+        Balanced requests keep waiting if another node is responsive, or if nodes are about to report their capacities.
+        """
         outputs = self._fill_slots(pool, pool.local_queue, pool.workers, now)
         nodes = pool.available_nodes
         if self._is_surveying(now) or any(not node.is_unresponsive for node in nodes):
@@ -558,8 +561,9 @@ class Pools:
         return outputs + self._fill_slots(pool, pool.balanced_queue, [*pool.workers, *nodes], now)
 
     def _fill_slots(self, pool: Pool, queue: deque[Job], targets: Sequence[Target], now: float) -> list[Output]:
+        """Assign each request in `queue` to the least loaded of `targets`, until no target has a free slot."""
         outputs: list[Output] = []
-        while queue and (free := [target for target in targets if _is_free(target, None)]):
+        while queue and (free := [target for target in targets if _is_free(target, limit=None)]):
             outputs += self._assign(self._unhold(queue.popleft()), pool, min(free, key=_load), now)
         return outputs
 

@@ -591,7 +591,7 @@ class Exchange:
                 self.counters[f"error {code}"] += 1
 
     def _forget_error_code(self, code: str) -> None:
-        """End a code's own counter. Its errors stay in the total."""
+        """Remove an error code's counter, and add its count to `error other`."""
         count = self.counters.pop(f"error {code}", 0)
         self.counters["error other"] += count
 
@@ -759,7 +759,7 @@ class Exchange:
         return self.make_error(origin, ids, source, envelope.topic[:MAX_NAME_LENGTH], causes, not_run(error))
 
     def record_lost_sends(self, count: int, role: int, topic: str, reason: str) -> None:
-        """Count dropped one-way requests, and report those of users. The components' protocols expect losses."""
+        """Count dropped one-way requests, and report them if a user sent them. Components tolerate such losses."""
         self.counters["notes_dropped"] += count
         if count and role != COMPONENT:
             self.on_lost_sends(count, topic, reason)
@@ -836,6 +836,7 @@ class Exchange:
         ]
 
     def _record_missed_call(self, pending: Pending) -> None:
+        """Tell `responsiveness` that a caller has given up on a call, if the call's provider is a local client."""
         if pending.target.port == "local" and (provider := self._find_client(pending.target.key)):
             self.responsiveness.record_missed_call(provider)
 
@@ -865,7 +866,11 @@ def _split_destination(envelope: Envelope) -> tuple[str, str]:
 
 
 def _was_lost_send(response: Envelope, error: ErrorBody) -> bool:
-    """Whether an error is a worker's receipt, or another service's refusal of a one-way request."""
+    """Whether an error response stands for a lost one-way request. The caller has checked the error's code.
+
+    A worker of a shared service answers a one-way request under an id that the broker chose. Other services answer
+    without an id, and their error counts only if the handler is known not to have run.
+    """
     return response.is_one_way if response.ids else error.may_have_run is False
 
 

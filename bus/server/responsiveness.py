@@ -38,7 +38,7 @@ class Responsiveness:
         self._silences: dict[LocalClient, _Silence] = {}
 
     def record_missed_call(self, provider: LocalClient) -> None:
-        """Take note of a call whose caller has timed out or disconnected."""
+        """Record that a caller has timed out or disconnected while waiting for a silent provider."""
         silence = self._silences.get(provider)
         if silence is not None:
             silence.has_missed_call = True
@@ -69,6 +69,6 @@ def _make_probe(client: LocalClient, node: int) -> list[Output]:
     if BACKLOG in client.accepts:
         return broker_message(client, Envelope(Kind.CONTROL, topic=BACKLOG))
     service = client.services[0]
-    # With the id of a receipt, the response needs no caller. No client can have the name of this source.
+    # This id marks a request whose response is for the broker itself. No client can have the name `bus/probe`.
     envelope = Envelope(Kind.REQUEST, (FIRST_RECEIPT_ID,), f"bus/probe@{node}", service, f"{service}.ping")
     return broker_message(client, envelope, codec.encode({}))

@@ -211,7 +211,7 @@ class RetainedEvents:
             self._disconnected[key] = None
 
     def outlives_broker(self, key: Key) -> bool:
-        """Whether an event is retained, and the next broker should have it too."""
+        """Whether an event should survive a broker restart: it is retained, not superseded, and not a component's."""
         return key in self.events and key not in self._superseded and not self._is_reserved_topic(key[2])
 
     def oldest_first(self, keys: Iterable[Key]) -> list[Key]:
@@ -219,7 +219,10 @@ class RetainedEvents:
         return sorted(keys, key=self._published_at)
 
     def select_within(self, keys: Iterable[Key], max_events: int, max_bytes: int) -> set[Key]:
-        """Return those events that get a share of a limited room. Among equals, the earlier in `keys` is preferred."""
+        """Return the keys of the events to keep within `max_events` and `max_bytes`.
+
+        `retained_shares.py` divides that capacity among the publishers. In a tie, the event earlier in `keys` is kept.
+        """
         candidates = []
         for key in keys:
             event = self.events[key]
@@ -241,6 +244,7 @@ class RetainedEvents:
         return self.events[key].at
 
     def _mark_unsaved(self, key: Key) -> None:
+        """Note that an event's change must be saved to disk. Other nodes' and components' events are never saved."""
         node, _, topic = key
         if not node and key not in self.unsaved and not self._is_reserved_topic(topic):
             self.unsaved.add(key)
@@ -261,6 +265,7 @@ class RetainedEvents:
         self._warn_of_eviction(evicted[0])
 
     def _warn_of_eviction(self, key: Key) -> None:
+        """Log a rate-limited warning if the evicted event was published on this node, which is node 0 in a key."""
         node, source, topic = key
         now = time.monotonic()
         # New subscribers get the events of another node from that node, so they lose nothing with a copy here.

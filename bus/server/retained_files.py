@@ -111,7 +111,10 @@ class RetainedFiles:
                 self._retained.restore(envelope, body, len(frame) + len(body), first_run_at)
 
     def _append_changes(self) -> bool:
-        """Add a record to the journal. Return False if the journal cannot take it."""
+        """Append the unsaved changes to the journal as one record.
+
+        Return False if a new snapshot is needed instead: the journal is full, or may end in an incomplete record.
+        """
         if self._journal_bytes is None:
             return False
         changed = self._retained.unsaved

@@ -38,7 +38,10 @@ class Candidate(NamedTuple):
 
 
 def select_within(candidates: Sequence[Candidate], max_events: int, max_bytes: int) -> set[Key]:
-    """Return the events to keep. `candidates` are newest first, and among equals the last is given up first."""
+    """Return the keys of the events to keep within both limits.
+
+    `candidates` are ordered newest first. Of two events with the same load, the later in that order is dropped first.
+    """
     kept = _trim(candidates, max_events, lambda candidate: 1)
     kept = _trim(kept, max_bytes, lambda candidate: candidate.size)
     return {candidate.key for candidate in kept}

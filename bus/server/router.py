@@ -787,6 +787,7 @@ class Router:
         return [output for endpoint in subscribers for output in self._make_confirmation(endpoint, spec, has_gap)]
 
     def _handle_remote_acceptance(self, node: int, body: Any) -> list[Output]:
+        """Handle `SUBSCRIBING`, by which another node accepts a subscription whose confirmation is delayed."""
         try:
             topic = _subscribe_decoder.decode(body).topic
         except codec.DECODE_ERRORS:

@@ -16,9 +16,10 @@ from .requests import Exchange
 
 
 def withdraw_requests(exchange: Exchange, links: Links, caller: LocalClient, ids: Iterable[int]) -> list[Output]:
-    """Withdraw those of a client's calls that have not left whole, and return their errors.
+    """Withdraw a client's calls `ids` unless they have been sent completely, and return a Cancelled error for each.
 
-    The next sweep fills the freed slots of balanced workers. Now they could go to a client that is just leaving.
+    A withdrawn call may free a slot of a worker on another node. The slot stays empty until the broker's next sweep,
+    because filling it now could start another request of a client that is disconnecting.
     """
     outputs: list[Output] = []
     for number in ids:
@@ -39,7 +40,10 @@ def withdraw_requests(exchange: Exchange, links: Links, caller: LocalClient, ids
 def withdraw_response(
     exchange: Exchange, inbound: InboundLinks, peers: Iterable[InboundPeer], caller: str, number: int
 ) -> list[Output]:
-    """Withdraw the response to another node's call if it has not left whole, and return the error that replaces it."""
+    """Withdraw the response to the call `number` of a `caller` on another node, unless it has been sent completely.
+
+    Return the Cancelled error that replaces the response, or [] if nothing was withdrawn.
+    """
     for peer in peers:
         if not caller.endswith(peer.suffix):
             continue

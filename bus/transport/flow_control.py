@@ -47,7 +47,7 @@ class Window:
 
     @property
     def totals(self) -> tuple[int, int]:
-        """The messages and bytes with which a client would acknowledge everything."""
+        """The numbers of messages and bytes sent so far, whether acknowledged or not."""
         return self._acked_messages + self.messages, self._acked_bytes + self.bytes
 
     def has_capacity(self, kind: Kind, size: int) -> bool:

@@ -94,6 +94,7 @@ class Traffic:
             self._counts_by_host.clear()
 
     def _forget(self, key: tuple[str, str]) -> None:
+        """Remove a service's counters on one network, and add their values to that network's `FORGOTTEN_SERVICES`."""
         network, _ = key
         counts = self._counts.pop(key)
         totals = self._counts.setdefault((network, FORGOTTEN_SERVICES), [0, 0, 0, 0])
@@ -102,6 +103,7 @@ class Traffic:
         self._counts_by_host.clear()
 
     def _find_counts(self, host: str, service: str) -> list[int]:
+        """Return and cache a service's counters on a host's network. Services beyond the limit share "other"."""
         if len(self._counts_by_host) >= MAX_CACHED_HOSTS:
             self._counts_by_host.clear()
         network = self._find_network(host)
@@ -110,7 +112,8 @@ class Traffic:
             key = (network, "other")
         if key not in self._counts:
             self._counts[key] = [0, 0, 0, 0]
-            self._counts_by_host.clear()  # Otherwise a busy service would seem older than a burst of new ones.
+            # A service's use is noticed only on a cache miss. A busy service that stayed cached would seem idle.
+            self._counts_by_host.clear()
         counts = self._counts[key]
         self._counts_by_host[host, service] = counts
         return counts

@@ -284,7 +284,11 @@ class ClusterFileHandlers:
         return settings
 
     async def _find_finishable_rollback(self, owner: str | None) -> int | None:
-        """Return the version that the latest one has restored, if that rollback was for `owner` and has leftovers."""
+        """Return the target version of a rollback that can be repeated with `--undefine`, or None.
+
+        The rollback must be the latest change of the settings, must have been made for `owner`, and must have
+        *leftovers*: declarations that it dropped without deleting their resources.
+        """
         leftovers, _ = await read_leftovers(self._bus)
         if leftovers is None or leftovers.owner != owner:
             return None
@@ -292,6 +296,7 @@ class ClusterFileHandlers:
         return leftovers.version if latest.rollback_to == leftovers.version else None
 
     async def _has_later_removals(self, version: int, owner: str | None) -> bool:
+        """Return whether a pending removal of a resource was confirmed after `version`. None matches any `owner`."""
         removals, _ = await read_removals(self._bus)
         return any(item.is_after(version, owner) for item in removals.items)
 

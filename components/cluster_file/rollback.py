@@ -39,7 +39,10 @@ class Rollback:
                 self.sections[section] = entries
 
     def include(self, section: str) -> None:
-        """Add a section even if it does not differ, unless the version has no record of it."""
+        """Add a section to the rollback even if it equals the current settings.
+
+        A section that the target version did not record has the value None, and is left out.
+        """
         entries = self._wanted.settings.get(section, {})
         if entries is not None:
             self.sections[section] = entries

@@ -3,6 +3,8 @@
 A service's new definition counts at once, while declarations reach the nodes in turns. A *newcomer* is a node that an
 apply adds to a service's `nodes`. With a selector, it must first apply the `Prerequisites` that are stored here. A list
 of names has always counted at once, and releases before 0.6.0 read it too, so that only gets a warning.
+
+The *hold* is the time after a restore in which the cluster changes nothing by itself. `covey cluster resume` ends it.
 """
 
 from __future__ import annotations
@@ -63,10 +65,13 @@ async def plan_prerequisites(bus: Client, file: ClusterFile, plan: Plan) -> list
 
 
 async def plan_prerequisites_after_hold(bus: Client, due: Collection[NodeChange]) -> dict[str, Any]:
-    """Return the registry values that make the nodes which are not ready for a service apply the `due` changes first.
+    """Return the `Prerequisites` to store when a hold ends, by registry key, for the services that have a selector.
 
-    The end of a hold withholds those declarations until each node's turn. A node that has enrolled again would then
-    have nothing in progress, and so count as caught up. So would one that enrols during the rollout.
+    `due` has the changes of declared resources that are about to be rolled out. A node that is not yet ready for a
+    service must apply the changes that have the service's owner, or no owner, before it may run the service.
+
+    A node gets those declarations only at its turn in the rollout. Without prerequisites, a node that has enrolled
+    again, or that enrols during the rollout, would have nothing in progress until then and so count as caught up.
     """
     entries = await read_prefix(bus, (SERVICES, OWNERS_KEY, *LABEL_PREFIXES))
     values = {entry.key: entry.value for entry in entries}
@@ -79,8 +84,8 @@ async def plan_prerequisites_after_hold(bus: Client, due: Collection[NodeChange]
         selector = msgspec.convert(values[SERVICES + name], Definition).selector
         if not selector:
             continue
-        own = (None, owners.get(entry_path("failover", name)))
-        changes = [change for change in due if owners.get(entry_path(SECTION, change.name)) in own]
+        relevant_owners = (None, owners.get(entry_path("failover", name)))
+        changes = [change for change in due if owners.get(entry_path(SECTION, change.name)) in relevant_owners]
         if not changes:
             continue
         key = PREREQUISITES_PREFIX + name
@@ -174,7 +179,11 @@ class _Planner:
         return lacking
 
     def _list_for_latecomers(self, service: ServiceRecords) -> set[str]:
-        """Return the prerequisites from the end of a hold that are still being rolled out."""
+        """Return the names of the declarations that a node which enrols now must apply before it runs a service.
+
+        These are the prerequisites that were stored at the end of a hold and are still being rolled out. Only
+        prerequisites that stem from a hold have the field `defined`.
+        """
         stored = self._before.get(PREREQUISITES_PREFIX + service.name, {})
         if stored.get("defined") is None or not service.definition.selector:
             return set()

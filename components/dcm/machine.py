@@ -135,7 +135,7 @@ class NodeMachine:
 
     @property
     def has_dropped_out(self) -> bool:
-        """Whether the node has been removed from the view since the daemon started."""
+        """Whether the cluster has removed this node from its membership view at any time since the daemon started."""
         return self._rejoin_boot_id is not None
 
     @property
@@ -153,7 +153,7 @@ class NodeMachine:
 
     @property
     def leave_step(self) -> str:
-        """What a node that is leaving does at present, for a message."""
+        """A description of the current step of leaving the cluster, for use in messages."""
         if "leave" in self._timers:
             return "stopping its plugins and leaving the view"
         return f"stopping {self.running[-1]}" if self.running else self.state
@@ -456,9 +456,11 @@ class NodeMachine:
         return [self._enter(state, reason)]
 
     def _keeps_process(self, name: str) -> bool:
-        """Leases run down during a rejoin, so it spares the core components the time of an exit and a start.
+        """Return whether the process of the component `name` stays alive when the component stops.
 
-        A controller's process must end, because a change that hangs in it could outlast the node's right to make it.
+        In a move to another cluster, all processes stay. In a rejoin, only those of the core components (`_plan.order`)
+        stay, which saves time while the node's leases are running out. A controller's process must then end, because a
+        change that hangs in it could take effect after the node has lost the right to make changes.
         """
         if self.is_rejoining:
             return name in self._plan.order

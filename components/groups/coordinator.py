@@ -5,6 +5,8 @@ decision per group at a time, commits it, applies it locally and announces it. U
 
 After a takeover, groups that use fast messages also wait for the *flush*, in which the coordinator collects from all
 nodes the fast messages that its predecessor sequenced (`fast_sequencer.py`).
+
+`forgetting.py` explains how empty groups are *forgotten*, and defines *floor*, *base* and *census*.
 """
 
 from __future__ import annotations
@@ -360,16 +362,23 @@ class Coordinator:
     # --- forgetting empty groups ---------------------------------------------------------------------------------
 
     def _predates_group(self, message: Propose | FastSend) -> bool:
-        """Return whether a message may be meant for a forgotten group, whose duplicates cannot be recognised."""
+        """Return whether a message may be meant for an earlier group of the same name, which has been forgotten.
+
+        That is possible if the sender's floor is below the number from which the current group counts. Such a message
+        could be a duplicate, and the state that would reveal this was deleted with the earlier group.
+        """
         return message.floor is not None and message.floor < self._replica.get_or_new(message.group).base
 
     def handle_support(self, now: float, is_supported: bool) -> None:
-        """Handle the result of the check that precedes each batch of groups to forget."""
+        """Tell the forgetter whether all nodes support forgetting empty groups. It asks before each batch."""
         if self.state == "leading":
             self.forgetter.handle_support(now, is_supported, busy=self._queues)
 
     def _forget(self, now: float, batch: Forgotten) -> None:
-        """Drop a committed batch from the local replica, and make the other nodes fetch the census."""
+        """Delete a committed batch of empty groups from this node, and prompt the other nodes to do the same.
+
+        A node that sees a gap in the announcement numbers sends a `Fetch`. The response lists the remaining groups.
+        """
         census = Census(batch.floor, self._replica.census().bases)
         for name in batch.names:
             del census.bases[name]

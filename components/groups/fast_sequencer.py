@@ -127,6 +127,10 @@ class Sequencer:
         return self._maybe_finish_flush()
 
     def _is_forgotten(self, name: str, view: int) -> bool:
+        """Return whether a view number belongs to an earlier, deleted group of this name (see `forgetting.py`).
+
+        The views of the current group are numbered above its `base`.
+        """
         return view <= self._replica.get_or_new(name).base
 
     def _request_messages(self, now: float, key: _Recovery) -> None:

@@ -145,7 +145,7 @@ class Streams:
         self._groups.pop(name, None)
 
     def apply_census(self, census: Census) -> None:
-        """Discard all that is known about the streams of forgotten groups."""
+        """Discard the streams of the groups that `census` shows to have been deleted (see `forgetting.py`)."""
         self._groups = {
             name: views for name, views in self._groups.items() if not census.is_forgotten(name, max(views))
         }
@@ -170,7 +170,7 @@ class Streams:
     # --- queries -------------------------------------------------------------------------------------------------
 
     def buffered_bytes(self, name: str) -> int:
-        """Return about how much a group's buffered messages take."""
+        """Return the approximate memory of a group's buffered messages."""
         return sum(stream.bytes + MESSAGE_BYTES * len(stream.buffer) for stream in self._groups.get(name, {}).values())
 
     def last_sequenced(self, name: str, node: int) -> tuple[int, int]:

@@ -6,6 +6,9 @@ numbers. A new group counts from the floor of its time, its *base*, so the count
 The coordinator first commits a batch's names with the new floor, and then clears their slots in the log. A takeover
 cannot make a clearing void. A successor therefore repeats the unfinished ones under the same ids before it reuses those
 names, and the registry drops a late original as a duplicate.
+
+A group's *slot* is its part of the registry's log. A *census* has the floor and the base of every remaining group, and
+so tells a node which of its groups to delete.
 """
 
 from __future__ import annotations
@@ -79,7 +82,7 @@ class Forgetter:
         self._clear_slots(uncleared)
 
     def record_entry(self, now: float, name: str, size: int) -> None:
-        """Record a committed entry of a user's group. System groups are never forgotten."""
+        """Record the size and time of a group's committed log entry. Skip system groups, which are never forgotten."""
         if name.startswith(SYSTEM_PREFIX) or name not in self._replica.groups:
             return
         slot = self._slots.pop(name, None) or _Slot(self._settings.retained_log_entries)
@@ -104,7 +107,10 @@ class Forgetter:
     # --- choosing a batch ----------------------------------------------------------------------------------------
 
     def _choose_groups(self, now: float, busy: Collection[str]) -> list[str]:
-        """Return the oldest empty groups, as many as exceed the bounds."""
+        """Return the empty groups to forget, oldest first, so that the rest fit the limits on count and bytes.
+
+        `busy` groups are spared. So are recently written groups, unless a new group is waiting for room.
+        """
         settings, groups = self._settings, self._replica.groups
         sizes = {name: self._retained_bytes(name) for name in self._slots if not groups[name].members}
         excess_bytes = sum(sizes.values()) - settings.max_empty_bytes
@@ -124,12 +130,15 @@ class Forgetter:
         return chosen[:MAX_BATCH_GROUPS]
 
     def _retained_bytes(self, name: str) -> int:
-        """Return about how much a group takes in the log and in a node's memory."""
+        """Return the approximate bytes that a group occupies in the log and in a node's memory."""
         in_memory = self._replica.groups[name].recent_bytes + self._streams.buffered_bytes(name)
         return sum(self._slots[name].sizes) + in_memory
 
     def handle_support(self, now: float, is_supported: bool, busy: Collection[str]) -> None:
-        """Begin a batch if all nodes support that. The `busy` groups have work in progress, and stay."""
+        """Handle the answer to whether all nodes support forgetting. If they do, choose a batch and log its names.
+
+        The `busy` groups have work in progress, and are not chosen.
+        """
         if self._phase is not Phase.CHECKING:
             return
         self.is_supported = is_supported
@@ -159,7 +168,11 @@ class Forgetter:
         self._sent_at.pop(entry_id, None)
 
     def take_committed_batch(self, busy: Collection[str]) -> Forgotten | None:
-        """Return the batch, once, when it must take effect."""
+        """If the current batch is committed, start clearing its slots and return it. Otherwise return None.
+
+        The caller must then delete the batch's groups. The batch is held back while a group is being created, which is
+        a name in `busy` that the replica lacks.
+        """
         if self._phase is not Phase.COMMITTING or self._appends:
             return None
         # A group that is being created counts from the old floor. Unless the census lists it, nodes would drop it.
@@ -169,6 +182,7 @@ class Forgetter:
         return self._batch
 
     def _clear_slots(self, batch: Forgotten) -> None:
+        """Start deleting the log entries of a batch's groups, by an append with `keep=0` to each group's slot."""
         self._phase = Phase.CLEARING
         self._batch = batch
         self._appends.clear()
@@ -177,6 +191,7 @@ class Forgetter:
             self._append(self._clearing_id(name), name, b"", keep=0)
 
     def _clearing_id(self, name: str) -> str:
+        """Return the id of the append that clears a group's slot. A successor in this epoch derives the same id."""
         return f"groups/{self._epoch}/floor={self._batch.floor}/{name}"
 
     # --- timers --------------------------------------------------------------------------------------------------

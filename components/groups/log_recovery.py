@@ -56,7 +56,11 @@ def recover_log(entries: Iterable[tuple[str, int, int, bytes]]) -> RecoveredLog:
 
 
 def _find_uncleared(batches: list[Entry], groups: dict[str, list[Entry]]) -> Forgotten:
-    """Return what is left of the last batch. The earlier ones were finished before it began."""
+    """Return the last batch of forgotten groups, reduced to the groups whose old entries are still in the log.
+
+    Earlier batches need no check, because each batch is cleared before the next begins. `forgetting.py` explains
+    batches and the floor.
+    """
     last = max(reversed(batches), key=lambda entry: entry.term, default=None)
     if last is None or last.forgotten is None:
         return Forgotten()

@@ -2,6 +2,9 @@
 
 It dispatches inputs, keeps the replica up to date and detects quorum loss. A committed decision is valid regardless of
 its sender, so it is applied as soon as it is next in its group. Terms and announcement numbers reveal gaps.
+
+Empty groups are eventually *forgotten*, that is, deleted. The *floor* is the number from which new groups count, and
+rises with each deletion. A *census* has the floor and lists the remaining groups. See `forgetting.py`.
 """
 
 from __future__ import annotations
@@ -254,7 +257,11 @@ class GroupsMachine:
         self._note_announcement(now, message.number)
 
     def _apply_announced(self, decision: Decision) -> str:
-        """Apply a decision that may have been delayed for so long that its group is forgotten."""
+        """Apply an announced decision, and return "applied", "known" or "gap" as `Replica.apply` does.
+
+        A delayed decision must not bring a forgotten group back. So a decision for an unknown group is applied only if
+        that group counts from this node's current floor.
+        """
         if decision.group not in self.replica.groups and decision.base != self.replica.floor:
             return "gap"  # If the group exists, a fetch brings it.
         return self._apply_decision(decision)
@@ -311,7 +318,11 @@ class GroupsMachine:
             self._fetch(now)
 
     def _accept_floor(self, message: FetchResponse) -> bool:
-        """Apply a response's census, and return whether the replica then has the response's floor."""
+        """Adopt the floor of a fetch response, and return whether the rest of the response may be applied.
+
+        Return False if the response is outdated, or if it has another floor but lacks the census (`bases`) that tells
+        which groups to delete.
+        """
         # Within a term the floor only rises. A registry restore lowers it, and a release up to 0.6.0 has none.
         if message.term == self._floor_term and message.floor < self.replica.floor:
             return False

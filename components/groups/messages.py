@@ -187,7 +187,10 @@ class Census(msgspec.Struct, frozen=True):
     bases: dict[str, int]
 
     def is_forgotten(self, name: str, counter: int) -> bool:
-        """Return whether a version or view belongs to a forgotten group of this name."""
+        """Return whether `counter`, a version or view number, belongs to an earlier, deleted group of this name.
+
+        An existing group's numbers are above its base, and a future group's will be above the floor.
+        """
         return counter <= self.bases.get(name, self.floor)
 
 

@@ -210,7 +210,12 @@ class Proposer:
         self._send_all(now, group, queue)
 
     def handle_new_floor(self, now: float) -> None:
-        """Start over in the groups that the replica lacks. They may have been forgotten, with their frontiers."""
+        """Restart the proposals of every group that the replica lacks, after empty groups have been deleted.
+
+        Each such deletion raises the *floor* (see `forgetting.py`). A deleted group loses its record of which proposals
+        were settled, so the coordinator can no longer detect duplicates. Proposals that are unsafe to repeat are
+        therefore withdrawn. The queue is then renumbered from 1 and sent again.
+        """
         for name in self._extended_until.keys() - self._replica.groups.keys():
             del self._extended_until[name]
         for name in sorted(self._queues.keys() - self._replica.groups.keys()):
@@ -226,7 +231,7 @@ class Proposer:
             self._send_all(now, name, queue)
 
     def _give_up(self, group: str, item: PendingProposal) -> None:
-        """Withdraw a proposal of which nobody can tell any more whether it was decided."""
+        """Withdraw a proposal whose outcome can no longer be determined, and answer its client with Timeout."""
         error = errors.Timeout(f"the outcome of the operation in group {group} is unknown", "it may have taken effect")
         if item.request is not None:
             self._reply(item.request, error, item.cause)

@@ -2,6 +2,9 @@
 
 Decisions apply strictly in version order, so replicas at the same version are equal despite loss, duplication or
 reordering.
+
+Empty groups are eventually *forgotten*, that is, deleted. A group's counters start at its *base*. The *floor* is the
+base for new groups, and exceeds all counters of forgotten groups. See `forgetting.py`.
 """
 
 from __future__ import annotations
@@ -153,22 +156,25 @@ class Replica:
         return self.groups.get(name) or Group(GroupState(name), self._settings)
 
     def get_or_new(self, name: str, base: int | None = None) -> Group:
-        """Return a group, or a temporary empty one that counts from `base`, by default the floor."""
+        """Return the group `name`. If there is none, return a new empty group without storing it.
+
+        The new group's counters start at `base`, or at the floor if `base` is None.
+        """
         if name in self.groups:
             return self.groups[name]
         base = self.floor if base is None else base
         return Group(GroupState(name, version=base, view=base, sequence=base, base=base), self._settings)
 
     def has_forgettable_group(self) -> bool:
-        """Return whether a user's group is empty."""
+        """Return whether any group other than a system group has no members."""
         return any(not group.members for name, group in self.groups.items() if not name.startswith(SYSTEM_PREFIX))
 
     def census(self) -> Census:
-        """Return the floor and the groups that exist."""
+        """Return the floor and the base of each existing group."""
         return Census(self.floor, {name: group.base for name, group in self.groups.items()})
 
     def apply_census(self, census: Census) -> set[str]:
-        """Adopt a floor, drop the groups that are forgotten, and return their names."""
+        """Adopt the floor of a census, delete the groups that it shows to be forgotten, and return their names."""
         self.floor = census.floor
         names = {name for name, group in self.groups.items() if census.is_forgotten(name, group.version)}
         for name in names:

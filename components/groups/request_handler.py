@@ -119,7 +119,7 @@ class RequestHandler:
             self._proposer.add(now, name, build_proposal(request, group), request_id, cause)
 
     def _require_room(self) -> None:
-        """Raise Refused if the cluster has no room for another group, and the coordinator can make none."""
+        """Raise Refused if the limit on groups is reached, and the coordinator cannot delete an empty group."""
         if len(self._replica.groups) < self._settings.max_groups:
             return
         text = f"the cluster has reached the limit of {self._settings.max_groups} groups"

@@ -179,6 +179,11 @@ class GroupsEngine:
             self._background.start(self._check_support(), "check the nodes' releases")
 
     async def _check_support(self) -> None:
+        """Find out whether all nodes support forgetting empty groups, and pass the answer to the state machine.
+
+        If they do, first create `FORGETTING_KEY`, from which `covey doctor` learns that groups are being forgotten.
+        """
+
         async def check() -> bool:
             if not await call_dcm(self._bus).has_feature(feature=GroupsCapability.FORGETTING.name):
                 return False
@@ -221,6 +226,7 @@ class GroupsEngine:
                     await self._fail_disconnected_members()
 
     async def _check_late_joins(self) -> None:
+        """Fail the members of disconnected clients whenever a join ends after its client has disconnected."""
         while True:
             await self._must_check_members.wait()
             self._must_check_members.clear()

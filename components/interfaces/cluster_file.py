@@ -204,7 +204,7 @@ class VersionSummary(Result, frozen=True):
 
     @property
     def rollback_to(self) -> int | None:
-        """The version that it has restored, if it is a rollback."""
+        """The target version if a rollback has created this version, and otherwise None."""
         match self.command.split():
             case ["cluster", "rollback", number, *_] if number.isdecimal():
                 return int(number)

@@ -70,7 +70,10 @@ def list_places(entries: Mapping[str, Any]) -> Iterator[Place]:
 
 
 def list_holders(entry: Any) -> dict[str, dict[str, Any]]:
-    """Return the mappings in which an entry has attributes: by node from `per_node`, and `values` under ""."""
+    """Return the attribute mappings of a declaration that has not been validated, skipping malformed ones.
+
+    The mapping `values` is returned under the key "", and each mapping in `per_node` under its node's name.
+    """
     if not isinstance(entry, dict):
         return {}
     holders = {"": entry.get("values")}

@@ -44,7 +44,7 @@ class FailoverVersion(Version):
         return f"failover.{self.number}"
 
     def is_in(self, version: int) -> bool:
-        """Return whether a node or a guard of a version has this capability."""
+        """Return whether a node or a guard process that announces `version` has this capability."""
         return version >= self.number
 
 
@@ -366,7 +366,10 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     def is_exempt(self, node: str) -> bool:
-        """Return whether a node may take the service without its declarations. A cancelled move exempts no node."""
+        """Return whether a move lets `node` take the service before the node has applied its declared resources.
+
+        The node must still be the move's `target`, so the exemption ends if the move is cancelled.
+        """
         return node == self.exempt == self.target
 
     def is_owned_by(self, node: str) -> bool:
@@ -374,7 +377,7 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.active and self.owner == node
 
     def is_unguarded_on(self, node: str) -> bool:
-        """Return whether a pause may have left the service running on a node, without a deadline."""
+        """Return whether the service may keep running on `node` after its lease expires, because of a pause."""
         return self.unguarded and self.owner == node
 
     def awaits_stop_on(self, node: str) -> bool:
@@ -522,7 +525,10 @@ class ServiceRecords:
         return not self.labels[node].is_ready_for(self.name, self.definition.selector)
 
     def exclusion(self, node: str) -> str:
-        """Return why a node is no candidate for the service, whatever it reports about it, or ""."""
+        """Return the reason why `node` may not run the service, or "" if these records give none.
+
+        The node's own report about the service is not considered.
+        """
         selector = self.definition.selector
         if not self.allows(node):
             return f"it does not match {format_labels(selector)}" if selector else "it is not listed in `nodes`"

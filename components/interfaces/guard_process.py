@@ -6,9 +6,10 @@ import struct
 
 
 def read_guard_pid(connection: socket.socket) -> int:
-    """Return the guard's process id, even if it hung before its first report.
+    """Return the process id of the guard at the other end of a Unix socket.
 
-    It is 0 if the guard cannot be killed, because it is in another PID namespace or in this process.
+    The kernel supplies the id, so this works even if the guard hangs. Return 0 if the guard cannot be killed, because
+    it runs in another PID namespace or within this process.
     """
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
     pid = int(struct.unpack("iII", credentials)[0])

@@ -16,8 +16,8 @@ OOM_SCORE_FILE = Path("/proc/self/oom_score_adj")
 def drop_priority() -> None:
     """Reset a negative nice value and OOM score adjustment to 0, as far as the kernel allows.
 
-    Positive ones stay, since they are a restriction that was put on the whole node. Each thread has its own nice
-    value, so call this before starting any.
+    Positive values stay, since they are a restriction that was put on the whole node. Each thread has its own nice
+    value, so call this function before starting threads.
     """
     with suppress(OSError):
         if os.getpriority(os.PRIO_PROCESS, 0) < 0:

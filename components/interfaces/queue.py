@@ -197,7 +197,7 @@ class QueueMethods(Protocol):
         """Add a job unless its id exists. Raises QueueFull or TooLarge."""
 
     async def put_all(self, *, jobs: list[NewJob]) -> list[bool]:
-        """Like a `put` for each job. Returns whether each one exists now; if not, `put` raises the reason."""
+        """Add several jobs, and return whether each one exists now. To learn why a job was refused, `put` it alone."""
 
     async def exchange(
         self,
@@ -222,7 +222,7 @@ class QueueMethods(Protocol):
         """Wait until the queue has a job to hand out, and return whether it has. This renews no lease."""
 
     async def job(self, *, queue: str, id: str, wait: float = ...) -> JobDetails:
-        """Return a job, after up to `wait` seconds unless it is done or failed. Raises JobNotFound."""
+        """Wait up to `wait` seconds for a job to be done or failed, then return it in any state. Raises JobNotFound."""
 
     async def jobs(self, *, queue: str, state: State | None = ..., limit: int = ...) -> JobList:
         """List a queue's jobs."""
@@ -234,12 +234,18 @@ class QueueMethods(Protocol):
         """Return the findings for `covey doctor`."""
 
     async def retry(self, *, queue: str, id: str | None = ..., cutoff: Cutoff | None = ...) -> Changed:
-        """Make a failed job ready, with all of its attempts, or else the oldest ones. Raises JobNotFound or Refused."""
+        """Make the failed job `id` ready again, with all of its attempts. Raises JobNotFound or Refused.
+
+        Without `id`, retry the oldest failed jobs.
+        """
 
     async def remove(
         self, *, queue: str, id: str | None = ..., state: State | None = ..., cutoff: Cutoff | None = ...
     ) -> Changed:
-        """Remove a job, or else the oldest in `state` or in any. A worker loses a running one. Raises JobNotFound."""
+        """Remove the job `id`; raises JobNotFound. If the job is running, its worker loses the claim.
+
+        Without `id`, remove the oldest jobs in `state`, or in any state if `state` is None.
+        """
 
 
 call_queue = Interface(SERVICE, QueueMethods)

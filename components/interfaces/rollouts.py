@@ -65,7 +65,10 @@ class RolloutStatus(Result, frozen=True):
         return self.state not in ("none", "complete")
 
     def find_skipped_removals(self, names: Collection[str]) -> list[RolloutNode]:
-        """Return the nodes that have left the resource of one of these declarations instead of removing it."""
+        """Return the nodes that have finished, but kept a resource that they were to remove.
+
+        Only the declarations in `names` count. A node reports a kept resource in its `message`.
+        """
         warned = [row for row in self.nodes if row.state == "done" and row.message]
         return [row for row in warned if any(f"resources/{name} stays: " in row.message for name in names)]
 

@@ -314,7 +314,10 @@ class Leader:
         return [n for n in ready if now >= self._admission_time(n)]
 
     def _admission_time(self, number: int) -> float:
-        """Return when a joiner's rejoin delay ends."""
+        """Return the earliest time at which node `number` may rejoin.
+
+        A node that still runs failover services is not delayed, because only a member can renew their leases.
+        """
         return 0.0 if self.joiners[number].runs_services else self.backoff.rejoin_at(number)
 
     def _check_joiners(self, now: float, heartbeats: Heartbeats, boot_id: str) -> None:

@@ -111,6 +111,7 @@ class Dispatcher:
             self._wake(subject)
 
     def _has_happened(self, subject: Subject) -> bool:
+        """Return whether a long poll can end: the named queue has a job to hand out, or the job is finished or gone."""
         if isinstance(subject, str):
             return self._machine.can_hand_out(subject)
         return not self._machine.is_pending(subject)

@@ -46,7 +46,10 @@ def _is_unattended(queue: QueueStats) -> bool:
 
 
 def _report_jobs(code: str, problem: str, counts: dict[str, int], hint: str) -> list[covey.Finding]:
-    """Return a finding for each queue in `counts`. Its name replaces `{queue}` in the hint."""
+    """Return a warning for each queue in `counts`. The queues beyond `MAX_NAMED_QUEUES` share one warning.
+
+    `counts` has the number of affected jobs by queue. The queue's name replaces `{queue}` in `hint`.
+    """
     names = sorted(counts)  # An order by count would keep changing which queues have alerts of their own.
     findings = []
     for name in names[:MAX_NAMED_QUEUES]:

@@ -11,6 +11,8 @@ must discard the machine if that fails. So no rule has to undo anything.
 There are two clocks. `now` is the wall clock, for delays and retention, which must outlast a restart. *Uptime* is the
 sum of this machine's ticks, for leases and timeouts. It starts again with each machine, so neither an outage nor a
 wrong clock takes a job from its worker.
+
+`is_held` is true during the cluster's *hold*, the time after a restore in which no job is handed out.
 """
 
 from __future__ import annotations
@@ -90,7 +92,7 @@ class Queue:
 
     @property
     def is_finished(self) -> bool:
-        """Whether only done jobs keep the queue in existence."""
+        """Whether the queue has no workers, and all its jobs are done."""
         return not self.workers and not any(jobs for state, jobs in self.by_state.items() if state != "done")
 
 
@@ -137,7 +139,11 @@ class QueueMachine:
         take: int = 0,
         leaving: bool = False,
     ) -> Exchanged:
-        """Renew a worker's lease, record its outcomes, release the jobs that it omits, and hand it new ones."""
+        """Renew a worker's lease, record its `outcomes`, and hand it up to `take` new jobs.
+
+        A job of this worker that is in neither `running` nor `outcomes` becomes ready again. The result also lists the
+        reported claims that the worker has lost. `interfaces/queue.py` describes the protocol.
+        """
         lease = self._renew_lease(queue, worker, sequence)
         lease.has_left = leaving
 
@@ -156,6 +162,7 @@ class QueueMachine:
         return Exchanged(self._hand_out(queue, worker, sequence, take), lost)
 
     def _renew_lease(self, queue: str, worker: str, sequence: int) -> Worker:
+        """Create or extend a worker's lease. Raises QueueFull at a limit, or Refused for an outdated `sequence`."""
         if not self._admits_queue(queue):
             raise covey.QueueFull(f"the cluster has its limit of {MAX_QUEUES} queues", "see `covey queue ls`")
         workers = self._queues[queue].workers
@@ -169,6 +176,7 @@ class QueueMachine:
         return lease
 
     def _hand_out(self, queue: str, worker: str, claim: int, count: int) -> list[Assignment]:
+        """Assign up to `count` ready jobs to a worker. `claim` is the sequence number of the worker's exchange."""
         jobs = []
         size = 0
         for job_id in self._queues[queue].by_state["ready"].first(count):
@@ -248,6 +256,7 @@ class QueueMachine:
                 del self._queues[name]
 
     def _check_worker(self, queue: str, worker: str) -> None:
+        """Revoke a worker's jobs that have timed out. If its lease has expired, revoke all and remove the worker."""
         lease = self._queues[queue].workers[worker]
         for job_id, deadline in list(lease.deadlines.items()):
             if deadline <= self._uptime:
@@ -294,6 +303,7 @@ class QueueMachine:
             return ([(queue, job_id)], 1) if self.find(queue, job_id).state in states else ([], 0)
 
         def precedes_cutoff(found: str) -> bool:
+            """Whether the job with this id existed at the `cutoff`, and was already in `state` if a state is given."""
             record = self._jobs[queue, found]
             if cutoff is None or record is UNDECODABLE:
                 return True
@@ -326,8 +336,12 @@ class QueueMachine:
         return bool(self._queues[queue].by_state["ready"])
 
     def list_jobs(self, queue: str, state: State | None, limit: int) -> JobList:
-        """Return a queue's first jobs."""
-        keys, total = self._select(queue, None, state, limit)
+        """Return up to `limit` jobs of a queue, ordered by state and then oldest first. None matches any `state`.
+
+        The result's `Cutoff` marks the moment of this listing. A client can pass it to `retry` or `remove`, so that
+        jobs which arrive after the listing are not affected.
+        """
+        keys, total = self._select(queue, job_id=None, state=state, limit=limit)
         return JobList([self._jobs[key].summarize(key) for key in keys], total, Cutoff(self._last_number, self.now))
 
     def stats(self) -> Stats:
@@ -345,7 +359,7 @@ class QueueMachine:
     # --- records and their indexes ---
 
     def take_changes(self) -> dict[JobKey, Record | None]:
-        """Return what must be stored since the last call. None stands for a deletion."""
+        """Return the jobs that have changed since the last call, for the caller to store. None marks a deleted job."""
         changes = self._changes
         self._changes = {}
         return changes

@@ -1,6 +1,8 @@
 """Runs the dispatcher while this node is the registry's primary, and otherwise forwards requests to that node.
 
 Following the primary needs no election of its own, and keeps the commits local. Safety rests on the fence alone.
+
+The *fence* is a registry key that lets only one dispatcher write (see `storage.py`).
 """
 
 from __future__ import annotations
@@ -52,7 +54,10 @@ class Router:
         return self._in_use.is_set()
 
     async def enable(self) -> None:
-        """Begin to use queues. That is permanent, so only a permitted job or worker may cause it. Raises Refused."""
+        """Turn queues on for the whole cluster, unless they are in use already. Raises Refused.
+
+        This cannot be undone, so check the permissions of a request before calling this method for it.
+        """
         if await self.is_in_use():
             return
         async with self._enabling:
@@ -114,6 +119,7 @@ class Router:
         return await handle(self._dispatcher)
 
     async def _explain_absence(self) -> covey.CoveyError:
+        """Return the most specific error for a request that has found no dispatcher in time."""
         primary = self._primary
         if not primary:
             return _no_registry()

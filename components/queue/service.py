@@ -61,6 +61,7 @@ class QueueService:
         return [isinstance(response, Added) for response in await self._add_jobs(request, jobs)]
 
     async def _add_jobs(self, request: covey.Request, jobs: list[NewJob]) -> list[Added | covey.CoveyError]:
+        """Submit the jobs that are valid and permitted, and return a result or an error for every job, in order."""
         grant = await self._fetch_grant(request)
         responses: dict[int, Added | covey.CoveyError] = {}
         valid: dict[int, Submission] = {}
@@ -195,6 +196,10 @@ class QueueService:
         result_type: type[T],
         operation: Callable[[QueueMachine], T],
     ) -> T:
+        """Run `operation` if the dispatcher is on this node, and otherwise forward `verb` and `arguments` to it.
+
+        A cluster that has never used queues has no dispatcher, so `operation` then runs on an empty machine.
+        """
         if not await self._router.is_in_use():
             return operation(QueueMachine())
         return await self._router.route(request, verb, arguments, result_type, lambda local: local.execute(operation))
@@ -206,6 +211,7 @@ class QueueService:
         return await covey.fetch_grant(self._bus, request)
 
     async def _require_grant(self, request: covey.Request, queue: str) -> None:
+        """Raise Denied unless the caller's role or its grant in `applications` allows it to use the queue."""
         grant = await self._fetch_grant(request)
         if grant is not None:
             grant.require("queues", queue)

@@ -36,7 +36,11 @@ TIMEOUT_SECONDS = 30.0
 
 
 async def enable_queues(bus: covey.Connection) -> int:
-    """Create the fence if need be, which starts the component on every node. Returns its revision; raises Refused."""
+    """Create the fence key if it is missing, and return the key's revision.
+
+    Once the key exists, every node starts the queue component. Raises Refused if a node's release has no queues, or if
+    the stored format is unknown.
+    """
     registry = call_registry(bus)
     try:
         fence = await registry.get(key=FENCE_KEY)
@@ -72,7 +76,10 @@ class Storage:
 
     @property
     def number_bound(self) -> int:
-        """A number above that of every job so far, even a removed one, since each transaction takes a revision."""
+        """An upper bound on the `Record.number` of all jobs so far, including removed jobs.
+
+        Each transaction raises the fence's revision by at least 1, and adds at most `MAX_TRANSACTION_JOBS` jobs.
+        """
         return self._revisions[FENCE_KEY] * MAX_TRANSACTION_JOBS
 
     async def take_over(self) -> None:

@@ -64,7 +64,10 @@ class _RepeatFilter(logging.Filter):
 
 @cache
 def _fallback_tracer(pid: int) -> trace.Tracer:
-    """Start the fallback of a process. A forked child needs its own, or it would share its parent's HTTP connection."""
+    """Create the fallback provider and return its tracer, or a no-op tracer if no collector is configured.
+
+    The result is cached by `pid`, so that a forked child does not share its parent's HTTP connection.
+    """
     if not is_export_configured():
         return trace.NoOpTracer()
 
@@ -84,7 +87,10 @@ def _fallback_tracer(pid: int) -> trace.Tracer:
 
 
 def is_export_configured() -> bool:
-    """Return whether the environment names a collector that the fallback can use. The SDK would assume localhost."""
+    """Return whether the environment names a collector that the fallback provider can use.
+
+    The endpoint must be set explicitly, because the SDK would otherwise send spans to localhost.
+    """
     if os.environ.get("OTEL_SDK_DISABLED", "").strip().lower() == "true":
         return False
     exporter = os.environ.get("OTEL_TRACES_EXPORTER", "").strip().lower() or "otlp"

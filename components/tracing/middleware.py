@@ -32,7 +32,7 @@ class OpenTelemetry(Middleware):
 
     @contextmanager
     def outgoing(self, message: Message) -> Iterator[None]:
-        """Record the sending of a message, and name that span in its headers."""
+        """Record a span for sending a message, and write the span's context into the message's headers."""
         parent = propagation.outgoing_context(message)
         if message.kind == "call":
             span = _start_rpc_span(message, SpanKind.CLIENT, parent)
@@ -68,7 +68,10 @@ def _start_rpc_span(message: Message, kind: SpanKind, parent: Context) -> Span:
 
 
 def _controller_attributes(method: str, arguments: Mapping[str, object]) -> dict[str, str]:
-    """Name the class and the action. They come from the controller's description, so they are no secrets."""
+    """Return the span attributes for a call to a controller: the resource class and, for an action, its name.
+
+    Both names are part of the controller's description, so they are not secret.
+    """
     names = {"covey.class": arguments.get("cls")}
     if method == "action":
         names["covey.action"] = arguments.get("name")

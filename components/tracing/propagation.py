@@ -20,19 +20,26 @@ _received_headers: contextvars.ContextVar[dict[str, str]] = contextvars.ContextV
 
 
 def incoming_context(message: Message) -> Context:
-    """Return the sender's context, without anything of the code that has opened the connection."""
+    """Return the sender's context from a message's headers, and remember the headers for `outgoing_context`.
+
+    Extraction starts from an empty context, so that no span or baggage of the receiving program leaks in.
+    """
     _received_headers.set(dict(message.headers))
     return propagate.extract(message.headers, Context())
 
 
 def outgoing_context(message: Message) -> Context:
-    """Return the current context, completed with what the program has put into the message's headers."""
+    """Return the parent context for an outgoing message's span.
+
+    This is the current context, merged with any context in the headers that the program has set explicitly. If both
+    have a span, the current span wins.
+    """
     current = context.get_current()
     if message.kind in ("event", "job"):
         current = baggage.clear(current)  # Every local user can read events and jobs.
         explicit = message.headers
     else:
-        # The inherited headers became the handler's context. Reading them again would undo its changes to that.
+        # Skip inherited headers: the current context began with them, and the handler may have changed it since.
         explicit = dict(message.headers.items() - _received_headers.get({}).items())
     completed = propagate.extract(explicit, current)
     span = trace.get_current_span(current)
@@ -42,7 +49,10 @@ def outgoing_context(message: Message) -> Context:
 
 
 def write_headers(message: Message) -> None:
-    """Replace the context in a message's headers with as much of the current one as fits."""
+    """Replace the tracing headers of a message with those of the current context.
+
+    If the new headers are too large, leave out the baggage. If they are still too large, write none.
+    """
     for name in propagate.get_global_textmap().fields:
         message.headers.pop(name, None)
     for candidate in (context.get_current(), baggage.clear()):
@@ -57,6 +67,7 @@ def write_headers(message: Message) -> None:
 
 
 def _is_within_limits(values: dict[str, str]) -> bool:
+    """Return whether a message may have these headers. Entering `covey.headers` checks their number and size."""
     try:
         with headers(values):
             return True

@@ -35,7 +35,10 @@ def show_unit(unit: str, properties: str, timeout: float | None = None) -> dict[
 
 
 def show_own_unit(properties: str, timeout: float) -> dict[str, str] | None:
-    """Like `show_unit`, for the unit whose main process is this DCM's daemon. `Id` has its name. Blocks."""
+    """Return `properties` of the systemd unit that runs this node, or None if no such unit is found.
+
+    The result also has `Id`, the unit's name. Call this from the DCM's process. It blocks while `systemctl` runs.
+    """
     try:
         cgroups = Path("/proc/self/cgroup").read_text().replace("\n", "/").split("/")
     except OSError:

@@ -15,5 +15,5 @@ class ConditionalDefaults:
 
     @staticmethod
     def suggest_default(path: tuple[str | int, ...]) -> str:
-        """Return the edit that would give a missing key a default, or "" if there is none."""
+        """Return a hint on how to change the file so that the missing key at `path` gets a default, or ""."""
         return ""

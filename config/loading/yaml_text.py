@@ -26,7 +26,7 @@ def encoding_of(data: bytes) -> tuple[bytes, str]:
 
 
 def decode_text(data: bytes, name: str) -> str:
-    """Return the text of a file that is to be sent to a node. Raises InvalidFile, which has its `name`."""
+    """Decode a file's contents for sending to a node. Raises InvalidFile, whose message calls the file `name`."""
     if len(data) > MAX_TEXT_BYTES:
         raise InvalidFile(f"{name} is larger than {MAX_TEXT_BYTES >> 20} MiB", "split it into smaller files")
     mark, encoding = encoding_of(data)

@@ -77,7 +77,7 @@ def is_long_poll(topic: str) -> bool:
 
 
 def is_expected_error(topic: str, code: str | None) -> bool:
-    """Whether an error reports no fault: a cancelled long poll, a missing key or a failed probe."""
+    """Whether an error is part of normal operation: a cancelled long poll, a missing key or a ping of no service."""
     if topic.endswith(".ping"):
         return code == NoService.code
     return code == Cancelled.code if is_long_poll(topic) else code == KeyNotFound.code
@@ -96,7 +96,7 @@ def is_routine_traffic(topic: str, cause: str) -> bool:
 
 @lru_cache(maxsize=512)
 def routine_causes(topic: str) -> tuple[str, ...]:
-    """Return the prefixes of the trace ids with which a topic is routine."""
+    """Return the prefixes of trace ids (causes) that make a message of this topic routine. "" matches every id."""
     service, _, method = topic.partition(".")
     if service not in _CHECKS and service not in _UPKEEP:
         return _POLL_CAUSES

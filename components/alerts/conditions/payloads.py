@@ -166,7 +166,7 @@ def _pagerduty_event(details: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _format_finding(values: Mapping[str, Any]) -> str:
-    """Return a finding's message and hint. Its key has the code and the node."""
+    """Format a doctor finding's message and hint. Its code and node are left out, since the alert's key has them."""
     message = values.get("Message") or ""
     return f"{message} (hint: {values['Hint']})" if values.get("Hint") else message
 

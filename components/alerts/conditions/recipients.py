@@ -73,6 +73,11 @@ class Recipients:
                 self._doubt_until = now + DOUBT_SECONDS
 
     def _replace_responses(self, defined: Mapping[str, Response], in_use: Collection[str]) -> None:
+        """Adopt the `defined` responses, but keep removed ones so that they can still report the end of their alerts.
+
+        A removed response runs only on "rearmed", which is an alert's end, and has a limited retry time. Of the removed
+        responses that are not `in_use`, only the newest `MAX_UNUSED_RESPONSES` are kept.
+        """
         unused = [name for name in self._removed if name not in in_use]
         forgotten = set(unused[:-MAX_UNUSED_RESPONSES])
         self._removed = {

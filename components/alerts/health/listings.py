@@ -80,7 +80,7 @@ def registry_listing(registry: RegistrySummary, names: Mapping[int, str]) -> Lis
 
 
 def has_silent_holder(service: Service) -> bool:
-    """Return whether the node that has the lock of an enabled service does not report on it."""
+    """Return whether a service is enabled and not paused, but the node that holds its lock reports no state."""
     return service.state == "unknown" and not service.paused and service.enabled is not False
 
 

@@ -195,7 +195,10 @@ class HealthSources:
         return Listing.failed(f"failover does not respond: {errors[0].message}")
 
     async def _assess_nodes_for(self, services: list[Service]) -> list[NodeAssessment]:
-        """Assess the nodes if a service has a silent holder. Without a result, such a service counts as down."""
+        """Fetch the DCM's assessment of the nodes if the node that holds some service's lock reports no state.
+
+        Return [] if there is no such service or the call fails. Without an assessment, such a service counts as down.
+        """
         if any(map(has_silent_holder, services)):
             with suppress(CoveyError):
                 return await call_dcm(self._bus, timeout=ASSESS_TIMEOUT_SECONDS).node_assess()

@@ -103,7 +103,7 @@ async def read_silences(bus: Client) -> list[Silence]:
 
 
 async def silence_findings(bus: Client) -> list[Finding]:
-    """Warn before further silences are refused."""
+    """Return a warning for `covey doctor` if the number of silences is near its limit."""
     return check_limit("silences", len(await read_silences(bus)), MAX_SILENCES, LIMIT_HINT)
 
 

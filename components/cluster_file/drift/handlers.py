@@ -160,7 +160,11 @@ class DriftHandlers:
         return [*differences, *hold], reports
 
     async def _find_hold(self, with_resources: Collection[int]) -> list[tuple[int, Difference]]:
-        """Return the hold, if any. The check of the declared resources reports a registry that cannot be read."""
+        """Return a difference for this node if the cluster is on hold after a restore, and otherwise [].
+
+        `with_resources` has the nodes whose declared resources are checked. If there are none, the hold is not looked
+        up. Errors are ignored, because the check of those resources reports an unreadable registry.
+        """
         with suppress(CoveyError):
             if with_resources and (hold := await describe_hold(self._local_node.bus)):
                 own_number = self._local_node.require_replica().node.number

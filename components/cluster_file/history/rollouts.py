@@ -1,4 +1,7 @@
-"""Connects the versions of the history with the endings of their rollouts."""
+"""Connects the versions of the history with the endings of their rollouts.
+
+An *ending* is the stored final state of one version's rollout. See `components/declared/model/endings.py`.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,10 @@ from .recorder import SettingsHistory
 
 
 async def plan_endings(bus: Client, history: SettingsHistory, file: ClusterFile, plan: Plan) -> None:
-    """Have a plan that changes declarations store how the rollouts of the earlier versions have ended."""
+    """If `plan` changes declarations, add a write to it that records how the earlier versions' rollouts have ended.
+
+    If some node's release does not support endings, the plan deletes the stored endings instead.
+    """
     changed = {change.name for change in plan.changes if change.section == SECTION}
     if not changed:
         return
@@ -36,11 +42,12 @@ async def plan_endings(bus: Client, history: SettingsHistory, file: ClusterFile,
         plan.compare[ENDINGS_KEY] = revision
         plan.put[ENDINGS_KEY] = msgspec.to_builtins(endings.after_apply(summaries, status, changed, file.is_rollback))
     elif revision:
-        plan.delete.append(ENDINGS_KEY)  # After a gap, the status would be taken for that of the versions in it.
+        # Otherwise the status of a later rollout would be attributed to the versions whose endings were not recorded.
+        plan.delete.append(ENDINGS_KEY)
 
 
 async def with_rollouts(bus: Client, summaries: list[VersionSummary]) -> list[VersionSummary]:
-    """Add `rollout` to the versions that have changed declarations."""
+    """Return the summaries, with the rollout state and skipped removals of each version that changed declarations."""
     if not any(change.section == SECTION for summary in summaries for change in summary.changes):
         return summaries
     try:

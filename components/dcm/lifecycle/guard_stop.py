@@ -2,6 +2,9 @@
 
 Such a node has left its services to their guard. If it is taken offline, has been undefined or is a clone, no failover
 component runs that could order the stop. Safety does not depend on this module, since the guard keeps its deadlines.
+
+The *view* is the list of the cluster's live members. The *guard* is a separate process that stops a node's failover
+services if their leases are not renewed.
 """
 
 from __future__ import annotations
@@ -26,7 +29,10 @@ READ_BYTES = 65536
 
 
 async def stop_guard(state_dir: Path, extensions: StopExtensions) -> None:
-    """Have the guard stop the services that are not paused, and wait for it to exit."""
+    """Send SIGTERM to the guard, which then stops the services that are not paused, and wait for it to exit.
+
+    Each heartbeat from the guard extends the time that the node is allowed for stopping.
+    """
     directory = state_dir / GUARD_DIRECTORY
     if not await asyncio.to_thread(started_services, directory):
         return

@@ -34,7 +34,7 @@ async def find_exclusion(bus: Client, name: str, id: str, key: str, cluster_id: 
 
 
 async def record_excluded_host(bus: Client, host: ExcludedHost, endpoint: str) -> None:
-    """Store a host under the endpoint from which it has applied. The record expires unless the host applies again."""
+    """Record a refused host under the endpoint from which it asked to join. The record expires unless it asks again."""
     registry = call_registry(bus, timeout=WRITE_TIMEOUT_SECONDS)
     key = EXCLUDED_HOSTS_PREFIX + escape_key_part(endpoint)
     await registry.put(key=key, value=msgspec.to_builtins(host), ttl=WAITING_TTL_SECONDS)

@@ -6,12 +6,12 @@ from ..definitions import NodeDefinition
 
 
 def is_namesake(node: NodeDefinition, name: str) -> bool:
-    """Return whether a node has the name that a host gets if `name` is taken."""
+    """Return whether a node is called `NAME-NUMBER`, as happens if it joins while another node has `name`."""
     return node.name == f"{name}-{node.number}"
 
 
 def describe_name_transfer(namesake: NodeDefinition, name: str) -> str:
-    """Return how a node gets the name that was taken when it joined."""
+    """Return a hint with the commands that take `name` from the node that has it, and give it to `namesake`."""
     return (
         f"if {namesake.name} replaces {name}, run `covey node undefine {name}` "
         f"and `covey node modify {namesake.name} --name {name}`"

@@ -199,7 +199,7 @@ class PluginList:
         return rows
 
     def _describe_middleware(self) -> dict[str, list[str]]:
-        """Return the names that each hook plugin supplies, and mark those that the node file lists."""
+        """Return the middleware names by plugin, each marked "(on)" if the node file lists it, or else "(off)"."""
         by_plugin: dict[str, list[str]] = {}
         for offer in self.middleware_offers:
             switch = "on" if offer.name in self.middleware_in_use else "off"

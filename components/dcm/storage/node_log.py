@@ -58,7 +58,7 @@ class ScrubbingFormatter(logging.Formatter):
 
 
 def encode_record(record: logging.LogRecord, process: str) -> bytes:
-    """Return a record as a JSON object, with the cause of the caller's current request."""
+    """Encode a log record as a JSON object. `cause` is the trace id of the request being handled, if any."""
     entry = {
         "at": format_time(record.created),
         # The process "node" is the supervisor or a whole inline node, so only the logger tells the component.

@@ -1,4 +1,7 @@
-"""Checks Group Services: their fixed limits, and registry servers that are too old to coordinate them."""
+"""Checks Group Services: their fixed limits, and registry servers that are too old to coordinate them.
+
+From 0.7.0 on, empty groups are *forgotten*, that is, deleted. See `components/groups/forgetting.py`.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,10 @@ async def check_group_limits(bus: Client) -> list[Finding]:
 
 
 async def _check_with_empty_groups(bus: Client) -> list[Finding]:
-    """Count the empty groups too, if an older node keeps them from being forgotten."""
+    """Warn if the number of groups, including empty ones, is near the limit.
+
+    There is no warning if all nodes can forget empty groups, since these then make room for new groups.
+    """
     count = await call_groups(bus, timeout=HEALTH_TIMEOUT_SECONDS).count()
     hint = "empty groups count until all nodes run 0.7.0; upgrade or undefine the others"
     findings = check_limit("groups", count, LIMITS.max_groups, hint)

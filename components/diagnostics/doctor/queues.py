@@ -15,7 +15,7 @@ from .checks import Survey
 
 
 async def check_dispatcher(bus: Client, survey: Survey) -> list[Finding]:
-    """Report queues that are in use, and that the registry's primary does not serve."""
+    """Return an error finding if queues are in use, but their component does not work on the registry's primary."""
     status = survey.status
     primary = status.registry.primary
     if not (primary and status.quorate and status.registry.writable):
@@ -30,6 +30,7 @@ async def check_dispatcher(bus: Client, survey: Survey) -> list[Finding]:
 
 
 async def _find_fault(bus: Client, node: int, name: str) -> tuple[str, str] | None:
+    """Return a message and a hint if the queue component does not work on a node. `name` is the node's name."""
     plugins = await call_dcm(bus, node=node, timeout=HEALTH_TIMEOUT_SECONDS).plugins()
     if fault := explain_plugin_fault(plugins, name):
         return fault

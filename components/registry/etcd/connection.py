@@ -341,7 +341,10 @@ class Connection:
         return self._member
 
     async def _close_retired(self) -> None:
-        """Close the retired channels that have no calls. Closing another would cancel the tasks that use it."""
+        """Close the idle channels among those that were replaced when the certificates were renewed.
+
+        A channel with open calls stays, because closing it would cancel the tasks that make those calls.
+        """
         while idle := [member for member in self._retired if not member.open_calls]:
             self._retired.remove(idle[0])
             await idle[0].channel.close()

@@ -116,7 +116,11 @@ class Renewal:
                 callback()
 
     def _context_for(self, call: Call) -> Context:
-        """Return the context for a call. Acquiring is the program's request, and all else is housekeeping."""
+        """Return the context variables with which to make a call to the registry.
+
+        A call that acquires the lease or the lock has the program's headers and passes its middleware. Other calls,
+        such as renewals, have no headers and skip middleware.
+        """
         if isinstance(call, Grant | Enqueue):
             return self._acquirer_context.copy()
         with housekeeping():

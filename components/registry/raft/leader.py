@@ -234,10 +234,11 @@ class Leadership:
         return {self._raft.node, *followers}
 
     def _discount_own_pause(self, now: float) -> None:
-        """Give the followers more time to respond if this heartbeat is late, because they had none to respond to.
+        """If the leader is late with its heartbeat, extend each follower's time to respond by that delay.
 
-        Otherwise a leader on a busy host would depose itself, and the work of a new term would add to the load. After a
-        long pause it does step down: leases may have run out meanwhile, and a new term restarts their timers.
+        The followers had no heartbeat to answer meanwhile. Without the extension, a leader on a busy host would step
+        down, and the work of a new term would add to the load. A delay above `max_leader_pause_seconds` gets no
+        extension: leases may have run out during it, and a new term restarts their timers.
         """
         settings = self._raft.settings
         pause_seconds = now - self._next_heartbeat_at

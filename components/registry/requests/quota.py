@@ -33,7 +33,7 @@ def estimate_size(store: Store) -> int:
 
 
 def count_usage(store: Store) -> int:
-    """Return the bytes that count against the quota."""
+    """Return the bytes that count against the quota. Job queues are excluded, since they have a limit of their own."""
     return estimate_size(store) - store.queue_bytes - KEY_OVERHEAD_BYTES * store.queue_key_count
 
 

@@ -139,7 +139,11 @@ class VersionExchange:
 
 
 def _log_level(error: CoveyError) -> int:
-    """Groups also freeze whenever the node leaves. A real loss of quorum is logged by the alert `quorum-lost`."""
+    """Return the level at which to log a failed group operation.
+
+    Frozen, the error for a lost quorum, gets only DEBUG because it also occurs whenever this node leaves the cluster.
+    The alert `quorum-lost` logs a real loss of quorum.
+    """
     return logging.DEBUG if isinstance(error, Frozen) else logging.INFO
 
 

@@ -3,6 +3,8 @@
 A late backend may leave an existing resource out of a listing. Defining it again would then duplicate or reset it, and
 its removal would be skipped. So a resource that was seen before is *in doubt* from the time when it is first missed. It
 is gone once a discovery that began `settle` later misses it too, provided that none in between has listed it.
+
+`settle` is the number of seconds that a class's backend may need to show a change.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ class Absences:
         self._missed_at.pop(path, None)
 
     def note_missing(self, now: float, path: str) -> None:
-        """Put a resource in doubt, if it is expected."""
+        """Record when a resource was first missed, which puts it in doubt. Ignore a resource not expected to exist."""
         if path in self._settle_by_path:
             self._missed_at.setdefault(path, now)
 
@@ -57,4 +59,5 @@ class Absences:
         return min(times, default=None)
 
     def _expires_at(self, path: str) -> float:
+        """Return the time from which a discovery can confirm that a missing resource is gone."""
         return self._missed_at[path] + self._settle_by_path[path]

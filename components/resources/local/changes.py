@@ -397,10 +397,13 @@ def _expect_despite_failure(now: float, change: PendingChange, supervisor: Contr
 
 
 def _may_end_unstored(change: PendingChange, supervisor: ControllerSupervisor | None) -> bool:
-    """Return whether a change that was made has succeeded, although the registry has yet to store it.
+    """Return whether a change that the controller has made may be reported as a success before the registry has it.
 
-    A declaration's change, which has no `run`, is judged by the node's own discovery, and an error would undo it.
-    That excludes an actor's change, since only the write shows that its node was still the actor.
+    This is allowed only for a change that a declaration has caused, which is one without a `run` id. The node verifies
+    such a change by its own discovery, and reporting an error would cause the change to be undone.
+
+    It is never allowed for a cluster-scoped class. Only one node at a time may change such a class, and only the
+    registry write proves that this node still had that right.
     """
     local_class = supervisor.classes.get(change.query.cls) if supervisor else None
     return not change.query.run and local_class is not None and not local_class.description.cluster_scoped

@@ -110,7 +110,10 @@ class Backlog:
             self.values.move_to_end(resource.path, last=False)
 
     def drop_unstored(self, may_be_stored: Callable[[str], bool]) -> None:
-        """Drop the resources that came and went before they were stored, so that an outage does not pile them up."""
+        """Drop the pending writes of resources that appeared and vanished without ever reaching the registry.
+
+        They would otherwise pile up while the registry is down. A resource with values that an operator set is kept.
+        """
         while self._newly_gone:
             path = self._newly_gone.pop()
             if path in self.values and _is_gone_without_values(self.values[path]) and not may_be_stored(path):
@@ -189,6 +192,10 @@ class StoredResources:
         return _oldest_beyond(paths, max_gone) + self._surplus_with_values(controller, max_gone)
 
     def _surplus_with_values(self, controller: str, max_gone: int) -> list[str]:
+        """Return the paths to delete among a controller's gone resources that have values set by an operator.
+
+        The newest `max_gone` are kept. So is any that vanished within `SET_VALUES_RETENTION` before the newest.
+        """
         gone_at = self._gone_with_values[controller]
         if len(gone_at) <= max_gone:
             return []
@@ -252,9 +259,11 @@ class StoredResources:
 
 
 def _is_gone_without_values(value: Mapping[str, Any]) -> bool:
+    """Return whether a stored resource is marked as gone, and has no values that an operator set."""
     return bool(value["gone"]) and not value.get("set")
 
 
 def _oldest_beyond(paths: Collection[str], limit: int) -> list[str]:
+    """Return the oldest paths in excess of `limit`, but no more than fit in a transaction. `paths` is oldest first."""
     excess = max(len(paths) - limit, 0)
     return list(islice(paths, min(excess, MAX_TRANSACTION_KEYS)))

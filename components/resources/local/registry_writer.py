@@ -100,10 +100,12 @@ class RegistryWriter:
             self._reload_after(now, write)
 
     def _reload_after(self, now: float, write: PendingWrite) -> None:
+        """Reload the cache after an abandoned or refused write. Until then, assume that its paths may be stored."""
         self._doubtful_paths.update(path for path, _ in write.transaction.puts)
         self.reload(now)
 
     def _may_be_stored(self, path: str) -> bool:
+        """Return whether the registry may have a resource. That is assumed while the cache is not loaded."""
         if self._stored is None or self._stored.value(path) or path in self._doubtful_paths:
             return True
         return any(path == written for write in self.writes.values() for written, _ in write.transaction.puts)

@@ -2,6 +2,10 @@
 
 What a change, a report or a read says about a resource takes precedence over a discovery in flight, whose data may be
 older.
+
+A class's `settle` is the number of seconds that its backend may need to show a change. A missing resource of such a
+class is *in doubt* until a later discovery confirms its absence (see `absences.py`). An *inherited* resource is one
+that is known only from the registry, and has not been discovered since this table was created.
 """
 
 from __future__ import annotations
@@ -131,14 +135,18 @@ class ResourceTable:
         return next((warning for page in pages for warning in page.warnings), "")
 
     def _expect_presence(self, resources: Mapping[str, Resource]) -> None:
-        """Note that some resources have been seen. That matters only in the classes with `settle`."""
+        """Tell `absences` that these resources should exist. Only those of classes with `settle` are tracked."""
         settle = self.settle_by_class
         self.absences.expect({path: settle[each.cls] for path, each in resources.items() if each.cls in settle})
 
     def _find_doubtful(
         self, now: float, began_at: float, pages: list[ValidatedDiscovery], complete_classes: Collection[str]
     ) -> dict[str, Resource]:
-        """Compare a discovery with the known resources, and return those whose absence is not confirmed yet."""
+        """Update `absences` from a discovery, and return the unlisted resources whose absence is not confirmed yet.
+
+        The discovery began at `began_at`, and `pages` are its results. A known or inherited resource counts as missing
+        only if its class was listed completely, and no failure explains its absence.
+        """
         known = {path: polled.resource for path, polled in self._poller.resources.items()}
         inherited = self._list_inherited()
         for path in self._inherited.keys() - inherited.keys() - known.keys():
@@ -155,7 +163,10 @@ class ResourceTable:
         return {path: resource for path, resource in unlisted.items() if self.absences.is_in_doubt(path)}
 
     def _list_inherited(self) -> dict[str, Resource]:
-        """Return the resources of classes with `settle` that the registry has, and that this run has not found."""
+        """Return, by path, the resources that the registry has as present, but that have not been discovered yet.
+
+        Only classes with `settle` are considered.
+        """
         classes = self.settle_by_class.keys() - self.role.ignored
         if not classes:
             return {}

@@ -76,6 +76,9 @@ class RecentChanges:
 
 
 def next_look_time(now: float, since: float, expires_at: float) -> float:
-    """Return when to repeat a discovery for something that has been awaited `since` some time."""
+    """Return the time of the next discovery during a wait that began at `since` and ends at `expires_at`.
+
+    The pause is half of the time waited so far, so discoveries become less frequent.
+    """
     pause = max((now - since) / 2, MIN_LOOK_INTERVAL_SECONDS)
     return min(now + pause, expires_at)

@@ -167,7 +167,10 @@ class ControllerSupervisor:
 
     @property
     def confirms_absences(self) -> bool:
-        """Whether a class has `settle`, so that a discovery must be compared with the stored resources."""
+        """Whether a missing resource may need a second discovery before it counts as gone (see `absences.py`).
+
+        That is so if any class has a `settle` time. Discoveries must then be compared with the stored resources.
+        """
         return bool(self._table.settle_by_class)
 
     def is_duplicate(self, path: str) -> bool:

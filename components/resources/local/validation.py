@@ -236,7 +236,7 @@ def _failed_parts(findings: Iterable[Any]) -> tuple[FailedPart, ...]:
 
 
 def _duplicate_paths(findings: Iterable[Any]) -> set[str]:
-    """Return the resources of which the controller's process has discarded a second object."""
+    """Return the paths of the resources that a discovery listed more than once, according to its findings."""
     return {
         resource_path(str(finding.get("class_name")), str(finding.get("id")))
         for finding in findings

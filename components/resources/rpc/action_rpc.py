@@ -106,13 +106,17 @@ class ActionHandlers:
             self._changes.history.runs[run].add_reports(reports)
 
     async def _require_role_to_cancel(self, request: Request, run: ActionRun) -> None:
-        """Raise Denied if an action is unfinished, and an operator may not run it."""
+        """Check that a caller who is not an admin may cancel a run. If not, audit the attempt and raise Denied.
+
+        An operator may cancel the actions that operators may run. Cancelling a finished run has no effect, and is
+        always allowed.
+        """
         if run.ended is not None:
             return
         variants = await self._cluster.variants.fetch_variants(run.cls)
         actions = [each.description.action(run.action) for each in variants if run.node in each.nodes]
         roles = {action.role for action in actions if action}
-        # While its class is unavailable, only the user who has submitted it is known to have the role.
+        # While the class is unavailable, the action's role is unknown. Only the user who started the run may cancel.
         is_allowed = roles == {"operator"} if roles else run.uid == request.uid
         if not is_allowed:
             await audit_cancellation(self._bus, run, request.source, request.uid, Denied.code)

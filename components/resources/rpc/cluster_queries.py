@@ -217,7 +217,7 @@ class ClusterQueries:
         return len(stale)
 
     async def limit_findings(self) -> list[Finding]:
-        """Warn of the controllers that have almost as many resources as they may."""
+        """Return a warning for each controller, on any node, whose number of resources is near the limit."""
         timeout = self._settings.peer_deadline
         outcomes = await call_each(
             self.variants.table.nodes, lambda node: call_resources(self._bus, node=node, timeout=timeout).controllers()
