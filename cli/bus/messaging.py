@@ -80,7 +80,10 @@ def call(service: str, verb: str, pairs: tuple[str, ...], node: str | None, labe
 
 
 def _call_node(service: str, verb: str, arguments: dict[str, Any], node: str | None) -> int:
-    """Make one call. Every error says whether the method may have run, also one of connecting or of printing."""
+    """Call a method, print its result, and return the exit code.
+
+    Every CoveyError gets `may_have_run`, even if it arises while connecting or while printing the result.
+    """
     may_have_run = False
 
     async def request(session: Session) -> Any:

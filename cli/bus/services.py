@@ -115,7 +115,7 @@ def _recent_histograms(requests: Measurement) -> Iterator[LatencyHistogram]:
     for topic, histogram in requests.total.items():
         if is_long_poll(topic):
             continue
-        if histogram.recent_steps is UNSET:  # Up to 0.6.0, only those during the measurement are known.
+        if histogram.recent_steps is UNSET:  # A broker up to 0.6.0 lacks this, so use the measured interval.
             yield requests.recent[topic]
         else:
             yield structs.replace(histogram, steps=histogram.recent_steps)

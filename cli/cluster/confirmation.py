@@ -35,7 +35,10 @@ def create_change(
     if_version: int | None = None,
     if_safe: bool = False,
 ) -> SettingsChange:
-    """Return a change that stops for interruptions and hazards only if somebody at a terminal could react."""
+    """Return a `SettingsChange` for a command.
+
+    Only on a terminal does the change count down before a hazard, or ask before it interrupts a service.
+    """
     from ...components.client.operations.settings_change import SettingsChange
 
     change = SettingsChange(send, questions, describe, yes, if_version, if_safe)

@@ -115,6 +115,7 @@ def run_with_rollout(
         return applied
 
     def render_end(applied: Applied) -> Iterator[Block]:
+        """Render the final output. With `prints_early`, the changes were printed before the wait, and are omitted."""
         yield from render_rollout_outcome(applied) if prints_early else render(applied)
         yield from _render_leftovers(applied)
 
@@ -122,7 +123,10 @@ def run_with_rollout(
 
 
 def _render_leftovers(applied: Applied) -> Iterator[Block]:
-    """Name the resources that a rollback has left, since they may be what it was meant to undo."""
+    """After a rollback, list the resources that are no longer declared but still exist, and how to remove them.
+
+    The user may have expected the rollback to remove these resources.
+    """
     from ...components.interfaces.cluster_file import MAY_NOT_EXIST, RolledBack
 
     rows = [row for row in applied.node_changes or () if row.action == "release" and row.removal_note != MAY_NOT_EXIST]
@@ -130,7 +134,8 @@ def _render_leftovers(applied: Applied) -> Iterator[Block]:
         return
     resources = list(dict.fromkeys(f"{row.cls} {row.key}" for row in rows))
     yield one_line(f"these resources stay as they are: {format_some(resources, MAX_NAMED_DECLARATIONS)}")
-    cancelled = {(each.cls, each.key) for each in applied.cancelled_removals or ()}  # No repetition brings these back.
+    # Repeating the rollback with --undefine does not revive a cancelled removal, so those get no hint.
+    cancelled = {(each.cls, each.key) for each in applied.cancelled_removals or ()}
     if any(row.removal in ("delete", "restore") and (row.cls, row.key) not in cancelled for row in rows):
         owner = f" --owner {applied.owner}" if applied.owner else ""
         yield f"    = to finish the rollback, see `covey cluster rollback {applied.version}{owner} --undefine --plan`"

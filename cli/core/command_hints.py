@@ -41,7 +41,10 @@ _SYNONYMS = (
 
 
 def suggest_command(group: Sequence[str], words: Sequence[str], known: Collection[str]) -> str:
-    """Return advice, or "". `words` follow `covey GROUP`, and begin with a name that is not among the `known` ones."""
+    """Return advice for the unknown command `covey GROUP... WORDS...`, or "".
+
+    `words[0]` is the unknown name, and `known` has the names of the group's real commands.
+    """
     name = words[0]
     if name == "help":
         return f"Run `{' '.join(['covey', *group, *words[1:], '--help'])}`."

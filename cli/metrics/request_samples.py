@@ -28,6 +28,9 @@ def add_requests(samples: Samples, histograms: Histograms) -> None:
 
 
 def _count_by_bound(steps: list[tuple[int, int]]) -> dict[float, int]:
-    """Return the responses that were certainly within each bound. The broker's buckets have other, finer bounds."""
+    """Convert a broker's histogram, as pairs of bucket and count, to cumulative counts for `BOUNDS_SECONDS`.
+
+    The broker's buckets are finer. One that straddles a bound counts only towards the larger bounds.
+    """
     counts = [(bucket_upper_bound(bucket), count) for bucket, count in steps]
     return {bound: sum(count for seconds, count in counts if seconds <= bound) for bound in BOUNDS_SECONDS}

@@ -35,10 +35,10 @@ def run_daemon(file: str) -> int:
 
 def _load_and_run(file: str) -> int:
     config, warnings = load_with_warnings(file)
-    warnings = [warning for warning in warnings if warning.code != KeyMode.code]  # The repair has its own warning.
+    warnings = [warning for warning in warnings if warning.code != KeyMode.code]  # `repair_modes` warns of this.
     log_handlers.set_node_level(config.log.level)
     if config.log.format == "json":
-        console.switch_to_json()  # It has not happened yet if the file is a pipe.
+        console.switch_to_json()  # `run_daemon` could not look ahead in a file that is a pipe.
         for warning in warnings:
             log.warning("%s", render_findings([warning]))
     elif warnings and config.log.level != "error":

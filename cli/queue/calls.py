@@ -52,7 +52,10 @@ class Selection(NamedTuple):
 
 
 async def _unless_unused(session: Session, call: Awaitable[T]) -> T | None:
-    """Await a call to the component. Return None if that has no process because the cluster has no jobs."""
+    """Return the result of a call to the queue component, or None if the cluster does not use queues.
+
+    The component does not run in such a cluster. Raises QueuesDown if it is absent although queues are in use.
+    """
     try:
         return await call
     except NoService:
@@ -70,7 +73,7 @@ async def _on_job(session: Session, call: Awaitable[T]) -> T:
 
 
 async def list_queues(session: Session) -> list[QueueStats]:
-    """Return the queues, and warn of what affects them all."""
+    """Return the statistics of each queue. Warn if the cluster is held after a restore, or storage is nearly full."""
     stats = await _unless_unused(session, call_queue(session).stats())
     if stats is None:
         return []
@@ -83,7 +86,7 @@ async def list_queues(session: Session) -> list[QueueStats]:
 
 
 async def warn_of_restored_jobs(session: Session) -> None:
-    """Add to the plan of `covey cluster resume` which jobs will start."""
+    """Warn, in the plan of `covey cluster resume`, that the jobs restored from a backup may run a second time."""
     with suppress(CoveyError):  # Queues may be unused or down, and then no job starts.
         queues = (await call_queue(session).stats()).queues
         if count := sum(queue.ready + queue.delayed + queue.running for queue in queues):
@@ -102,7 +105,7 @@ async def list_jobs(session: Session, queue: str, state: State | None, limit: in
 
 
 async def _warn_if_unknown(session: Session, queue: str) -> None:
-    """Point out a name that may be misspelt. It is no error, because an empty queue does not exist either."""
+    """Warn if no queue has this name. That is no error, since a queue without jobs or workers is not listed either."""
     if queue not in [each.name for each in await list_queues(session)]:
         session.warnings.append(f"no queue named {queue} has jobs or workers; see `covey queue ls`")
 
@@ -127,7 +130,10 @@ async def list_completions(settings: Settings, queue: str | None, state: State |
 
 
 async def add_job(session: Session, queue: str, given_id: str | None, fields: dict[str, Any]) -> Added:
-    """Add a job with further `fields` of `put`. An unknown outcome names the id with which to repeat the command."""
+    """Add a job, retrying during an outage. `fields` are further arguments of the method `put`.
+
+    If it stays unknown whether the job was added, the error's hint gives the id with which a repetition is safe.
+    """
     job_id = secrets.token_hex(12) if given_id is None else given_id
     session.timeout_hint = f"the job may have been added; it is safe to repeat this with --id {shlex.quote(job_id)}"
     may_be_added = False
@@ -167,6 +173,7 @@ async def retry_jobs(session: Session, queue: str, job_id: str | None) -> Change
 
 
 async def select_jobs(session: Session, queue: str, state: State | None) -> Selection:
+    """Count the jobs in `state` without fetching them. The result's `cutoff` excludes the jobs that come later."""
     listing = await list_jobs(session, queue, state, limit=0)
     return Selection(queue, listing.total, listing.cutoff, session.bus.node.cluster_id)
 
@@ -174,7 +181,10 @@ async def select_jobs(session: Session, queue: str, state: State | None) -> Sele
 async def remove_jobs(
     session: Session, queue: str, job_id: str | None, state: State | None, confirmed: Selection | None
 ) -> Changed:
-    """Remove one job, or all in `state`, or all."""
+    """Remove the job `job_id`. Without an id, remove the jobs in `state`, or all jobs if `state` is None too.
+
+    `confirmed` is the selection to which the user has agreed, or None if the user was not asked.
+    """
     if job_id is not None:
         return await _on_job(session, call_queue(session).remove(queue=queue, id=job_id))
     selection = confirmed or await select_jobs(session, queue, state)

@@ -38,6 +38,8 @@ command = CommandGroup(
 
 
 def _state_flags(verb: str) -> Callable[[Function], Function]:
+    """Return a decorator that adds a flag for each job state, such as --failed. `verb` begins each help text."""
+
     def decorate(function: Function) -> Function:
         for state, meaning in reversed(STATE_FLAGS.items()):
             function = click.option(f"--{state}", is_flag=True, help=f"{verb} the jobs that {meaning}.")(function)

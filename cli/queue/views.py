@@ -39,7 +39,7 @@ def render_jobs(listing: JobList) -> list[Block]:
 
 
 def render_job(job: JobDetails) -> list[Block]:
-    # As JSON, a string can be told from the number or object that it spells.
+    # The data is shown as JSON, so that the string "1" looks different from the number 1.
     data_name, data = ("result", job.result) if job.state == "done" else ("body", job.body)
     fields = {
         "id": job.id,

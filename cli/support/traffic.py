@@ -27,7 +27,7 @@ async def read_envelopes(broker: BrokerMethods, node: int, limit: int) -> list[R
     while True:
         batch = await broker.tap_next(tap=tap)
         records.extend(replace(record, node=node) for record in batch.records)
-        if not batch.counters.past:
+        if not batch.counters.past:  # No recorded message is left to read.
             break
     await broker.tap_detach(tap=tap)
     return list(records)

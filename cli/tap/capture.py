@@ -50,7 +50,10 @@ _BUFFER_ARGUMENTS = ("buffer", "lease")
 
 
 def _select_by_cause(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Replace the argument `trace`, which releases up to 0.6.0 reject, with a filter on the cause."""
+    """Return tap arguments for a broker of 0.6.0 or older, which rejects the argument `trace`.
+
+    A filter on `cause`, the field with a message's trace id, takes the argument's place.
+    """
     others = dict(arguments)
     expression = f"cause == {quote(others.pop('trace'))}"
     if others.get("filter"):

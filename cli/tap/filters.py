@@ -173,7 +173,10 @@ def reads_payload(node: Node) -> bool:
 
 
 def envelope_part(node: Node) -> Node | None:
-    """Return a filter on envelopes that passes all that `node` may match, or None if that is every message."""
+    """Return the part of a filter expression that can be evaluated without a message's body and headers.
+
+    The result matches every message that the whole expression matches, and perhaps more. None stands for no filter.
+    """
     if not reads_payload(node):
         return node
     if not isinstance(node, Binary) or node.operator not in ("&&", "||"):

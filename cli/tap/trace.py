@@ -82,6 +82,7 @@ class TraceView(PairView):
         self._histories[node] = (time.time(), periods)
 
     def note_recent_start(self, node: str, periods: RecordedPeriods) -> None:
+        """Note that a node's broker has started recently, so that it may lack the beginning of the trace."""
         super().note_recent_start(node, periods)
         self.report_short_history(node, periods)
 

@@ -198,8 +198,8 @@ class View:
         )
 
     def note_recent_start(self, node: str, periods: RecordedPeriods) -> None:
-        """Note that a broker has started within the time that was asked for."""
-        self._uptimes[node] = periods.users
+        """Remember the uptime of a broker that has run for less time than the user wants to look back."""
+        self._uptimes[node] = periods.users  # The seconds for which it has recorded users' messages.
 
     def report_recent_starts(self) -> None:
         """Name the brokers that may have lost the wanted messages in a restart."""

@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 
 async def sample_failover(session: Session, timeout: float, *, has_quorum: bool) -> list[dict[str, Any]] | None:
-    """Return the field `failover` of a sample, or None if the node cannot tell. This never starts the component."""
+    """Return a row for each failover service, or None if the node cannot list the services.
+
+    This never starts the failover component.
+    """
     try:
         services = await _fetch_services(session, timeout, has_quorum=has_quorum)
     except CoveyError:
@@ -32,12 +35,13 @@ async def sample_failover(session: Session, timeout: float, *, has_quorum: bool)
 
 
 async def _fetch_services(session: Session, timeout: float, *, has_quorum: bool) -> list[Service]:
+    """Return the failover services, or without a quorum their last known states."""
     from ...components.interfaces.failover import PREFIX, query_failover
 
     failover = query_failover(session, timeout=timeout)
     if has_quorum:
         with suppress(NoQuorum):
-            # The component has no process until it has keys, and calling it would add an error to each sample.
+            # Failover runs only once it has registry keys. Before that, each call would show in `top` as an error.
             keys = await session.registry(timeout=timeout).ls(prefix=PREFIX, limit=1, consistency="stale")
             return await failover.ls() if keys.items else []
     return await failover.last_known()

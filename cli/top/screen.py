@@ -179,7 +179,7 @@ class Top(App[None]):
         return self.query_one(f"#{name}", DataTable)
 
     def _fill_failover(self, rows: list[tuple[str, str, str, str]]) -> None:
-        """Wrap the reasons, so that they fit the width of the screen."""
+        """Fill the failover table with the rows that match the filter, and wrap the reasons to fit the screen."""
         rows = [row for row in rows if self._filter_text in " ".join(row).lower()]
         widths = [max(map(len, column)) for column in zip(FAILOVER_COLUMNS, *rows, strict=True)]
         reason_width = self._width - sum(widths[:-1]) - PADDING * (len(FAILOVER_COLUMNS) + 1)

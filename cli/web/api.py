@@ -107,6 +107,7 @@ class LiveApi:
         return await self._run(request, self._taps, 60.0, lambda session: traffic.live_trace(session, cause, trusted))
 
     async def _recent(self, request: web.Request) -> web.Response:
+        """Respond with the newest messages in the flight recorders that match the query's filter."""
         parameters = _query(request)
         view = BatchView(_flag(request, "payload"))
         view.hides_routine = _flag(request, "hide_routine")

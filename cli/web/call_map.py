@@ -81,6 +81,7 @@ class CallMap:
         return latency_ms(request, record)
 
     def _count_request(self, request: Record) -> None:
+        """Count a request on the edge from its caller to its service, or as unmapped if the map is full."""
         if edge := self._edge(request):
             edge.calls += 1
             if self._window:
@@ -130,7 +131,7 @@ class CallMap:
         return {"edges": edges, "unmapped": self._unmapped}
 
     def _forget_idle_edges(self) -> None:
-        """Make room by forgetting the edges without a call in the window."""
+        """Drop the edges without a recent call, to make room for new ones. `edge.seconds` has the recent calls."""
         self._edges = {pair: edge for pair, edge in self._edges.items() if edge.seconds}
         self._unnamed_edges = {pair: edge for pair, edge in self._unnamed_edges.items() if edge.seconds}
         self._pairs = {*self._edges, *((ANONYMOUS, service) for _, service in self._unnamed_edges)}

@@ -47,6 +47,7 @@ class Certificate:
             print_note(f"reloaded the certificate {self._chain}")
 
     def _select_context(self, connection: ssl.SSLObject | ssl.SSLSocket, name: str | None, context: object) -> None:
+        """During a TLS handshake, reload the certificate if its files have changed, and give it to the connection."""
         if self._read_versions() != self._versions:
             self.reload()
         connection.context = self._current

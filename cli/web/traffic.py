@@ -33,9 +33,9 @@ def _tap_arguments(view: BatchView, filter: str) -> dict[str, Any]:
 
 
 def _trace_arguments(view: StepsView, trace: str) -> dict[str, Any]:
-    """Return the tap arguments for a cause or an OpenTelemetry trace id."""
+    """Return the tap arguments that select a trace, given covey's own trace id (`cause`) or OpenTelemetry's."""
     if w3c_trace_id(trace):
-        if view.prefers_bodies:
+        if view.prefers_bodies:  # The browser has the token, so it may search the headers, which carry this id.
             return {"trace": trace}
         view.warn("finding an OpenTelemetry trace needs the URL with the token")
     return {"filter": f"cause == {quote(trace)}"}

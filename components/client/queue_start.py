@@ -15,9 +15,10 @@ START_WAIT_SECONDS = 10.0
 
 
 async def start_queues(bus: Client) -> None:
-    """Start the component on the caller's node. It may still be absent afterwards, as on a node that is offline.
+    """Ask the caller's node to start the queue component. A return does not prove that the component runs.
 
-    Raises Refused if the node lacks or has blocked it, and QueuesDown if it has failed, which a restart may cure.
+    For example, an offline node does not start it. Raises Refused if the node lacks the component or has blocked it.
+    Raises QueuesDown if the component has failed, which a restart may cure.
     """
     dcm = call_dcm(bus, timeout=2 * START_WAIT_SECONDS)
     with housekeeping():

@@ -273,7 +273,11 @@ class ReloadHandlers:
                     raise InvalidFile(f"{config.file}: components.{plugin.name}: {inspection.problem}", hint)
 
     async def _check_middleware(self, config: Any, changes: _Changes) -> Sequence[Offer]:
-        """Return the installed middleware. Raises InvalidFile rather than let an unusable name stop the plugins."""
+        """Check that each middleware in `config` can be created, and return all that the installed plugins offer.
+
+        Raises InvalidFile for an unusable one. The reload then fails, instead of stopping the plugins that would use
+        it.
+        """
         may_differ = "middleware" in changes.settings or changes.affected(HOOKS)
         if not may_differ:
             return self._plugins.middleware_offers

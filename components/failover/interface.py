@@ -54,7 +54,7 @@ class Inspection(Result, frozen=True):
 
     @property
     def takes_part(self) -> bool:
-        """False for a node that lacks the plugin, or has blocked it."""
+        """Whether the node runs failover. Version 0 stands for a node that lacks the plugin, or has blocked it."""
         return self.version != 0
 
 

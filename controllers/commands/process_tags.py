@@ -49,7 +49,10 @@ def tag_command(
 
 
 def find_by_tag_variable(tag: str) -> set[int]:
-    """Return the processes that have a tag in their environment. Blocks while the memory of any process is locked."""
+    """Return the ids of the processes that have this tag in their environment.
+
+    This can block, because reading a process's environment waits for the kernel's lock on that process's memory.
+    """
     entry = f"{TAG_VARIABLE}={tag}".encode()
     found = set()
     for process in Path("/proc").glob("[0-9]*"):

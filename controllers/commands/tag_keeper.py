@@ -71,6 +71,7 @@ def _keep(command: list[str], proxy: socket.socket) -> None:
 
 
 def _exit_as(code: int) -> None:
+    """End this process as the command has ended: with its exit code, or by the signal `-code` if that is negative."""
     if code < 0:
         with suppress(OSError):  # The action of SIGKILL cannot be set.
             signal.signal(-code, signal.SIG_DFL)

@@ -15,7 +15,10 @@ from .templates import INSTALLATION
 
 
 def plan_package(parent: Path, kind: str, name: str, files: Mapping[str, str]) -> Plan:
-    """Plan a package from templates of its paths and texts. Raises UsageError, or Refused if it exists."""
+    """Return the plan of a new package in `parent`. `files` maps templates of paths to templates of contents.
+
+    Raises UsageError for an invalid or reserved name, and Refused if the package's directory exists.
+    """
     module = name.replace("-", "_")
     if not re.fullmatch(r"[a-z]([a-z0-9_-]{0,39}[a-z0-9])?", name) or keyword.iskeyword(module):
         text = f"invalid {kind} name {name!r}: use a-z, 0-9, - and _, start with a letter, avoid Python keywords"

@@ -17,7 +17,10 @@ def is_absence(cls: str, values: Mapping[str, Any]) -> bool:
 
 
 def find_forbidden_overrides(cls: str, overrides: Mapping[str, Any]) -> dict[str, str]:
-    """Return an error for each attribute that `per_node` must not have. A validator sees only the merged values."""
+    """Return an error message for each attribute in `overrides`, a node's `per_node` values, that must be common.
+
+    The class's validator cannot check this, because it gets the common and the per-node values already merged.
+    """
     if cls == FILE_CLASS and "Syntax" in overrides:
         return {"Syntax": "Syntax cannot differ between nodes, because it decides how the common Variables are read"}
     return {}

@@ -105,6 +105,7 @@ async def returning(operation: Operation) -> AsyncIterator[None]:
 
 
 async def _announce_or_refuse(operation: Operation, hazards: list[str], if_safe: bool) -> None:
+    """Announce the hazards, or with `if_safe` raise Refused for any. A countdown does not use up the timeout."""
     check_safety(hazards, if_safe)
     await operation.announce(hazards)
     operation.restart_timeout(operation.timeout)
@@ -213,7 +214,7 @@ async def _predict(
 
 
 async def _predict_without_quorum(operation: Operation) -> list[str]:
-    """Return the hazards of taking the local node away while it cannot release its locks."""
+    """Return the hazards of stopping the local node while it has no quorum, and so cannot release its locks."""
     with suppress(CoveyError):  # A node without a copy of the registry cannot tell.
         if not await _has_services(operation, min(PENDING_TIMEOUT_SECONDS, operation.remaining_seconds / 3)):
             return []

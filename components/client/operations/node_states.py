@@ -46,6 +46,7 @@ async def undefine_node(operation: Operation, node: str, *, if_safe: bool) -> Un
 
 
 async def _find_number(operation: Operation, node: str | None) -> int | None:
+    """Return a node's number, or None for the local node if that does not know its own number yet."""
     if not node and not operation.bus.node.number:
         return None  # A node whose files were damaged knows its number only after it has read them again.
     return await node_number(operation, node)

@@ -87,7 +87,7 @@ class Operation(ABC):
 
     @abstractmethod
     def report_progress(self, text: str) -> None:
-        """Report a step whose outcome the result will have too."""
+        """Report an intermediate step. A subclass may omit it, since the final result has the same information."""
 
     @abstractmethod
     def report_state(self, summary: str) -> None:

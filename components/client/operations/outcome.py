@@ -13,9 +13,9 @@ from ...interfaces.rollouts import RolloutStatus
 
 
 def list_removed(applied: Applied) -> set[str]:
-    """Return the former declarations whose resources an apply removes or restores.
+    """Return the names of the former declarations whose resources this apply removes or restores.
 
-    A row with a note is about a pending removal, which an earlier apply has confirmed.
+    Rows with a `note` are left out, because they describe the pending removals of earlier applies.
     """
     return {row.name for row in applied.node_changes or () if row.action == "undefine" and not row.note}
 
@@ -42,23 +42,32 @@ def require_carried_out(
 
 
 def _list_declined(applied: Applied) -> set[str]:
-    """Return the former declarations whose resources the plan expects their controller to keep on every node."""
+    """Return the names of the removals that the plan already expected the controller to decline on every node.
+
+    Outside a rollback, a row says "restore" only if the controller declines to delete the resource.
+    """
     if isinstance(applied, RolledBack):
         return set()
     rows = applied.node_changes or ()
-    restored = {row.name for row in rows if row.removal == "restore"}  # An apply restores only in that case.
+    restored = {row.name for row in rows if row.removal == "restore"}
     return restored - {row.name for row in rows if row.removal == "delete"}
 
 
 def _list_skipped(version: int, history: Sequence[VersionSummary]) -> set[str]:
-    """Return the skipped removals of a version. A turn's message, which has the reasons, names only the first ones."""
+    """Return the names of the removals that the history records as skipped for a version of the settings.
+
+    The rollout's status is not enough, because a node's message there names only the first few.
+    """
     return {name for each in history if each.version == version for name in each.skipped_removals or ()}
 
 
 def _find_rolled_back(
     version: int, names: Collection[str], history: Sequence[VersionSummary]
 ) -> dict[str, VersionSummary]:
-    """Return the rollback that has taken each of these declarations to before `version`, if one has."""
+    """Map each of `names` that a later rollback has reverted to before `version` to the summary of that rollback.
+
+    The keys have the form `resources/NAME`. A further rollback to `version` itself reinstates a declaration.
+    """
     undone = {}
     for summary in history:
         if summary.version <= version or summary.rollback_to is None:

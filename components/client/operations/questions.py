@@ -39,6 +39,6 @@ def name_source(data: Applied) -> str:
 
 
 def name_changes(changes: Sequence[Change | ChangeSummary], count: int, limit: int = MAX_NAMED_CHANGES) -> str:
-    """Name the first changes, and say how many more of `count` there are."""
+    """List up to `limit` changes as text, followed by "and N more" if the total `count` is larger."""
     named = [f"{ACTION_SIGNS[each.action]}{each.section}/{each.name}" for each in changes[:limit]]
     return ", ".join(named) + (f" and {count - len(named)} more" if count > len(named) else "")

@@ -84,7 +84,7 @@ class RemovingChange:
         _raise_failures(failures, hint)
 
     async def _remove_directly(self, operation: Operation, result: Applied) -> Applied:
-        """Carry out the removals that the cluster has not stored."""
+        """Undefine the confirmed resources from this client, if the cluster has not stored the removals itself."""
         removals = resources_to_undefine(result) & self._planned
         restored = removals & _resources_of(row for row in result.node_changes or () if row.removal == "restore")
         failures = await _undefine(operation, removals - restored)
@@ -111,7 +111,10 @@ def removal_question(planned: Applied) -> str:
 
 
 def _stores_removals(result: Applied) -> bool:
-    """Return whether the confirmed removals were committed. Finishing a rollback does so without any change."""
+    """Return whether the apply has stored the confirmed removals, so that the nodes will carry them out.
+
+    A rollback that is repeated with `--undefine` changes no settings, so only its `revision` shows the commit.
+    """
     if result.changes:
         return any(each.section == "resources" for each in result.changes)
     return result.revision is not None
@@ -123,9 +126,9 @@ def _raise_failures(failures: dict[Removal, str], hint: str) -> None:
 
 
 def require_known_resources(result: Applied) -> None:
-    """Raise Refused unless each resource to undefine can be found. The user confirms only what exists."""
+    """Raise Refused if the plan cannot identify or cannot remove a resource that `--undefine` would apply to."""
     replaced = {change.name for change in result.changes if change.section == "resources" and change.before}
-    if isinstance(result, RolledBack) and not result.changes:  # It finishes an earlier one, which has replaced them.
+    if isinstance(result, RolledBack) and not result.changes:  # A repeated rollback has only rows, and no changes.
         replaced = {row.name for row in result.node_changes or ()}
     for row in result.node_changes or ():
         if row.removal == "leave":
@@ -151,7 +154,10 @@ def resources_to_undefine(result: Applied) -> set[Removal]:
 
 
 def _is_left(result: Applied, row: NodeChange) -> bool:
-    """Return whether a resource stays as it is. Up to 0.6.0 a plan does not tell, so follow `removal_table.py`."""
+    """Return whether a row's resource stays as it is, even with `--undefine`.
+
+    A plan from 0.6.0 or older lacks `row.removal`, so the rules of `removal_table.py` are repeated here for that case.
+    """
     if row.removal:
         return row.removal == "leave"
     if row.cls == UNIT_CLASS:

@@ -59,9 +59,9 @@ async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> 
 
 
 def list_own_declarations(applied: Applied) -> set[str] | None:
-    """Return the declarations for which an apply waits, or None for all.
+    """Return the names of the declarations that an apply waits for: those that it changes, retries or removes.
 
-    A daemon without `DcmCapability.UNFINISHED` does not tell.
+    Return None, which means all declarations, if the daemon lacks `DcmCapability.UNFINISHED` and so cannot list them.
     """
     if not isinstance(applied.unfinished, dict):
         return None

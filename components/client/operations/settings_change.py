@@ -91,7 +91,10 @@ class SettingsChange:
         return result
 
     def review(self, planned: Applied, further_question: str = "") -> Review:
-        """Return what must precede the commit of a plan. Raises Refused if `if_safe` forbids it."""
+        """Return the question to ask before a plan is committed or, if there is none, the hazards to announce.
+
+        Raises Refused if the plan has hazards and `if_safe` is set.
+        """
         questions = [self.describe(planned), further_question]
         if "interruption" in self._questions_to_ask() and planned.raises(["interruption"]):
             names = dict.fromkeys(effect.service for effect in planned.effects or () if effect.interrupts)
@@ -147,7 +150,10 @@ def _warn_of_interruptions(result: Applied) -> list[str]:
 
 
 def prepare_apply(text: str, file: str, name: str, *, prune: bool, take_over: bool, undefine: bool) -> Send:
-    """Return the call that applies the `text` of a `file` together with its sources. Messages call the file `name`."""
+    """Return a function that plans or applies a cluster file, and sends along the source files that it names.
+
+    `text` is the cluster file's content, `file` its path, and `name` the name to use for it in messages.
+    """
     sources = Sources(text, file)
 
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> Applied:
@@ -164,7 +170,7 @@ def prepare_apply(text: str, file: str, name: str, *, prune: bool, take_over: bo
 
 
 def prepare_rollback(version: int | None, owner: str | None) -> Send:
-    """Return the call that restores a version, or without one undoes the last change of an owner."""
+    """Return a function that plans or commits a rollback to `version`. None undoes the last change of `owner`."""
 
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> RolledBack:
         nonlocal version

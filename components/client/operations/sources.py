@@ -99,7 +99,7 @@ def _read_entries(text: str) -> dict[str, Any]:
 
 
 async def fetch_classes(operation: Operation, places: Collection[Place]) -> dict[str, ClassDescription]:
-    """Return the descriptions of the classes at these places, as far as the node knows them."""
+    """Return, by name, the description of each resource class that `places` refer to. Omit unknown classes."""
     classes = {}
     for cls in {place.cls for place in places}:
         with suppress(ResourceNotFound):

@@ -11,6 +11,9 @@ LOCK_NAME = "covey.restart"
 
 
 def create_turn_lock(bus: Client, ttl: float, node_name: str) -> Lock:
-    """Return the lock. Once it is acquired, the caller must release or abandon it: closing `bus` does neither."""
+    """Return the lock that lets only one operation at a time restart or stop a node. It is not acquired yet.
+
+    After acquiring the lock, the caller must release or abandon it. Closing `bus` does neither.
+    """
     machine = LockMachine(LOCK_NAME, describe_contender(bus, node_name), ttl, margin=None, lease=None)
     return Lock(Renewal(bus, machine, on_renew=None, active_renewals=set()), wait=True)

@@ -76,7 +76,11 @@ class SyncQueue:
 
 @contextmanager
 def _working(loop: LoopThread, worker: AbstractAsyncContextManager[None]) -> Iterator[None]:
-    """Like `loop.entered`, but after a signal has interrupted the drain, wait until the jobs are given back."""
+    """Run an async worker on the loop's thread for the duration of the block, and drain the worker at the end.
+
+    A signal such as Ctrl-C may interrupt the drain. The worker then returns its unfinished jobs to the queue. Unlike
+    `loop.entered`, this waits for that cleanup, by acquiring the lock that `drain` holds.
+    """
     draining = asyncio.Lock()
 
     async def drain() -> None:

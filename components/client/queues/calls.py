@@ -31,7 +31,10 @@ async def starting_component(bus: Client, call: Awaitable[T]) -> T:
 
 
 async def repeat_in_outage(bus: Client, call: Callable[[], Awaitable[T]], seconds: float) -> T:
-    """Repeat a call for some seconds while the cluster is unavailable. An error's `may_have_run` covers all calls."""
+    """Return the result of `call`, retrying for up to `seconds` while the cluster is unavailable.
+
+    The error that is finally raised has `may_have_run` set if any of the tries may have run.
+    """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
     delay = RetryDelay(FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)

@@ -72,7 +72,11 @@ class JobHandler:
 
 
 def _store_defaults(value: Any, visited: set[int]) -> None:
-    """Set the omitted fields of decoded dataclasses. msgspec leaves them to the class, and would not encode them."""
+    """Copy the default values of fields into each dataclass instance within `value`, recursively.
+
+    When msgspec decodes a dataclass, an omitted field stays a class attribute. Encoding the instance again would lose
+    that field. `visited` has the ids of the objects that were handled already.
+    """
     if id(value) in visited:
         return
     children: Iterable[object]
@@ -150,7 +154,10 @@ class Attempt:
             await self._wait_for_thread()
 
     async def _wait_for_thread(self) -> None:
-        """Outlast a cancelled handler's thread. If instead the event loop is ending, a thread must not delay that."""
+        """If the job was cancelled while its handler runs on a thread, wait until the handler returns.
+
+        Do not wait if the cancellation comes from the shutdown of the event loop, which leaves `requested` unset.
+        """
         thread_job = self._execution.thread_job
         if thread_job and not thread_job.done() and self._control.requested.is_set():
             await asyncio.gather(asyncio.wrap_future(thread_job), return_exceptions=True)

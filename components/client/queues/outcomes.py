@@ -25,7 +25,10 @@ log = logging.getLogger(__name__)
 
 MAX_ERROR_CHARACTERS = 1000
 NESTING_MARGIN = b"\x91" * 100
-"""MessagePack's headers for 100 nested lists. A result must decode even that deep in a call and in another's stack."""
+"""MessagePack's headers for 100 nested lists.
+
+A result must decode with this extra depth, because its receiver decodes it inside a message and on a deeper stack.
+"""
 
 
 def read_outcome(claim: Claim, job: RunningJob, task: asyncio.Task[object]) -> Outcome:
@@ -46,7 +49,7 @@ def _encode_result(result: object) -> msgspec.Raw | None:
     data = encode_item(result)
     if len(data) > MAX_VALUE_BYTES:
         raise TooLarge(f"it has {len(data)} bytes, and at most {MAX_VALUE_BYTES} are allowed")
-    msgspec.msgpack.decode(NESTING_MARGIN + data)
+    msgspec.msgpack.decode(NESTING_MARGIN + data)  # Raises if the result is nested too deeply for its receiver.
     return msgspec.Raw(data)
 
 
@@ -57,12 +60,13 @@ def failure_outcome(claim: Claim, job: RunningJob, error: BaseException) -> Outc
     subject = f"attempt {job.attempt} of {job.attempts} at the job {job.id} of '{job.queue}'"
     unexpected = None if isinstance(error, CoveyError) else error
     log.log(level, "%s failed: %s", subject, description.message, exc_info=unexpected)
-    # The error of a call that the handler has made is not the handler's judgement of this job.
+    # These errors rule out a retry only if the handler has raised them itself, and not passed them on from a call.
     is_final = isinstance(error, Failed | BadArguments) and not error.failed_call
     return Outcome(claim.id, claim.claim, error=description, retry_after=_requested_delay(error), final=is_final)
 
 
 def _requested_delay(error: BaseException) -> float | None:
+    """Return the seconds that a handler has asked for with `Retry(after=...)`, or None."""
     after = error.details.get("after") if isinstance(error, Retry) else None
     if isinstance(after, timedelta):
         after = after.total_seconds()

@@ -98,7 +98,11 @@ class Producer:
 
 
 def _encode_for_batch(job: NewJob) -> bytes | None:
-    """Encode a job, unless it needs a call of its own: for a trace id, for a handler's deadline, or for its error."""
+    """Return the encoded job for a shared call, or None if the job must be sent alone.
+
+    A shared call cannot carry one caller's trace id or deadline. A job that cannot be encoded is also sent alone, so
+    that its own call raises the error.
+    """
     if current_cause.get() or remaining_seconds() < math.inf:
         return None
     with suppress(CoveyError, TypeError):
@@ -107,5 +111,6 @@ def _encode_for_batch(job: NewJob) -> bytes | None:
 
 
 def _with_encoded_body(job: NewJob, encoded_job: bytes) -> NewJob:
+    """Return the job with the body that it had when `encoded_job` was made."""
     fields = msgspec.msgpack.decode(encoded_job, type=dict[str, msgspec.Raw])
     return msgspec.structs.replace(job, body=fields["body"])

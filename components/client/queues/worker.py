@@ -83,7 +83,7 @@ async def working(
 
 
 def _guaranteed_seconds(assignment: Assignment) -> float:
-    """Return how long the dispatcher leaves a new job with a worker that makes no call."""
+    """Return for how long a newly assigned job is certain to stay with this worker, even without a renewal."""
     if assignment.timeout is None:
         return LEASE_SECONDS
     return min(LEASE_SECONDS, assignment.timeout + TIMEOUT_GRACE_SECONDS)
@@ -148,6 +148,7 @@ class Worker:
             await self._give_back()
 
     async def _give_back(self) -> None:
+        """Cancel the unfinished jobs, give their handlers time to clean up, and return the jobs to the queue."""
         unfinished = len(self._running)
         if unfinished:
             log.warning("giving back %d unfinished jobs of the queue '%s'", unfinished, self._queue)
@@ -191,6 +192,7 @@ class Worker:
     # --- calls ----------------------------------------------------------------------------------------------
 
     async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
+        """Run `step` again and again, with a delay after each error. Once the connection closes, cancel the jobs."""
         delay = RetryDelay(FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
         while not self._bus.closed:
             try:
@@ -211,7 +213,7 @@ class Worker:
         self._check_slots()
         is_backing_off = self._backoff_left > 0
         try:
-            # A stuck worker must not prevent the alert `jobs-waiting`.
+            # A stuck worker reports that it is leaving. Counted as a worker, it would prevent the alert `jobs-waiting`.
             await self._exchange(leaving=self._is_stuck, only_renew=is_backing_off)
         except CoveyError as error:
             if isinstance(error, Timeout) and not is_backing_off:
@@ -231,6 +233,7 @@ class Worker:
             await self._changed.until(self._has_news, RENEW_SECONDS)
 
     def _check_slots(self) -> None:
+        """Update `_is_stuck`: whether cancelled handlers that do not end have held all slots for `STUCK_SECONDS`."""
         if self._running or self._busy_slots < self._concurrency:
             self._usable_at = lease_clock()
             self._is_stuck = False
@@ -239,6 +242,7 @@ class Worker:
             log.warning("cancelled handlers hold all slots for the queue '%s'; restart this worker", self._queue)
 
     def _on_lease_overdue(self, error: CoveyError) -> None:
+        """Warn once that the lease could not be renewed in time. If access is denied, also cancel the running jobs."""
         if not self._is_cut_off:
             self._is_cut_off = True
             log.warning("cannot renew the lease for the queue '%s', retrying: %s", self._queue, error)
@@ -247,10 +251,12 @@ class Worker:
                 self._lose(claim)
 
     def _has_news(self) -> bool:
+        """Return whether an exchange is worthwhile now, to take a job or to report an outcome."""
         can_take = self._may_have_jobs and self._free_slots() > 0
         return can_take or bool(self._unreported)
 
     async def _wait_for_jobs(self) -> None:
+        """Once the queue seems empty, make one long poll for a ready job. If there is one, prompt an exchange."""
         await self._changed.until(lambda: not self._may_have_jobs)
         methods = call_queue(self._bus, timeout=MAX_WAIT_SECONDS + CALL_TIMEOUT_SECONDS)
         if await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS):
@@ -258,6 +264,10 @@ class Worker:
             self._changed.notify()
 
     async def _exchange(self, leaving: bool = False, only_renew: bool = False) -> None:
+        """Make one exchange: renew the lease, report outcomes, cancel lost jobs and start new ones.
+
+        With `only_renew`, report no outcomes and take no jobs. `leaving` tells the dispatcher not to count this worker.
+        """
         outcomes = {} if only_renew else self._select_outcomes()
         postponed = [claim for claim in self._unreported if claim not in outcomes]
         take = 0 if only_renew else max(self._free_slots() - len(postponed), 0)

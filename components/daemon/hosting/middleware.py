@@ -100,7 +100,7 @@ async def check_creation(names: list[str], is_inline: bool) -> None:
 
 
 def _try_creating(request: list[str]) -> tuple[str, str] | None:
-    """Return the message and the hint for the first of these names whose middleware cannot be created."""
+    """Create each middleware that `request` names. Return the message and the hint of the first error, or None."""
     try:
         resolve_middleware(request, Middleware)
     except CoveyError as error:

@@ -99,6 +99,7 @@ def run_child(name: str, parent: int, work: Callable[[], None], channel: int, lo
 
 
 def _follow_log_level(channel: int) -> None:
+    """Apply the log levels that the supervisor writes to the descriptor `channel`, until the channel closes."""
     with contextlib.suppress(OSError):  # The supervisor has exited.
         while levels := os.read(channel, 65536).split():
             log_handlers.set_node_level(levels[-1].decode())
@@ -278,7 +279,10 @@ def _entry_point(
 
 
 async def _run_controllers(context: ComponentContext, plugins: PluginManager, name: str, alone: bool) -> None:
-    """Run the third-party controller `name` with the node's middleware, or the built-in ones without it."""
+    """Run the third-party controller `name` with the node's middleware.
+
+    If `name` is "", run the built-in controllers, which get no middleware.
+    """
     from ....controllers.runtime.runner import run_controllers
 
     if name:

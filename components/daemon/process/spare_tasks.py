@@ -12,7 +12,10 @@ NEEDED_TASKS = 16
 
 
 def has_spare_tasks() -> bool:
-    """Try to create `NEEDED_TASKS` processes. Each exits at once, but counts against all limits until it is reaped."""
+    """Return whether the kernel allows `NEEDED_TASKS` more processes or threads, by forking that many children.
+
+    Each child exits at once, but counts against all limits until it is reaped.
+    """
     pids = []
     try:
         for _ in range(NEEDED_TASKS):

@@ -64,7 +64,7 @@ def _suggest_remedy(directory: Path, error: OSError) -> str:
 
 
 def repair_modes(config: NodeConfig) -> None:
-    """Take back the access to covey's own files that Kubernetes' `fsGroup` gives to a group at each mount."""
+    """Restore the modes of the key and the state files. Kubernetes' `fsGroup` opens them to a group at each mount."""
     key = config.security.key
     if key is not None and is_repairable_key(key.file, is_generated=config.generates_key):
         with suppress(OSError):  # Loading the key then reports its mode.
@@ -78,7 +78,10 @@ def repair_modes(config: NodeConfig) -> None:
 
 
 def repair_directories(layout: Layout) -> int:
-    """Repair the modes in `OWN_DIRECTORIES` if all files were opened to their group. Return how many have changed."""
+    """Undo the effect of `fsGroup` on the modes in `OWN_DIRECTORIES`. Return the number of repaired paths.
+
+    The sign of `fsGroup` is a node log that its group can write to. Without that sign, nothing is changed.
+    """
     # A lax umask also makes directories writable by their group, but never the node log. That file is repaired last,
     # so that the next start repeats an interrupted repair.
     marker = layout.node_log
@@ -113,14 +116,20 @@ def _is_opened_to_group(status: os.stat_result) -> bool:
 
 
 def _original_mode(status: os.stat_result, *, is_log: bool) -> int:
-    """Return the mode that a file had. covey gives a group what it gives to others, and lets it read the logs."""
+    """Return the mode that a file had before `fsGroup` changed its group bits.
+
+    covey makes a log readable by its group. For any other file, the group has the same read and execute bits as others.
+    """
     mode = stat.S_IMODE(status.st_mode)
     group_bits = stat.S_IRGRP if is_log else (mode & (stat.S_IROTH | stat.S_IXOTH)) << 3
     return mode & ~stat.S_IRWXG | group_bits
 
 
 def _restrict_mode(path: Path, mode: int) -> None:
-    """Remove the permissions that `mode` lacks. None is added, because the group may just have replaced the file."""
+    """Clear each permission bit of a file that is not in `mode`.
+
+    No bit is ever added, because a member of the group may just have put another file at this path.
+    """
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
         os.fchmod(descriptor, os.fstat(descriptor).st_mode & mode)

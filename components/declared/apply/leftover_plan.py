@@ -1,4 +1,8 @@
-"""Lets a rollback without `--undefine` be finished. `store/leftovers.py` defines the term."""
+"""Lets a user finish a rollback by repeating it with `--undefine`.
+
+A rollback without `--undefine` drops declarations but leaves their resources on the nodes. Those declarations are its
+*leftovers*, which `store/leftovers.py` keeps in the registry.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +22,10 @@ from ..store.leftovers import LEFTOVERS_KEY, Leftovers, pack_declarations, read_
 
 
 async def resume_rollback(bus: Client, file: ClusterFile, plan: Plan) -> tuple[ClusterFile, dict[str, Declaration]]:
-    """Return a repeated rollback as it was the first time, and the declarations whose resources it has left.
+    """Prepare to plan a repeated rollback like its first run. Return the adjusted file and the stored leftovers.
 
-    The plan gets the role that it required then. Any other file is returned as it is, with no declarations.
+    The file gets the settings version and the entries' owners from before the first run, and the plan requires the same
+    role as that run. If `file` does not repeat the stored rollback, return it unchanged, with no leftovers.
     """
     if not file.is_repeated:
         return file, {}
@@ -36,14 +41,19 @@ async def resume_rollback(bus: Client, file: ClusterFile, plan: Plan) -> tuple[C
 async def plan_leftovers(
     bus: Client, file: ClusterFile, plan: Plan, before: Mapping[str, Declaration], claimed: Collection[str]
 ) -> None:
-    """Replace the stored leftovers by those of a plan that has its rows."""
+    """Make the plan store its own leftovers, or else delete those of an earlier rollback.
+
+    `plan.node_changes` must be filled in already. `before` has the declarations before this apply. `claimed` names the
+    declarations that another owner's file also lists.
+    """
     if file.is_repeated:
         if not file.undefine:
             return
         plan.must_commit = True
-        plan.put[GUARD_KEY] = {}  # Its revision tells these removals from later ones.
+        plan.put[GUARD_KEY] = {}  # The key's new revision distinguishes these removals from later ones.
     names = {row.name for row in plan.node_changes if row.action in ("release", "unknown")} & before.keys()
-    names.difference_update(claimed)  # The claims end with this apply, and would not stop the repeated rollback.
+    # A claimed resource must stay. Its claim ends with this apply, and so could not protect it from a repetition.
+    names.difference_update(claimed)
     if file.rollback_to is not None and names and not file.undefine:
         packed = pack_declarations({name: before[name] for name in names})
         owners = {name: file.owner_of(SECTION, name) for name in names}

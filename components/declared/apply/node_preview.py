@@ -118,12 +118,15 @@ class NodePreview:
         return merged
 
     async def _releases_of(self, node: str, number: int, is_online: bool) -> list[DeclaredChange]:
-        """Return only the `release` rows of one node, without sending it any declaration that is not stored."""
+        """Return only the `release` rows of one node, for a caller whose role is too low for the full preview.
+
+        The node is sent only declarations that are stored already, and none of the caller's new ones.
+        """
         old = _concerning(node, self._replaced)
         expected = self._offline_rows(node, old, _concerning(node, self._after))
         released = {row.name: old[row.name] for row in expected if row.action == "release"}
         rows = await self._ask(node, number, is_online, released, {})
-        # These fields tell what is on the host.
+        # Clear the fields that would reveal the host's contents to this caller.
         return [replace(row, warnings=UNSET, stays=UNSET, overwritten=UNSET) for row in rows]
 
     async def _rows_of(self, node: str, number: int, is_online: bool) -> list[DeclaredChange]:
@@ -276,23 +279,23 @@ class NodePreview:
                 )
 
     def _warn_about_lost_data(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Warn about each resource that a rollback declares again, and can only create anew."""
+        """Warn about each deleted resource that a rollback creates again, but without its earlier data."""
         for row in rows:
             if row.action != "define" or row.name not in self._changed:
                 continue
-            # covey deletes a file only if its declaration has the content.
+            # A file loses nothing, because covey deletes a file only if its declaration has the content.
             if row.note != RETURNS_FROM_COPY and not self._decisions.is_file(row.cls):
                 self._warn(node, f"{row.cls} {row.key} is created anew: covey has no copy, so its earlier data is lost")
 
     def _warn_about_overwritten(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Name the values that covey has replaced in each resource that a rollback releases and cannot restore."""
+        """Warn about each released resource that a rollback cannot restore, and list its original values."""
         for row in rows:
             if row.overwritten:
                 found = ", ".join(f"{name} was {value}" for name, value in row.overwritten.items())
                 self._warn(node, f"{row.cls} {row.key} cannot be restored; before covey changed it, {found}")
 
     def _warn_about_unrestored(self, rows: Sequence[NodeChange]) -> None:
-        """Warn about each resource that a rollback releases without giving its original back."""
+        """Warn about each adopted resource that the rollback would restore only with `--undefine`."""
         for row in rows:
             # A removal in a rollback restores the original. The first node stands for all nodes of the row.
             is_given_back = (row.cls, row.key, row.nodes[0]) in self._file.undefine
@@ -315,7 +318,7 @@ def _merge_rows(rows_by_node: Mapping[str, Sequence[DeclaredChange]], decisions:
 
 
 def _as_node_change(row: DeclaredChange, node: str, decisions: RemovalDecisions) -> NodeChange:
-    """Return a node's row as the plan has it, as yet with an empty list of nodes."""
+    """Convert a row of a node's response to a row of the plan. The caller fills in the list of nodes."""
     change = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, row.note, row.diffs, row.is_adopted)
     if row.action != "release":
         return change

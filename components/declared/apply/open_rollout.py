@@ -1,4 +1,8 @@
-"""What the rollout that an apply replaces means for its removals. `rollouts/succession.py` defines *companions*."""
+"""Queries about the unfinished rollout that a new apply replaces. The apply needs them to plan its removals.
+
+A change is *parked* if it has failed and a later apply has left it out. The *companions* of a removal are the
+declarations that the same apply has changed. An *owner* is the name, such as a team's, under which a file is applied.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ class OpenRollout(NamedTuple):
         return cls(progress, changes if progress.is_open else {}, unfinished)
 
     def list_stopped(self) -> set[str]:
-        """Return the parked changes, and in a failed rollout all those of the owners that have not finished."""
+        """Return the names of the changes that a failure has stopped.
+
+        Parked changes always count. If the rollout has failed, so do all changes of each owner with unfinished work.
+        """
         owners = set()
         if self.progress.state in FAILED_STATES:
             owners = {change.owner for name, change in self.changes.items() if name in self.unfinished}
@@ -53,7 +60,10 @@ class OpenRollout(NamedTuple):
     def find_failed_additions(
         self, declared: Mapping[str, Declaration], classes: Classes, labels: LabelsByNode
     ) -> set[PlacedResource]:
-        """Return the resources of some declarations that only a stopped change has declared."""
+        """Return the class, key and node of each resource in `declared` that a stopped change has added.
+
+        A change has *added* a resource if no earlier version of the same declaration had that resource on that node.
+        """
         found: set[PlacedResource] = set()
         for name in self.list_stopped() & declared.keys():
             declaration = declared[name]

@@ -30,7 +30,11 @@ from .removal_plan import PlacedResource, RemovalUpdate, note_cancelled
 
 @dataclass
 class PendingRemovals:
-    """The `stored` removals as one apply sees them. It leads to the declarations `after`, with bound selectors."""
+    """Reviews the `stored` removals for one apply.
+
+    `after` has the declarations after the apply, with each selector resolved to node names. `left_alone` names the
+    declarations that the apply must not retry.
+    """
 
     file: ClusterFile
     plan: Plan
@@ -42,7 +46,10 @@ class PendingRemovals:
     nodes: Mapping[str, int]
 
     def list_newly_confirmed(self, rows: Sequence[NodeChange]) -> list[PlacedResource]:
-        """Return what the user has confirmed, without the removals that are pending already."""
+        """Return the resources whose removal the user has confirmed, except those with a pending removal.
+
+        A resource that `rows` release again counts as new, even if an earlier removal of it is pending.
+        """
         pending = {(*item.resource, node) for item in self.stored.items for node in self._node_names(item)}
         pending -= {(row.cls, row.key, node) for row in rows if row.action == "release" for node in row.nodes}
         return [each for each in self.file.undefine if each not in pending]
@@ -50,7 +57,10 @@ class PendingRemovals:
     async def review(
         self, bus: Client, variants: ClassVariants, removals: RemovalUpdate
     ) -> tuple[RemovalUpdate, list[NodeChange]]:
-        """Cancel what is in question and not confirmed. Return what remains, and the rows about earlier removals."""
+        """Cancel each pending removal that is in question, unless it is confirmed again and still allowed.
+
+        Return the remaining removals, and the plan's rows about the removals of earlier applies.
+        """
         earlier = {item.tombstone_name for item in self.stored.items}
         if not earlier:
             return removals, []
@@ -88,7 +98,11 @@ class PendingRemovals:
         return removals._replace(after=result), rows
 
     def _find_reason(self, item: Removal, changed: set[str], stopped: Collection[str]) -> Reason | None:
-        """Return the reason by which the table decides about a removal again, or None if it is not in question."""
+        """Return the `Reason` with which to look a pending removal up in `removal_table.py` again.
+
+        Return None if the removal is not in question, and so simply continues. `changed` names the declarations that
+        this apply changes, and `stopped` the changes that a failure has stopped.
+        """
         if self._is_after_rollback(item) and not item.restores:
             return Reason.ROLLED_BACK
         if not changed or not self.file.may_change(item.owner):
@@ -97,16 +111,19 @@ class PendingRemovals:
         # If a replacement is dropped, any changed declaration may take its place.
         successors = changed & replacements if replacements <= self.after.keys() else changed & self.after.keys()
         if any(self.after[name].selector and not self.after[name].named_nodes for name in successors):
-            return Reason.SLIP
+            return Reason.SLIP  # A successor's selector matches no node, which is probably a typo.
+        # Otherwise the removal is in question only if a failure has stopped it, and this apply retries a replacement.
         retried = replacements & changed if self.file.is_rollback else replacements.difference(self.left_alone)
         if not retried or item.tombstone_name not in stopped:
             return None
         return Reason.ROLLED_BACK if self.file.is_rollback or item.restores else Reason.DROPPED
 
     def _is_after_rollback(self, item: Removal) -> bool:
+        """Return whether this apply is a rollback to a version from before the removal was confirmed."""
         return self.file.rollback_to is not None and item.is_after(self.file.rollback_to, self.file.owner)
 
     def _release_row(self, item: Removal, decision: Decision) -> NodeChange:
+        """Return the plan's row for a removal that is in question."""
         return replace(
             NodeChange(SECTION, item.name, self._node_names(item), item.cls, item.key, "release", ""),
             removal=decision.outcome,
@@ -115,7 +132,10 @@ class PendingRemovals:
         )
 
     def _list_continuing(self, item: Removal) -> Iterator[NodeChange]:
-        """Yield a row for a removal that is not in question, if the apply may retry it or it outlasts a rollback."""
+        """Yield a row that reminds the user of a removal which stays pending.
+
+        There is a row only if this apply may resume the removal, or rolls back to a version from before the removal.
+        """
         has_work = self.plan.changes or self.plan.unfinished.get(SECTION) or self.file.is_rollback
         may_resume = has_work and item.name in self.rollout.unfinished and self.file.may_change(item.owner)
         if may_resume or self._is_after_rollback(item):
@@ -141,5 +161,8 @@ def _decide(item: Removal, reason: Reason, nodes_use_table: bool) -> Decision:
 
 
 def _is_reversible(item: Removal) -> bool:
-    """While some node is older than 0.6.0, the removal of a file is reversible without being marked so."""
+    """Return whether a removal can be undone.
+
+    The removal of a file always can, but it is stored without the flag while some node is older than 0.6.0.
+    """
     return item.is_reversible or item.cls == FILE_CLASS

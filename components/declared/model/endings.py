@@ -1,7 +1,10 @@
 """How the rollout of each version of the settings has ended. Pure: no I/O.
 
-The cluster has one rollout, which takes over what earlier versions have left unfinished. So the status describes a
-version until a later apply finds its declarations finished, or changes an unfinished one. That apply stores its ending.
+A version's *ending* is the final state of its rollout, such as "complete", "skipped", "replaced" or "rolled_back".
+
+The cluster has only one rollout, which takes over the unfinished declarations of earlier versions. At first, a
+version's state is therefore derived from the status of that rollout. A later apply stores the version's ending, once
+it finds the version's declarations finished or changes an unfinished one.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from .removals import Removal
 ENDINGS_KEY = "/declared-endings"
 
 MAX_SKIPPING_VERSIONS = 5
-"""The latest versions with skipped removals for which those are named. That keeps the endings within one value."""
+"""Skipped removals are kept for only this many versions, so that the endings fit in one registry value."""
 
 
 class Endings(msgspec.Struct, frozen=True):
@@ -31,13 +34,16 @@ class Endings(msgspec.Struct, frozen=True):
     """The former declarations whose removals a controller has declined, or a user has given up."""
 
     def with_skipped(self, removals: Collection[Removal], is_final: bool) -> Endings:
-        """Add skipped removals to the versions that have confirmed them. With `is_final`, that is their ending."""
+        """Return a copy that lists each removal as skipped, under the version whose apply has confirmed it.
+
+        With `is_final`, those versions also get the ending "skipped".
+        """
         states = dict(self.states)
         skipped = dict(self.skipped)
         for removal in removals:
             if removal.follows is None:
                 continue
-            version = str(removal.follows + 1)
+            version = str(removal.follows + 1)  # `follows` is the version before that apply.
             skipped[version] = sorted({*skipped.get(version, ()), removal.name})
             if is_final:
                 states[version] = "skipped"
@@ -71,12 +77,16 @@ class Endings(msgspec.Struct, frozen=True):
         return Endings(min(known, default=0), states, self.skipped)
 
     def _present_state(self, version: int, names: set[str], status: RolloutStatus) -> str:
+        """Derive the state of a version from the rollout's status. `names` are the version's changed declarations."""
         if _unfinished(names, status):
             return status.state
         return "skipped" if str(version) in self.skipped or status.find_skipped_removals(names) else "complete"
 
     def _list_known(self, summaries: Sequence[VersionSummary]) -> dict[int, set[str]]:
-        """Return the changed declarations of each version that has some, and whose ending can be known."""
+        """Map each version from `since` on to the names of its changed declarations, omitting versions without any.
+
+        If no endings have been stored yet, return only the newest such version.
+        """
         changed = {}
         for summary in summaries:
             if names := {change.name for change in summary.changes if change.section == SECTION}:

@@ -47,7 +47,7 @@ def bind_selectors(declarations: Mapping[str, Declaration], labels: LabelsByNode
 def list_unmatched(
     declarations: Iterable[Declaration], labels: Collection[Mapping[str, str]]
 ) -> tuple[Declaration, ...]:
-    """Return the declarations whose selectors match no node, given the labels of each."""
+    """Return the declarations whose selectors match no node. `labels` has one mapping for each node."""
     selecting = (each for each in declarations if each.selector)
     return tuple(each for each in selecting if not any(matches(each.selector, own) for own in labels))
 

@@ -1,7 +1,9 @@
 """Which declarations of the failover services are not in place on a node. Pure: no I/O.
 
-Nothing says which files a service reads. So, as for `Prerequisites`, its declarations are all but those of another
-owner.
+Those declarations are the node's *backlog*. Failover avoids moving a service to a node that has a backlog for it.
+
+covey does not know which files a service reads. So a service is assumed to need every declaration that has no owner in
+the cluster file, or the same owner as the service. `Prerequisites` follows the same rule.
 """
 
 from __future__ import annotations
@@ -27,7 +29,10 @@ class BacklogBasis(NamedTuple):
 
 
 def find_backlog(basis: BacklogBasis, workload: Workload) -> Backlog:
-    """Return what to tell failover. That never changes in a cluster without services, or without declarations."""
+    """Return, for each failover service, the declarations that this node has yet to apply.
+
+    A cluster without services or without declarations always gets the same empty backlog.
+    """
     if not basis.revision or not basis.service_owners:
         return Backlog()
     unapplied = {name for name in workload.entries if _is_unapplied(workload, name)}
@@ -40,7 +45,11 @@ def find_backlog(basis: BacklogBasis, workload: Workload) -> Backlog:
 
 
 def _is_unapplied(workload: Workload, name: str) -> bool:
-    """Return whether a declaration is in progress or has failed. What may need the service here does not count."""
+    """Return whether a declaration belongs in the backlog, because applying it is in progress or has failed.
+
+    Removals and resources in an unknown state do not count. They may be unable to finish until the service runs on this
+    node, so they must not keep the service away.
+    """
     entry = workload.entries[name]
     if entry.declaration.tombstone:
         return False  # A removal may wait for a check of the running service.

@@ -156,7 +156,7 @@ class Convergence:
             # Two deletions wait for each other only by `depends`, which has no cycles.
             if not isinstance(undo, Undefine) or cls in depends.get(other, ()):
                 delays_deletions = True
-            # An account can only return to its group once that is back.
+            # A dependency is restored first. For example, a group must exist before an account can return to it.
             if isinstance(undo, Restore) and other in depends.get(cls, ()):
                 delays_all = True
         records = self.workload.classes[cls].records

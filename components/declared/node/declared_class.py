@@ -42,7 +42,10 @@ class DeclaredClass:
         self.awaited: Collection[str] = ()
         """The declarations that a later turn may bring to this node, or remove. Their records are kept."""
         self.upcoming: Collection[Declaration] = ()
-        """Those of this class, and its unmatched ones. A renamed one has a record under its former name."""
+        """The declarations of this class that a later turn brings, or whose selectors match no node.
+
+        A renamed one has a record under its former name.
+        """
         self.finishing_token: int | None = None
         """See `Assignment`. Without one, the records of released resources are not needed."""
         self.settings_version: int | None = None
@@ -160,7 +163,7 @@ class DeclaredClass:
         return None if key is None else Identity(self.description.id_of(self._node, key), key_text(key))
 
     def find_upcoming(self) -> dict[str, Declaration]:
-        """Return the `upcoming` declarations by the ids of their resources."""
+        """Return the declarations that this node may get later, by the ids of their resources."""
         assert self.description is not None
         by_id = {}
         for declaration in self.upcoming:
@@ -273,21 +276,28 @@ class DeclaredClass:
 
     @property
     def restores_deleted(self) -> bool:
-        """Whether a deleted resource returns from its `removal` copy.
+        """Whether a deleted resource of this class is restored from a saved copy when it is declared again.
 
-        A file is defined instead, so that its `Validate` runs. Its controller supplies the earlier owner and mode.
-        The exception is one that `keeps_edits`.
+        That holds for every restorable class but `File`. A file is defined anew, so that its `Validate` command runs,
+        and its controller supplies the earlier owner and mode. `keeps_edits` makes an exception for some files.
         """
         return self.description is not None and self.is_restorable and not is_built_in_file(self.description)
 
     def keeps_edits(self, entry: Entry) -> bool:
-        """Return whether a deleted resource returns unaltered, because it had these values and may differ from them."""
+        """Return whether a deleted resource is to be restored with the edits that were made to it by hand.
+
+        The declaration must tolerate edits (`drift: report`), and have the same values as just before the deletion.
+        """
         if not self.is_restorable or entry.declaration.drift != "report":
             return False
         return self.record_of(entry).copy_digests[-1:] == (entry.declaration.digest,)
 
     def has_copy_for(self, entry: Entry) -> bool:
-        """Return whether a declaration undoes a deletion of which the controller has a copy. A repair does not."""
+        """Return whether the entry's resource should be restored from the copy that covey saved before deleting it.
+
+        The entry must declare values that the resource had before that deletion. If the resource has existed again
+        since then, and has vanished for another reason, the copy is not used.
+        """
         record = self.record_of(entry)
         if entry.declaration.digest not in record.copy_digests:
             return False
@@ -319,7 +329,11 @@ class DeclaredClass:
         return entry is None or change is None or change.version != entry.version
 
     def new_record(self, name: str) -> Record:
-        """Return the record of a resource that this node has not managed. The controller of files knows that itself."""
+        """Return the initial record for a resource that this node has not managed before.
+
+        The record starts as *foreign*, which protects the resource from a removal until `keep_record` clears the flag.
+        A file needs no such flag, because its controller keeps its own history of the paths that covey has managed.
+        """
         is_file = self.description is not None and is_built_in_file(self.description)
         return Record(name=name, is_foreign=not is_file)
 

@@ -140,7 +140,10 @@ def _action_request(trigger: Trigger, resource_id: str, observation: Observation
 
 
 def _choose_process_tag(resource_id: str, observation: Observation, node: Node) -> str:
-    """Return the tag of the failover service that has an action's resource, or "". Its guard kills by that tag."""
+    """Return the tag for the processes of an action on a resource, or "" if no failover service has the resource.
+
+    When failover must kill the service, it finds the action's processes by this tag.
+    """
     for resource in observation.managed:
         found = observation.find(resource.key)  # The service may write the key in another form than the action.
         if found and found[0] == resource_id:

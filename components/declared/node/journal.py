@@ -78,7 +78,7 @@ def decode_records(data: bytes) -> Records:
 
 
 def _as_format_3(data: bytes) -> bytes:
-    """Convert the content of a journal for 0.6.0."""
+    """Convert an encoded journal to format 3, which 0.6.0 can read, by dropping the fields of format 4."""
     records = msgspec.msgpack.decode(data)["records"]
     for by_id in records.values():
         for record in by_id.values():

@@ -89,14 +89,17 @@ class _Planner:
         return standing, reason
 
     def _note_version(self, entry: Entry) -> None:
-        """Note the values that were applied to a restorable resource, with which it can return after a deletion."""
+        """Record that a restorable resource now matches its declaration.
+
+        If covey deletes the resource later, declaring the same values again restores it from a saved copy.
+        """
         if not self._declared.is_restorable:
             return
         record = self._declared.keep_record(entry)
         record.note_match(entry.declaration.digest)
         if self._declared.restores_deleted or entry.declaration.drift == "report":
             record.note_version(entry.declaration.digest)
-        else:  # The declaration of this file has its whole content.
+        else:  # This is a file that can be recreated from its declaration alone, so it needs no copy.
             record.matched_digests = ()
             record.copy_digests = ()
 

@@ -166,7 +166,10 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         self.forget_attributes_except(())
 
     def note_match(self, digest: str) -> None:
-        """Note that the resource has the declared values with this digest, or exists if it is not restorable."""
+        """Record that the resource matches the declared values with this digest, and so is created or adopted.
+
+        For a class that is not restorable, it is enough that the resource exists.
+        """
         self.removed_digest = ""  # The resource exists, so no removal is left to take back.
         if self.origin is Origin.CREATED:
             self.is_created = True  # A crash may have lost the result of `define`.
@@ -174,12 +177,16 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             self.adopted_digest = digest
 
     def note_version(self, digest: str) -> None:
-        """Add the declared values that a resource has to those with which it can return after a deletion."""
+        """Make `digest`, which identifies the declared values now in place, the newest of the `matched_digests`.
+
+        If covey deletes the resource later, a declaration with any of those digests restores the saved copy. A resource
+        that has just been restored in this way takes over the digests of its copy.
+        """
         has_returned = not self.matched_digests and digest in self.copy_digests
         earlier = self.copy_digests if has_returned else self.matched_digests
         others = [each for each in earlier if each != digest]
         self.matched_digests = (*others, digest)[-MAX_MATCHED_DIGESTS:]
-        if isinstance(self.state, Settled):  # Until then, an undo may delete it again.
+        if isinstance(self.state, Settled):  # An unfinished change may be undone, and the copy needed again.
             self.copy_digests = ()
 
     def note_secrets_sent(self, stamp: str) -> None:
@@ -269,7 +276,11 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         return self.released_for is not None
 
     def is_superseded_by(self, declaration: Declaration) -> bool:
-        """Return whether a released resource has been declared again. A later removal than its own shows that too."""
+        """Return whether this is the record of a released resource that has been declared again since.
+
+        An ordinary declaration shows that directly. So does any removal (tombstone) but the one that finishes the
+        rollback, because that other removal must stem from a later declaration.
+        """
         tombstone = declaration.tombstone
         return self.is_released and (tombstone is None or tombstone.token != self.released_for)
 

@@ -6,6 +6,8 @@ Usually a removal that can be undone precedes the changes of its class, and any 
   record must go before a CNAME can have its name.
 - A *late* removal follows the changes of the classes that depend on its own, even if it can be undone. A group can only
   go once its members have moved to the new one, so the changes of its own class do not wait for it.
+
+A removal is a declaration with a `tombstone`. Its `group` stands for all removals of its class.
 """
 
 from __future__ import annotations
@@ -17,7 +19,11 @@ from .workload import Workload
 
 
 def find_early_removals(workload: Workload, turn_names: Collection[str]) -> set[str]:
-    """Return the early removals. A creation in a turn concerns the removals of that turn, and any other the rest."""
+    """Return the names of the early removals.
+
+    `turn_names` are the declarations of the node's current turn in a rollout. They are examined apart from the others,
+    so a creation makes a removal early only if both are inside the turn, or both outside.
+    """
     if not workload.removals:
         return set()
     in_turn = [name for name in workload.linked if name in turn_names]
@@ -32,6 +38,7 @@ def _find_early_among(workload: Workload, ordered: list[str]) -> set[str]:
     early = set()
     preceding_names: set[str] = set()
     preceding_groups: set[str] = set()
+    # `ordered` has predecessors first, so one backward pass also finds the predecessors of predecessors.
     for name, entry in reversed(entries.items()):
         declaration = entry.declaration
         if not declaration.tombstone:
@@ -54,7 +61,11 @@ def _needs_removals_first(workload: Workload, entry: Entry) -> bool:
 
 
 def find_late_removals(workload: Workload, early: Collection[str]) -> set[str]:
-    """Return the removals that wait for a due change of a dependent class, directly or through other removals."""
+    """Return the names of the late removals.
+
+    A removal that is not `early` is late if a change is due in a class that depends on the removal's class. Any removal
+    that must follow a late one is late too.
+    """
     if not workload.removals:
         return set()
     needed_classes: set[str] = set()

@@ -267,7 +267,8 @@ def preview_releases(
 
 
 def _release_row(name: str, cls: str, key: str, record: Record) -> DeclaredChange:
-    is_failed = record.is_new and record.has_failed  # A failed change has defined it, and it has stayed.
+    """Return the plan's row for a resource that will no longer be declared, with the facts from its record."""
+    is_failed = record.is_new and record.has_failed  # The resource is left over from a failed creation.
     is_adopted = record.origin is not Origin.CREATED
     overwritten = dict(record.overwritten)
     row = DeclaredChange(

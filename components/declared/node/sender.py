@@ -214,7 +214,10 @@ class ChangeSender:
                     await runner.request(restore_original)
 
     async def _is_spared(self, change: PlannedChange) -> bool:
-        """Return whether a rollback on a node of 0.6.0 or older asks for a deletion that the removal table forbids."""
+        """Return whether to skip a deletion, because it comes from a rollback that must not delete this resource.
+
+        A node of 0.6.0 or older plans rollbacks without `removal_table.py`, and so may have stored such a deletion.
+        """
         if not change.is_spared_by_rollback:
             return False
         removal = self._surroundings.mirror.removals.get(change.name)

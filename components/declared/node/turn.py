@@ -117,7 +117,10 @@ class LocalTurn:
         self._waiting_since = now if is_waiting or self._awaits_confirmation() else None
 
     def _awaits_confirmation(self) -> bool:
-        """Return whether a declared resource of a class that the turn needs is in doubt."""
+        """Return whether a declared resource seems to have vanished, in a class that this turn needs.
+
+        The resource counts as gone only after its class's `settle` time, since a backend's listing may lag behind.
+        """
         for cls in self._needed_classes() & self._workload.classes.keys():
             declared = self._workload.classes[cls]
             if declared.description is None or not declared.description.settle:

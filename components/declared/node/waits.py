@@ -37,18 +37,22 @@ def update_waits(workload: Workload, turn: LocalTurn | None) -> None:
 
 
 def find_unsettled_changes(workload: Workload) -> dict[str, Wait]:
-    """Return, for each removal that has one, a change with `rollout:` that has failed or still may."""
+    """Map the name of each removal to its wait for a change with `rollout:` that has failed or is unfinished.
+
+    Removals without such a change are omitted.
+    """
     owners = {name: workload.assignment.owners.get(name) for name in workload.removals}
     by_owner = {owner: _find_unsettled_change(workload, owner) for owner in set(owners.values())}
     return {name: wait for name, owner in owners.items() if (wait := by_owner[owner])}
 
 
 def _find_unsettled_change(workload: Workload, owner: str | None) -> Wait | None:
-    """Return a change with `rollout:` that has failed, or else one that still may.
+    """Return the wait of a removal for the changes with `rollout:`, or None if all of those have finished.
 
-    A removal outside a turn waits for that change, which may be what replaces the removed resource. The wait is
-    "failed" in the first case and "postponed" in the second. None means that all such changes are finished.
-    A change is no replacement if it is known to have another owner than the removal's `owner`.
+    Outside a turn, a removal waits for these changes because one of them may replace the removed resource. The wait
+    names a failed change ("failed"), or else the first unfinished one ("postponed").
+
+    `owner` is the removal's owner in the cluster file. Changes that are known to have another owner are ignored.
     """
     first_unfinished = None
     for name, entry in workload.entries.items():
@@ -209,7 +213,10 @@ def _find_dependent_changes(workload: Workload, turn_names: Collection[str]) -> 
 
 
 def _wait_for(name: str, entry: Entry) -> Wait | None:
-    """Return the wait for a declaration, or for what it is stuck on. Return None if it is finished."""
+    """Return the `Wait` of anything that must follow the declaration `name`, or None if there is no need to wait.
+
+    If that declaration is busy but is itself stuck behind another one, the result names the other one.
+    """
     if entry.standing not in ("busy", "unknown", "failed"):
         return None
     return _worst([Wait(name, entry.standing), entry.wait])

@@ -182,6 +182,7 @@ class DeclarationMirror:
         )
 
     def _list_unmatched(self) -> tuple[Declaration, ...]:
+        """Return the declarations whose selectors match none of the defined nodes."""
         labels = [definition.get("labels", {}) for definition in self._definitions.values.values()]
         return list_unmatched(self.declarations.values(), labels)
 

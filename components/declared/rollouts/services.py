@@ -119,7 +119,11 @@ def _is_kept_down(stored: State) -> bool:
 
 
 def _find_state(records: ServiceRecords, *, can_run: bool, has_failed: bool) -> ServiceState:
-    """Return the state of a service, given whether any of its candidates can run it, and whether it failed on any."""
+    """Return the state of a failover service, as a rollout sees it.
+
+    `can_run` means that some node is able to run the service, and `has_failed` that the service has failed on some
+    node.
+    """
     stored = records.state
     if _is_kept_down(stored):
         return "stopped"

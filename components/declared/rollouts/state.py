@@ -313,9 +313,11 @@ class Rollout:
         return sorted(self.deferred_removals(node).intersection(removals))
 
     def deferred_removals(self, node: Node) -> frozenset[str]:
-        """Return the irreversible removals that an actor leaves for a further turn.
+        """Return the irreversible removals that an actor postpones from its first turn to a second one.
 
-        Other nodes may need its new resources before they can stop using the old ones, so their turns come in between.
+        An *actor* manages cluster-scoped resources, and takes turns like a node. The other nodes may need the actor's
+        new resources before they can stop using the old ones. So the actor creates in its first turn, the other nodes
+        take theirs, and the actor removes in its second. The result is empty for a real node, and in that second turn.
         """
         record = self.progress.turns.get(node.id)
         if not node.is_actor or (record and record.is_further):
@@ -323,12 +325,12 @@ class Rollout:
         pending = self.pending(node)
         tombstones = {name: tombstone for name in pending if (tombstone := self.wanted[name].tombstone)}
         if tombstones.keys() == pending:
-            return frozenset()  # Its only turn waits for the other nodes.
+            return frozenset()  # The actor has only removals, so its single turn waits for the other nodes.
         if self.changes.keys() <= {*self.parked, *self._changes_for(node)}:
             return frozenset()  # No other node has a turn.
         movable = {name for name, tombstone in tombstones.items() if not tombstone.makes_way}
         if any(tombstones[name].is_reversible for name in movable):
-            return frozenset()  # That one belongs in the first turn, and the others may have to precede it.
+            return frozenset()  # A reversible removal belongs in the first turn, and may need the others before it.
         return self.unproved & movable
 
     def _may_withhold(self, removal: str, node: Node) -> bool:
@@ -445,6 +447,10 @@ class Rollout:
 
 
 def _may_precede_check(removal: Declaration) -> bool:
+    """Return whether a removal may run before the other changes have passed their check.
+
+    It may if it can be undone, or if a new resource cannot be created until the old one is gone.
+    """
     assert removal.tombstone is not None
     return is_reversible(removal) or removal.tombstone.makes_way
 

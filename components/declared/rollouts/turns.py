@@ -13,6 +13,8 @@ a node's changes in this rollout, even after its turn.
 
 An unchecked change *goes back* if the nodes are to return to their earlier versions when its check fails. That is so if
 it has `rollout:`, and its failover services worked with the earlier version.
+
+An *actor* manages a controller's cluster-scoped resources. It takes turns as if it were one more node.
 """
 
 from __future__ import annotations
@@ -292,16 +294,19 @@ class _Step:
             nodes_trying.update(own_untried)
 
     def _has_deferred(self, node: Node) -> bool:
-        """Return whether an actor has passed its first turn, and needs a further one for its removals."""
+        """Return whether an actor has passed its first turn, and needs a second for the removals that it postponed."""
         return self._has_passed(node) and not self.unproved.isdisjoint(self.rollout.deferred_removals(node))
 
     def _waits_for_dependants(self, node: Node, working: Sequence[Node]) -> bool:
-        """Return whether an actor's removals must wait for a real node to remove what was declared `after` them."""
+        """Return whether `node` is an actor whose removals must wait until real nodes remove dependent resources.
+
+        If B was declared `after` A, then B is removed first. So the predecessors of a removal are its dependants.
+        """
         if not node.is_actor:
             return False
         dependants = self._list_predecessors(filter(self.rollout.is_removal, self.rollout.pending(node)))
         real_nodes = [each for each in self._needing_online(dependants, working) if not each.is_actor]
-        # After a class has changed its scope, a real node may be waiting for this very turn.
+        # After a class has changed its scope, a real node may wait for this actor. Waiting for it would deadlock.
         return any(node not in working or not self._waits_for_actor(each, [node]) for each in real_nodes)
 
     def _waits_for_actor(self, node: Node, unfinished: Iterable[Node]) -> bool:

@@ -20,7 +20,10 @@ async def read_endings(bus: Client) -> tuple[Endings, int]:
 
 
 async def note_skipped(bus: Client, removals: Collection[Removal], *, is_final: bool) -> None:
-    """Store that the versions which have confirmed these removals end without them. Raises CoveyError."""
+    """Store these removals as skipped, each under the settings version that has confirmed it. Raises CoveyError.
+
+    With `is_final`, the rollouts of those versions are also recorded as having ended in the state "skipped".
+    """
     while True:
         endings, revision = await read_endings(bus)
         if not revision:

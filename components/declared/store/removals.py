@@ -28,13 +28,14 @@ async def read_removals(bus: Client) -> tuple[Removals, int]:
 
 
 async def is_from_rollback(bus: Client, removal: Removal) -> bool:
-    """Return whether the history shows that a rollback has confirmed a removal. Raises CoveyError.
+    """Return whether a removal was ordered by a rollback, according to the settings' history. Raises CoveyError.
 
-    Up to 0.6.0, the removal itself says so only if its class is restorable.
+    `removal.restores` is not enough, because releases up to 0.6.0 set it only for restorable classes.
     """
     if removal.follows is None:
         return False
     try:
+        # `follows` is the version just before the one that has ordered the removal.
         stored = await call_registry(bus).get(key=f"{SUMMARIES_PREFIX}{removal.follows + 1}")
     except KeyNotFound:
         return False
@@ -72,6 +73,7 @@ async def give_up_removal(
         return item.key == key or names_resource(key, resource_id(node, item.values), item.values)
 
     def is_given_up(item: Removal, node: int) -> bool:
+        """Return whether the user means this removal. Raises Denied if so, unless the user may cancel it."""
         if not is_meant(item, node):
             return False
         if not may_cancel(item):

@@ -1,4 +1,8 @@
-"""Checks and explains moves to nodes that have yet to apply a service's declarations. Pure: no I/O."""
+"""Checks and explains moves to nodes that have yet to apply a service's declarations. Pure: no I/O.
+
+Those unapplied declarations are a node's *backlog*, which is None while it is unknown. The `holder` is the node that
+has the service's lock. The cluster is `held` after a restore, until `covey cluster resume`.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +16,16 @@ from ..model.placement import Situation
 
 
 def exempting(situation: Situation, node: str) -> Situation:
-    """Return the situation during a move that does not wait for its target's declarations."""
+    """Return the situation as it would be during a move to `node` that ignores the node's backlog."""
     return dataclasses.replace(situation, state=replace(situation.state, target=node, exempt=node))
 
 
 def move_obstacle(situation: Situation, node: str) -> str:
-    """Return why a move might give a running service older declarations than it has, or ""."""
+    """Return why `node` may lack declarations that the service's present node has applied, or "".
+
+    The result is also "" if no move would happen: the cluster is held, no other node has the service, or `node` cannot
+    run it anyway.
+    """
     if situation.held or situation.holder in ("", node) or situation.unfit(node):
         return ""
     if situation.backlog(node) is None or situation.backlog(situation.holder) is None:
@@ -42,13 +50,13 @@ def describe_loss(situation: Situation, node: str) -> str:
 
 
 def explain_backlog(situation: Situation, node: str) -> Iterator[str]:
-    """Say why a node that could run the service is passed over, if it is behind."""
+    """Yield a sentence if other nodes are preferred to this one because of its backlog."""
     if situation.is_behind(node):
         yield f"{_describe(situation, node)}, so other nodes are preferred; see `covey cluster drift`."
 
 
 def explain_forced_start(situation: Situation) -> Iterator[str]:
-    """Say how to start a service that is down only because no node has caught up."""
+    """Yield advice on forcing a start, if no node may run the service but one lacks only its declarations."""
     nodes = [node for node in situation.allowed_nodes() if _lacks_only_declarations(situation, node)]
     if nodes and not situation.ranking:
         command = f"covey failover move {situation.name} --to {nodes[0]} --force"
@@ -56,6 +64,7 @@ def explain_forced_start(situation: Situation) -> Iterator[str]:
 
 
 def _lacks_only_declarations(situation: Situation, node: str) -> bool:
+    """Return whether unapplied declarations are the only reason why a node cannot run the service."""
     return situation.is_catching_up(node) and not exempting(situation, node).unfit(node)
 
 

@@ -299,13 +299,16 @@ class Fencer:
         raise covey.Failed("; ".join(problems) or f"{target.node} has no fence device")
 
     async def _find_power_off(self, target: Target) -> tuple[Method, bool] | None:
-        """Ask the devices whether the node is off. Return the same as `_try_methods` if it is, and otherwise None.
+        """After an interrupted fencing, ask the fence devices whether the node is off already.
 
-        An agent may have cut the power just before it was interrupted. That counts as a fencing, or else the host
-        would be off without an alert, and its services would wait for a second fencing.
+        If so, return the method that reports it, and whether the power-off is confirmed. Otherwise return None.
+
+        A fence agent may have cut the power just before the interruption. That must count as a fencing, or else the
+        host would be off without an alert, and its services would wait for a second fencing.
         """
         with suppress(TimeoutError, covey.Refused):
             async with asyncio.timeout(CALLED_OFF_STATUS_SECONDS):
+                # An attempt with a `refusal` only reads the power status.
                 return await self._try_methods(target, Attempt(target.levels, refusal="the fencing was called off"))
         return None
 

@@ -1,4 +1,7 @@
-"""What the end of the hold after a restore would do to a service. Pure: no I/O."""
+"""What the end of the hold after a restore would do to a service. Pure: no I/O.
+
+During the *hold*, which lasts until `covey cluster resume`, no node takes a service, fences or applies declarations.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ def steps_after_hold(situation: Situation) -> Iterator[ServiceStep]:
         return
     awaits_rollout = not situation.choice
     if awaits_rollout:
-        situation = _caught_up(situation)
+        situation = _assume_caught_up(situation)
     chosen = situation.choice if situation.defined else ""
     if state.owner == situation.holder and state.owner in set(active).intersection(situation.ranking):
         chosen = chosen and state.owner  # It has kept its lock through the restore.
@@ -45,9 +48,13 @@ def steps_after_hold(situation: Situation) -> Iterator[ServiceStep]:
         yield ServiceStep(name, "none", None, _join(cause, fencing))
 
 
-def _caught_up(situation: Situation) -> Situation:
-    """Return the situation once the nodes have applied their declarations, which they cannot during the hold."""
-    labels = {node: LabelState(each.present, each.present) for node, each in situation.labels.items()}
+def _assume_caught_up(situation: Situation) -> Situation:
+    """Return the situation as if each node had applied the declarations that its labels select.
+
+    A node shows that progress by reporting its labels as `caught_up`, so this copies the present labels to that field.
+    No node can really catch up until the hold ends.
+    """
+    labels = {node: LabelState(present=each.present, caught_up=each.present) for node, each in situation.labels.items()}
     return replace(situation, labels=labels)
 
 
@@ -74,7 +81,10 @@ def _note_on_start(situation: Situation, node: str) -> str:
 
 
 def _note_on_later_fencing(situation: Situation) -> str:
-    """Name the node that is fenced as soon as another can run the service, which the rollout may bring about."""
+    """Return a note that the service's last node will be fenced before a later start, or "" if it will not.
+
+    This is for a service that no node can run yet. A node may become able to, once it has applied its declarations.
+    """
     owner = situation.state.owner
     if not situation.defined or situation.state.stopped:
         return ""

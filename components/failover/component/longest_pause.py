@@ -1,4 +1,9 @@
-"""Estimates the longest pause or partition of its node that a service survives, for `covey failover why`."""
+"""Estimates the longest pause or partition of its node that a service survives, for `covey failover why`.
+
+A *pause* here is a time in which the host does not run, as when a virtual machine is suspended. The *view* is the list
+of the cluster's live members. A node that is silent for too long is removed from the view, and must rejoin before it
+can renew a lease. The *owner* is the node that runs the service.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,7 @@ class Limit(NamedTuple):
 
 
 def explain_longest_pause(situation: Situation, owner: Target) -> Iterator[str]:
-    """Yield one sentence, if the service is running on its `owner`."""
+    """Yield a sentence on the longest pause that the service survives, if it is running on `owner`."""
     status = situation.status(owner.node)
     if status is None or status.phase != "running":
         return
@@ -44,9 +49,9 @@ def explain_longest_pause(situation: Situation, owner: Target) -> Iterator[str]:
 
 
 def _limits(situation: Situation, owner: Target) -> Iterator[Limit]:
-    """A limit of 0 stands for the node's removal from the view."""
+    """Yield each limit on the length of a pause. 0 seconds means that the node must not drop out of the view."""
     terms = _terms(situation)
-    yield Limit(_less_return(_time_to_deadline(terms)), "its `lease`")
+    yield Limit(_longest_pause_within(_time_to_deadline(terms)), "its `lease`")
     member = situation.members[owner.node]
     if not member.has(FailoverCapability.REJOIN_IN_PLACE):
         yield Limit(0.0, f"the older release on {owner.node}")
@@ -58,17 +63,20 @@ def _limits(situation: Situation, owner: Target) -> Iterator[Limit]:
 
 
 def _host_limits(service: Situation, *, has_watchdog: bool) -> Iterator[Limit]:
-    """Yield when a service gets its host reset or fenced, which ends the other services too."""
+    """Yield the pauses after which this service gets its host reset or fenced, which ends all services there."""
     terms = _terms(service)
     if has_watchdog:
         yield Limit(terms.stop_timeout, f"the watchdog, which follows the `stop_timeout` of {service.name}")
     if service.can_fence(service.state.owner):
-        seconds = _less_return(_time_to_deadline(terms) + terms.margin)
+        seconds = _longest_pause_within(_time_to_deadline(terms) + terms.margin)
         yield Limit(seconds, f"the `lease` of {service.name}, after which the node is fenced")
 
 
 def _device_limits(owner: Target) -> Iterator[Limit]:
-    """Fencing begins once `after` has passed for all devices of the first level."""
+    """Yield the limit from automatic fencing, if every fence device of the first level has the setting `after`.
+
+    Fencing begins once the node has been out of the view for the longest of those delays.
+    """
     names = owner.levels[0].devices
     delays = [(after, name) for name in names if (after := owner.devices[name].after) is not None]
     if len(delays) == len(names):
@@ -84,10 +92,14 @@ def _terms(service: Situation) -> Definition:
 
 
 def _time_to_deadline(terms: Definition) -> float:
+    """Return the seconds from a renewal of the lease that is due, but missed, until the service begins to stop."""
     return RENEWED_SHARE * (terms.ttl - terms.margin)
 
 
-def _less_return(seconds: float) -> float:
-    """Return the longest pause after which a node renews within `seconds` of its beginning."""
+def _longest_pause_within(seconds: float) -> float:
+    """Return the longest pause that lets a node renew its lease within `seconds` of the start of the pause.
+
+    After a short pause, the node only has to renew. After a longer one, it first needs time to rejoin.
+    """
     without_rejoin = min(seconds / 2, UNNOTICED_SECONDS)
     return max(without_rejoin, seconds - REJOIN_SECONDS)

@@ -232,7 +232,11 @@ class ServiceMachine:
         return Decision("keep")
 
     def _confirm_stop(self, situation: Situation, status: Status) -> State:
-        """Return the state that ends this node's claim, after the service has stopped without a hand-over."""
+        """Return the shared state which records that the service has stopped on this node, without a hand-over.
+
+        An unplanned stop is recorded with its cause. A stop counts as planned if it was requested, or has happened
+        during a pause of the service (`unguarded`) or during the hold after a restore (`held`).
+        """
         state = situation.state
         is_planned = state.unguarded or situation.stop_reason or situation.held
         cause = self.cause.text if status.stop_cause == ORDERED else status.stop_cause

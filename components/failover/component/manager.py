@@ -128,7 +128,12 @@ class Manager:
                     await self._context.extend_stop(STOP_EXTENSION_SECONDS)
 
     async def _is_rejoining(self) -> bool:
-        """Ask until that is known. If the stop's time limit ends the wait, the guard keeps its deadlines."""
+        """Return whether this component is being stopped only so that its node can rejoin the cluster.
+
+        If the DCM does not respond, ask again, unless the node is still a member and so has no need to rejoin. The loop
+        may last until the component's stop times out. That is safe: the guard process still stops each service before
+        its lease ends.
+        """
         while True:
             try:
                 return await call_dcm(self._context.bus, timeout=REJOIN_TIMEOUT_SECONDS).is_rejoining()
@@ -139,12 +144,16 @@ class Manager:
                 return False
 
     async def _read_membership(self) -> Literal["member", "expelled", "unknown"]:
-        """Return whether the node is in the view. One that leaves on purpose stays in it until it is done."""
+        """Return this node's membership of the cluster, or "unknown" if the liveness component does not respond.
+
+        A node that is leaving on purpose counts as a "member" until it has finished leaving.
+        """
         try:
             status = await call_liveness(self._context.bus, timeout=VIEW_TIMEOUT_SECONDS).status()
         except covey.Timeout:
             return "unknown"
-        except covey.CoveyError:  # A node that has failed, such as a clone, stops all components at once.
+        except covey.CoveyError:
+            # Liveness has stopped already. A node that has failed, such as a clone, stops all components at once.
             return "expelled"
         return "expelled" if status.state == "removed" else "member"
 

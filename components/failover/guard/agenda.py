@@ -60,9 +60,11 @@ class Agenda:
         return Step("probe", self._probes.pop(0)) if self._probes else None
 
     def repeat_probe(self, ref: ResourceRef) -> None:
+        """Make this resource the next to be probed."""
         self._probes.insert(0, ref)
 
     def schedule_round(self, now: float, *, has_missing: bool) -> None:
+        """Set the time of the next round, which comes sooner if a resource is missing."""
         self.next_round_at = now + (MISSING_PROBE_SECONDS if has_missing else STANDBY_PROBE_SECONDS)
 
     def begin_round_if_due(self, now: float, resources: Iterable[ResourceRef], *, has_missing: bool) -> None:
@@ -85,13 +87,13 @@ class Agenda:
         return self._start_began_at + definition.start_timeout
 
     def overdue_step(self, now: float, definition: Definition) -> Step | None:
-        """Return the step that is in progress after the `start_timeout`."""
+        """Return the step in progress if the service's start has exceeded its `start_timeout`, and otherwise None."""
         deadline = self.start_deadline(definition)
         if deadline is None or now < deadline:
             return None
         return self.pending
 
     def stood_still(self, seconds: float) -> None:
-        """Leave the last `seconds` out of the `start_timeout`."""
+        """Extend the `start_timeout` of the start in progress, because the host was frozen for the last `seconds`."""
         if self._start_began_at is not None:
             self._start_began_at += seconds

@@ -56,7 +56,7 @@ class Lapse:
             self._ended_at = at
 
     def skip(self, seconds: float) -> None:
-        """Leave the last `seconds` out of the gap in progress."""
+        """Do not count the last `seconds` towards the current gap, if there is one."""
         if self._began_at is not None:
             self._began_at += seconds
 
@@ -112,7 +112,10 @@ class Check:
         self._in_transition.skip(seconds)
 
     def discard_if_spoiled(self, now: float, outcome: Outcome) -> bool:
-        """Repeat the pending read if a standstill may have made it time out. Return whether it is repeated."""
+        """Discard an unsuccessful read if the host was frozen during it, and schedule another.
+
+        The freeze alone may have made the read time out. Return whether the read was discarded.
+        """
         if outcome == "running" or not self._spans_standstill:
             return False
         self.pending = None
@@ -219,7 +222,7 @@ class Failures:
         self._recent = [(at, ref, problem) for at, ref, problem in self._recent if now < at + definition.failure_window]
 
     def next_expiry_at(self, definition: Definition) -> float | None:
-        """Return when the oldest failure leaves the window."""
+        """Return when the oldest failure stops counting under `failure_window`, or None if there is no failure."""
         return self.times[0] + definition.failure_window if self._recent else None
 
     def retain(self, resources: Collection[ResourceRef]) -> None:

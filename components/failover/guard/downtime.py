@@ -23,7 +23,8 @@ PROMOTION_SECONDS = 30.0
 class Outage:
     """The time for which the service should have been running on this node, and was not.
 
-    The argument `serves` means that all resources are running, except for additions.
+    The argument `serves` means that all resources are running, except for *additions*: those that were appended to
+    the service and have never worked yet.
     """
 
     def __init__(self) -> None:
@@ -37,11 +38,11 @@ class Outage:
             self._began_at = now
 
     def count_from(self, now: float) -> None:
-        """Give the next attempt its full time."""
+        """Restart the outage's clock, so that the next attempt to start the service gets its full time."""
         self._began_at = now
 
     def stood_still(self, seconds: float) -> None:
-        """Leave the last `seconds` out of the outage."""
+        """Do not count the last `seconds`, in which the host was frozen, as part of the outage."""
         if self._began_at is not None:
             self._began_at += seconds
 
@@ -65,6 +66,7 @@ class Outage:
 
 
 def _tolerated_seconds(definition: Definition, serves: bool) -> float:
+    """Return how long a start may take before it counts as stalled."""
     if definition.replicated and not serves:
         return STALLED_PRIMARY_SECONDS
     return STALLED_START_SECONDS
@@ -98,7 +100,7 @@ class StopRecord:
             self.seconds = round(now - self._began_at, 1)
 
     def stalls_at(self, definition: Definition) -> float:
-        """Return when the stop in progress has taken too long."""
+        """Return the time from which the stop in progress counts as stalled."""
         return self._began_at + max(STALLED_STOP_SECONDS, definition.stop_timeout)
 
     def describe_stall(self, now: float, definition: Definition) -> str:

@@ -139,6 +139,7 @@ class GuardedService:
         return min((at for at in times if at is not None), default=None)
 
     def _notice_standstill(self, now: float) -> None:
+        """Tell the runner if so much time has passed since the last call that the host seems to have been frozen."""
         seconds = now - self._ran_at
         self._ran_at = now
         if seconds > STANDSTILL_SECONDS:

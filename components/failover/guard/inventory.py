@@ -41,12 +41,15 @@ class Inventory:
         return [ref for ref in resources if self._known.get(ref, unprobed) not in ABSENT]
 
     def absent(self, resources: Iterable[ResourceRef]) -> list[ResourceRef]:
-        """Return those of the resources that need no stop. They may come from a definition with other actions."""
+        """Return those of the resources that are known to be stopped or missing.
+
+        They are compared by `identity`, because a changed definition may list the same resource with other actions.
+        """
         identities = {ref.identity for ref in self._known if self._is_absent(ref)}
         return [ref for ref in resources if ref.identity in identities]
 
     def needs_probe(self, ref: ResourceRef) -> bool:
-        """Return whether no probe has found a resource with its present settings."""
+        """Return whether a resource has not been probed yet, or is recorded as missing."""
         return self._known.get(ref, "missing") == "missing"
 
     @property
@@ -101,11 +104,11 @@ class Inventory:
                 self.unreadable.discard(ref)
 
     def require_stop(self, resources: Iterable[ResourceRef]) -> None:
-        """Note that resources are in doubt, until `record_start` or `record_stop`."""
+        """Mark resources as possibly active, so that they need a stop. `record_start` or `record_stop` ends that."""
         self._known |= dict.fromkeys(resources, "failed")
 
     def require_probe(self, resources: Iterable[ResourceRef]) -> None:
-        """Have those of the resources that are inactive probed again before their next start."""
+        """Mark the inactive ones of these resources as missing, so that they are probed before their next start."""
         self._known |= {ref: "missing" for ref in resources if self._is_absent(ref)}
 
     def retain(self, resources: Collection[ResourceRef]) -> None:

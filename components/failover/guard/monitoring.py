@@ -52,6 +52,7 @@ class Monitoring:
             self.passed.add(step.ref)
 
     def stood_still(self, seconds: float) -> None:
+        """Tell each check that the host was frozen for the last `seconds`."""
         for check in self._checks:
             check.stood_still(seconds)
 
@@ -88,7 +89,11 @@ class Monitoring:
         return all(check.has_result for check in self._requirements.values())
 
     def unmet(self, *, is_active: bool) -> str:
-        """Return why a requirement rules this node out, or "". Only an active service tolerates errors and restarts."""
+        """Return why a requirement keeps the service from running on this node, or "".
+
+        If the service `is_active` here, only a check that has used up its tolerance (`tripped`) counts. Otherwise any
+        problem counts, and so does a required unit that is starting or stopping.
+        """
         checks = self._requirements.values()
         if is_active:
             return next((check.problem for check in checks if check.tripped), "")

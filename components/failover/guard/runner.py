@@ -134,7 +134,11 @@ class Runner:
                 self._fail(now, step.ref, problem)
 
     def _repeat(self, now: float, step: Step, problem: str) -> None:
-        """Try a step again without counting its failure. A start may be half done, so it is undone first."""
+        """Try a step again without counting its failure.
+
+        A start may be half done, so its resource is stopped first. Under a *leave* order, which suspends the management
+        of the service, a start is not repeated.
+        """
         if self._stop is not None:
             self._stop.repeat(step)
         elif self._agenda.finish(step):
@@ -158,7 +162,10 @@ class Runner:
             self._addition_failure.record(now, ref, problem)
 
     def stood_still(self, seconds: float) -> None:
-        """Note that the host has not run for the last `seconds`. The times of the order never move."""
+        """Extend the time limits of steps and checks, because the host was frozen for the last `seconds`.
+
+        The deadlines in `self.order` are not extended: they come from the lease, which expires regardless.
+        """
         if self._stop is not None:
             self._stop.stood_still(seconds)
             self._excuses.stood_still(self._stop.pending)
@@ -327,7 +334,10 @@ class Runner:
 
     @property
     def _awaits_requirements(self) -> bool:
-        """Whether a requirement has yet to be evaluated for the first time. A *leave* order evaluates none."""
+        """Whether the first result of some requirement is still to come.
+
+        Under a *leave* order, which suspends the management of the service, requirements are not evaluated at all.
+        """
         return self.order.mode != "leave" and not self._monitoring.has_evaluated_requirements
 
     def _may_start(self, now: float) -> bool:
@@ -385,7 +395,10 @@ class Runner:
             self._monitoring.passed.intersection_update(unchanged + upcoming.checks)
 
     def _forget_obsolete_failures(self) -> None:
-        """Forget the failures of removed resources, and that of an addition which has worked since."""
+        """Forget the failures of resources that the service no longer has.
+
+        Also forget the failure of an *addition*, a newly appended resource, once that resource has worked.
+        """
         self.failures.retain(self.definition.resources + self.definition.checks)
         failed_addition = self._addition_failure.ref
         if failed_addition is not None and failed_addition not in self.additions:

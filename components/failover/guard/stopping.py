@@ -157,7 +157,7 @@ class StopSequence:
                 progress.pending = None
 
     def stood_still(self, seconds: float) -> None:
-        """Leave the last `seconds` out of the resources' time limits. Those of the lease do not move."""
+        """Extend the resources' time limits by the `seconds` of a frozen host. The lease's deadlines stay fixed."""
         if self._give_up_at is not None:
             self._give_up_at += seconds
         for progress in self._active:

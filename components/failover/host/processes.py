@@ -118,6 +118,10 @@ def _find_tree(root: psutil.Process) -> set[int]:
 
 
 def _find_tagged(tag: str) -> set[int]:
+    """Return the ids of the live processes with this tag in their environment, and of their descendants.
+
+    Keepers are left out, since they are not to be killed.
+    """
     return set(filter(_is_victim, _with_descendants(find_by_tag_variable(tag))))
 
 
@@ -148,7 +152,11 @@ async def kill_processes(
     began_at = time.monotonic()
 
     def kill_round() -> set[int] | None:
-        """Return the ids that remain for good, or None if another round is needed."""
+        """Suspend and kill the processes once. Return None if another round is needed.
+
+        Otherwise return the ids of the survivors: the processes that this user may not signal, or that have not exited
+        in time. An empty set means success.
+        """
         alive = {process for process in victims if _is_alive(process)}
         remaining = find() | {process.pid for process in alive}
         elapsed = time.monotonic() - began_at

@@ -144,7 +144,10 @@ class FenceMachine:
         return self._online != previous
 
     def forget_unused(self, now: float, states: Mapping[str, State]) -> None:
-        """Forget deleted services, and nodes that have left long ago without a claim. `states` is by service."""
+        """Drop the entries of deleted services, and of nodes that left long ago and own no active service.
+
+        `states` has the state of each existing service, by the service's name.
+        """
         self._first_rejoins = {name: rejoin for name, rejoin in self._first_rejoins.items() if name in states}
         owners = {state.owner for state in states.values() if state.active}
         for node in self._removed_at.keys() - owners:

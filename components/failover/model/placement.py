@@ -2,6 +2,9 @@
 
 Every node derives the same answers from the same registry contents. They need not agree for safety, which rests on the
 lock and on compare-and-swap of the service's state.
+
+A node's *backlog* is the declarations that the service may need, and that the node has yet to apply. The *owner* is the
+node that runs the service, or ran it last.
 """
 
 from __future__ import annotations
@@ -175,13 +178,17 @@ class Situation(ServiceRecords):
         return replication.rank(sorted(nodes, key=self._demotion), target)
 
     def _demotion(self, node: str) -> tuple[bool, bool]:
-        """Return a sort key: whether a node is held down, and whether it ranks lower for being behind."""
+        """Return a sort key with two reasons to rank a node lower.
+
+        The first is that the node has not yet met the service's requirements for long enough. The second is a backlog.
+        """
         return bool(self.hold_down(node)), self.is_behind(node) and self._ranks_by_backlog
 
     @cached_property
     def _ranks_by_backlog(self) -> bool:
+        """Whether nodes with a backlog rank lower. They do not before the service's first start."""
         if not self.state.owner:
-            return False  # The place of a first start would depend on which node reports first.
+            return False  # Otherwise the node of the first start would depend on which node reports first.
         return self._may_rank_by(FailoverCapability.BACKLOGS)
 
     def _may_rank_by(self, capability: FailoverVersion) -> bool:
@@ -202,20 +209,23 @@ class Situation(ServiceRecords):
         return None if will_report else []
 
     def lost_by_move(self, node: str) -> list[str]:
-        """Return the declarations that are known to be in place on the owner, but not on this node."""
+        """Return the declarations that the owner has applied and `node` has not. An unknown backlog gives none."""
         on_owner = self.backlog(self.state.owner)
         if on_owner is None:
             return []
         return [name for name in self.backlog(node) or () if name not in on_owner]
 
     def is_behind(self, node: str) -> bool:
-        """Return whether a node's backlog keeps a healthy service from moving there. It can still take over."""
+        """Return whether a healthy service should not move to a node, because its backlog is unknown or not empty.
+
+        A node that is behind can still take the service over after a failure.
+        """
         state = self.state
         if state.is_owned_by(node) or state.is_exempt(node):
             return False
         if node == state.target and not self.definition.failback:
             return False  # The service returns to where it ran before a shutdown or a reboot.
-        return self.backlog(node) != []
+        return self.backlog(node) != []  # None, an unknown backlog, counts too.
 
     def hold_down(self, node: str) -> float:
         """Return for how many seconds a node must have met its requirements before a failback, or 0 if it has."""

@@ -332,7 +332,10 @@ class Exec(Controller):
         self._verify(program, resource, wanted)
 
     def _forget_settled(self, name: str, began_at: float) -> None:
-        """Stop awaiting the changes of a class whose `settle` time had passed when its last discovery began."""
+        """Stop waiting for those changes of the class `name` that the discovery begun at `began_at` should show.
+
+        A change may take up to the class's `settle` time to appear in a discovery.
+        """
         for (class_name, key), settled_at in self._awaited.copy().items():
             if class_name == name and settled_at <= began_at:
                 self._awaited.pop((class_name, key), None)

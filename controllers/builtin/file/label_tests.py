@@ -66,7 +66,7 @@ def _find_comparisons(tree: nodes.Template) -> Iterator[tuple[nodes.Node, nodes.
 
 
 def _as_lookup(path: nodes.Const) -> nodes.Node:
-    """Return the expression for which a filter's argument such as 'labels.rack' stands."""
+    """Convert a filter's argument such as 'labels.rack' to the expression `item.labels.rack`."""
     expression: nodes.Node = nodes.Name("item", "load")
     for name in str(path.value).split("."):
         expression = nodes.Getattr(expression, name, "load", lineno=path.lineno)
@@ -93,7 +93,10 @@ def _split_lookup(expression: nodes.Node | None) -> tuple[nodes.Node | None, str
 
 
 def _non_text_constant(expression: nodes.Node) -> str | None:
-    """Return a number or a boolean as a label would have it, or the first one in a list."""
+    """Return a literal number or boolean as text, such as "3" or "true", or None for any other expression.
+
+    For a list or a tuple, return its first such literal.
+    """
     items = expression.items if isinstance(expression, nodes.List | nodes.Tuple) else [expression]
     for item in items:
         if isinstance(item, nodes.Const) and isinstance(item.value, int | float):

@@ -156,6 +156,7 @@ def _join_as_ansible(output: Iterable[str]) -> Any:
 
 @cache
 def _load_sibling(name: str) -> dict[str, Any]:
+    """Run a Python file from this directory without importing covey, and return its global names."""
     return runpy.run_path(str(Path(__file__).with_name(name)))
 
 
@@ -289,7 +290,10 @@ def _find_ansible_warnings(job: Job) -> Iterator[str]:
 
 
 def _find_label_warnings(job: Job) -> list[str]:
-    """Return the tests of labels that cannot work. A variable's own key `labels` may have values of any type."""
+    """Return a warning for each place where the template treats a node's label as a boolean or a number.
+
+    Skip the check if a user's variable has a key `labels`. Its values need not be text, so a warning could be wrong.
+    """
     variables = {name: value for name, value in job.context.items() if name not in ("node", "nodes")}
     if "labels" not in job.source or '"labels":' in json.dumps(list(variables.values())):
         return []
