@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
+
+import msgspec
 import pytest
 from covey.components.failover.component import explain
 from covey.components.failover.guard.downtime import PROMOTION_SECONDS
@@ -158,6 +161,15 @@ def test_unconfirmed_writes_of_a_former_primary_are_still_rewound():
     world.run(40)
     world.heal()
     wait(world, lambda: world.is_redundant)
+
+
+def test_the_reason_of_a_blocked_database_announces_its_fencing():
+    world = World(0, 3)
+    wait(world, lambda: primary(world))
+    situation = world.registry.contents
+    state = msgspec.structs.replace(situation.state, blocked={"n1": "it is stuck"}, escalate=True)
+    blocked = dataclasses.replace(situation, state=state, fenceable=frozenset({"n1"}), unfenceable={"n1": "n3 is down"})
+    assert "it is stuck; n1 will be fenced, but not while n3 is down" in explain.row(blocked).reason
 
 
 def test_a_replica_whose_replay_is_held_up_comes_last_and_shows_its_lag():

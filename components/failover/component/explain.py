@@ -295,7 +295,7 @@ def row(situation: Situation, essential: Collection[str] | None = None, absent_s
     runs = state == "paused" or is_healthy
     return msgspec.structs.replace(
         service,
-        reason="; ".join(filter(None, [reason, *copies.reasons(replication)])),
+        reason="; ".join(filter(None, [service.reason, *copies.reasons(replication)])),
         instances=[
             copies.instance_row(replication, each, _can_take_over(situation, each, essential), runs)
             for each in replication.nodes
