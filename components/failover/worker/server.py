@@ -21,6 +21,7 @@ import msgspec
 from ...interfaces.resource_states import is_unit
 from ..host.check_command import run_check
 from ..host.processes import enter_cgroup
+from ..host.refused_forks import count_refused_forks
 from ..lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, encode_line, read_lines
 from ..model.resources import interpret, mount_point, observe_unit
 from ..model.settings import digest_settings
@@ -40,6 +41,16 @@ TEARDOWN_TIMEOUT_SECONDS = 5.0
 HELPER_TIMEOUT_SECONDS = 5.0
 
 MAX_REQUEST_BYTES = 64
+
+SCRIPT_CONTROLLERS = ("exec", "ocf")
+"""The controllers that read a resource by running a script."""
+
+INACTIVE_OUTCOMES = {
+    "probe": ("stopped", "missing"),
+    "monitor": ("stopped", "missing"),
+    "verify": ("stopped", "unknown"),
+}
+"""By operation, the outcomes of a read from which the guard concludes that the resource is not active."""
 
 
 class Worker:
@@ -96,12 +107,27 @@ class Worker:
 
     async def _respond(self, request: Perform, cancel: asyncio.Event) -> None:
         try:
-            result = await self._perform(request, cancel)
+            result = await self._perform_and_check_forks(request, cancel)
         except Exception as error:  # A step without a result would hold up the stop.
             log.exception("%s of %s failed", request.operation, request.ref)
             result = Result(request.number, "failed", f"internal error: {error!r}")
         del self._steps[request.number]
         self._send(result)
+
+    async def _perform_and_check_forks(self, request: Perform, cancel: asyncio.Event) -> Result:
+        """Perform a step. Fail a read in which a script finds nothing active while a task limit refuses a fork.
+
+        A shell goes on with the empty output of a command that it could not start, and a script may hide the error.
+        The refusal may also have hit another process. So only reads are doubted, since the guard repeats those.
+        """
+        runs_script = request.source is not None and request.source["controller"] in SCRIPT_CONTROLLERS
+        if not runs_script or request.operation not in INACTIVE_OUTCOMES:
+            return await self._perform(request, cancel)
+        refused_before = count_refused_forks()
+        result = await self._perform(request, cancel)
+        if result.outcome in INACTIVE_OUTCOMES[request.operation] and count_refused_forks() > refused_before:
+            return Result(request.number, "failed", "a task limit (TasksMax) was reached while its script ran")
+        return result
 
     async def _perform(self, request: Perform, cancel: asyncio.Event) -> Result:
         try:
