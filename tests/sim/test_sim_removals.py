@@ -10,6 +10,7 @@ from functools import partial
 import pytest
 from covey.components.declared.apply import removal_decisions, section
 from covey.components.declared.model.removal_table import Decision, Origin
+from covey.components.declared.node import undo
 from covey.components.declared.node.changes import PlannedChange
 from covey.components.declared.node.declared_class import DeclaredClass
 from covey.components.declared.node.record import Record
@@ -147,6 +148,29 @@ def test_a_missed_release_counts_although_the_host_returns_before_the_rollback(c
     played = world(FULL_HOST + SECOND_HOST)
     assert play(None, episode, lambda _: played) is None
     assert played.hosts[1].resources[cls]
+
+
+@pytest.mark.parametrize(("choice", "cls"), [(FILE, "File"), (PAGE, "Page")])
+@pytest.mark.parametrize("is_repeated", [False, True])
+@pytest.mark.parametrize(
+    ("missed", "stays"),
+    [("drop declare", True), ("drop declare rename power", True), ("rename", False), ("mistype declare", False)],
+)
+def test_a_missed_release_counts_in_a_rollback_to_before_the_creation(missed, stays, is_repeated, choice, cls, world):
+    played = world(FULL_HOST + SECOND_HOST)
+    for name in f"declare power {missed}".split():
+        getattr(played, name)(choice + WITHOUT_UNDEFINE)
+        played.run(UNTIL_SETTLED)
+    if is_repeated:
+        played.roll_back_all(undefine=False)
+    played.roll_back_all(undefine=True, is_repeated=is_repeated)
+    played.finish()
+    assert bool(played.hosts[1].resources[cls]) == stays
+
+
+def test_a_rollback_of_more_resources_than_a_node_remembers_removals_can_be_finished(world, monkeypatch):
+    monkeypatch.setattr(undo, "MAX_FORMER_RESOURCES", 0)
+    assert play(EMPTY_HOST, steps("declare roll_back", PAGE + IN_TWO_STEPS), world) is None
 
 
 @pytest.mark.parametrize("names", ["declare mistype declare", "declare mistype rename restart declare"])

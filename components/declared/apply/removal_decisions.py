@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from ....bus.rpc.client import Client
 from ....config.capabilities import ResourcesCapability
@@ -36,6 +36,8 @@ class RemovalDecisions:
     slips: Mapping[str, str]
     failed_additions: Collection[PlacedResource] = ()
     """The resources that only a failed rollout has declared."""
+    last_undeclared: Mapping[str, int] = field(default_factory=dict)
+    """For a rollback, the last version without the resource of each declaration."""
     nodes_use_table: bool = False
     """Whether all nodes have `ResourcesCapability.REMOVAL_TABLE`. Any other deletes what it cannot restore."""
     nodes_mark_adopted: bool = False
@@ -54,7 +56,7 @@ class RemovalDecisions:
         ability = self._ability(row, origin)
         if row.name in self.slips:
             return decide(Reason.SLIP, origin, ability)._replace(explanation=self.slips[row.name])
-        if has_missed_release(row.managed_since or None, self.file.rollback_to):
+        if has_missed_release(row.managed_since or None, self.last_undeclared.get(row.name)):
             return MISSED_RELEASE
         decision = decide(Reason.ROLLED_BACK if self.file.is_rollback else Reason.DROPPED, origin, ability)
         if decision.outcome == "leave":

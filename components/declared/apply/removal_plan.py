@@ -89,6 +89,7 @@ async def plan_removals(
     unfinished: Collection[str],
     actors: Actors,
     rows: Sequence[NodeChange],
+    last_undeclared: Mapping[str, int],
 ) -> RemovalUpdate:
     """Add the confirmed removals to a plan, and cancel those of resources that it declares again.
 
@@ -120,8 +121,11 @@ async def plan_removals(
         await _require_order_support(bus, added)
         if await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name):
             # Each node then checks the origin once more, whatever the class.
-            fields = {"restores": file.is_rollback, "needs_record": True, "rollback_to": file.rollback_to}
-            added = [msgspec.structs.replace(each, **fields) for each in added]
+            fields = {"restores": file.is_rollback, "needs_record": True}
+            added = [
+                msgspec.structs.replace(each, last_undeclared=last_undeclared.get(each.name), **fields)
+                for each in added
+            ]
         if not await has_feature(bus, ResourcesCapability.RESTORE.name):
             # A node without it can undo only the removal of a file.
             added = [msgspec.structs.replace(removal, is_reversible=False) for removal in added]

@@ -46,6 +46,7 @@ from .node_preview import NodePreview, call_peer
 from .open_rollout import OpenRollout
 from .parsing import as_declarations, parse_section, problem_at
 from .pending_plan import PendingRemovals
+from .redeclarations import find_last_undeclared
 from .removal_decisions import RemovalDecisions
 from .removal_plan import plan_removals
 from .review import Review, as_written
@@ -176,14 +177,26 @@ class DeclarationSection(SectionPlanner):
         rollout = await OpenRollout.read(self._bus, unfinished.names)
         replaced = {name: old[name] for name in names & old.keys()}
         failed_additions = rollout.find_failed_additions(replaced, review.classes, labels)
-        decisions = RemovalDecisions(file, review.classes, slips, failed_additions)
+        last_undeclared = await find_last_undeclared(self._bus, file, replaced, review.classes)
+        decisions = RemovalDecisions(file, review.classes, slips, failed_additions, last_undeclared)
         preview = NodePreview(self._bus, self._contents, file, self._directory, old, new, names, decisions, may_check)
         rows = [row for row in await preview.run(nodes, actors, online) if row.name not in unfinished.unrelated]
         stored, revision = await read_removals(self._bus)
         pending = PendingRemovals(file, plan, stored, revision, rollout, new, left_alone, nodes)
         file = replace(file, undefine=decisions.list_allowed(pending.list_newly_confirmed(rows), rows))
         removals = await plan_removals(
-            self._bus, self._variants, file, plan, old, new, review.classes, online, unfinished.names, actors, rows
+            self._bus,
+            self._variants,
+            file,
+            plan,
+            old,
+            new,
+            review.classes,
+            online,
+            unfinished.names,
+            actors,
+            rows,
+            last_undeclared,
         )
         removals, pending_rows = await pending.review(self._bus, self._variants, removals)
         plan.warnings += preview.warnings

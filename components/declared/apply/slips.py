@@ -63,17 +63,17 @@ def find_renames(
         return {}
     names_by_resource: dict[Resource, set[str]] = {}
     for name, declaration in deleted.items():
-        for resource in _list_resources(declaration, classes):
+        for resource in list_resources(declaration, classes):
             names_by_resource.setdefault(resource, set()).add(name)
     renames: dict[str, set[str]] = {}
     for name, declaration in after.items():
         if declaration != before.get(name):
-            for resource in _list_resources(declaration, classes) & names_by_resource.keys():
+            for resource in list_resources(declaration, classes) & names_by_resource.keys():
                 renames.setdefault(name, set()).update(names_by_resource[resource])
     return renames
 
 
-def _list_resources(declaration: Declaration, classes: Classes) -> set[Resource]:
+def list_resources(declaration: Declaration, classes: Classes) -> set[Resource]:
     """Return the resources that the common values of a declaration name, or those of any node."""
     versions = [declaration, *map(declaration.for_node, declaration.per_node)]
     descriptions = classes.get(declaration.cls, ())

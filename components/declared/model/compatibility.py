@@ -56,7 +56,7 @@ def released_part(tombstone: Tombstone) -> Tombstone:
     A node's digest of a removal covers only this part, so that such a rewrite does not look like a new version.
     """
     return replace(
-        tombstone, is_reversible=False, last_values={}, makes_way=False, needs_record=False, rollback_to=None
+        tombstone, is_reversible=False, last_values={}, makes_way=False, needs_record=False, last_undeclared=None
     )
 
 

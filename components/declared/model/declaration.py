@@ -86,7 +86,7 @@ class Tombstone(msgspec.Struct, frozen=True, omit_defaults=True):
     last_values: dict[str, Any] = {}
     makes_way: bool = False
     needs_record: bool = False
-    rollback_to: int | None = None
+    last_undeclared: int | None = None
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):

@@ -60,19 +60,19 @@ class Decision(NamedTuple):
 
 NOT_CREATED = "covey is not known to have created it"
 
-MISSED_RELEASE = Decision("leave", "its node had it before the version to which this goes back")
+MISSED_RELEASE = Decision("leave", "its node has kept it through a version that did not declare it")
 
 
-def has_missed_release(managed_since: int | None, rollback_to: int | None) -> bool:
+def has_missed_release(managed_since: int | None, last_undeclared: int | None) -> bool:
     """Return whether a node's record of a resource is too old for the rollback that drops its declaration.
 
-    The version `rollback_to` does not declare the resource. If the record is no newer, the node has missed a release,
+    The version `last_undeclared` lacks the resource. If the record is no newer, the node has missed a release,
     as when it was offline. The other nodes have adopted the resource since, while this record still has its first
     origin. So the decision is `MISSED_RELEASE`, whatever that origin is.
     """
-    if managed_since is None or rollback_to is None:
+    if managed_since is None or last_undeclared is None:
         return False
-    return managed_since <= rollback_to
+    return managed_since <= last_undeclared
 
 
 def ability_of(cls: str, *, can_restore: bool, can_undefine: bool = True) -> Ability:

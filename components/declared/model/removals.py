@@ -54,8 +54,8 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """Whether its apply declares a new resource that needs it first, because of `replace: remove_first`."""
     needs_record: bool = False
     """Whether a node without a record of the resource leaves it. Up to 0.6.0, not every managed resource had one."""
-    rollback_to: int | None = None
-    """The version to which its rollback went. Up to 0.6.0, that was not recorded."""
+    last_undeclared: int | None = None
+    """For a rollback, the last earlier version without the resource. Up to 0.6.0, that was not recorded."""
 
     def is_taken_back(self, version: int, owner: str | None, unfinished: Collection[str]) -> bool:
         """Return whether a rollback to the settings of `version`, for one `owner` or all, cancels this removal.
@@ -143,6 +143,6 @@ class Removals(msgspec.Struct, frozen=True):
                 last_values,
                 common.makes_way,
                 common.needs_record,
-                common.rollback_to,
+                common.last_undeclared,
             ),
         )

@@ -145,7 +145,7 @@ class PlannedChange:
         tombstone = self.entry.declaration.tombstone
         assert tombstone is not None
         record = self._declared.record_of(self.entry)
-        if has_missed_release(record.managed_since, tombstone.rollback_to):
+        if has_missed_release(record.managed_since, tombstone.last_undeclared):
             return MISSED_RELEASE
         reason = Reason.ROLLED_BACK if tombstone.restores else Reason.DROPPED
         return self._decide(reason, record.origin)

@@ -139,7 +139,8 @@ class DeclaredResources:
         """Wakes `_store_caught_up`."""
         self._tasks = asyncio.TaskGroup()
         self.rollouts = RolloutDriver(bus, identity.number, machine.versions, self._mirror)
-        self.view = ControllerView(lambda cls: self._surroundings.discover(cls, now()), units)
+        # On a virtual clock, a discovery that has read the outdated listing may have begun at this very time.
+        self.view = ControllerView(lambda cls: self._surroundings.discover(cls, now() + CLOCK_TICK_SECONDS), units)
         """Tells the controllers which of their resources are declared."""
 
     @property

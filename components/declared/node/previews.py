@@ -193,11 +193,13 @@ class NodePreview:
 
 
 def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChange:
-    """Add what a controller expects to a row. It may know an origin that a release before 0.5.0 has not recorded."""
+    """Add what a controller expects to a row."""
     row = replace(row, warnings=_warnings_of(preview) or UNSET)
     if row.action != "release":
         return row
-    if preview.is_created is not None:
+    # Unless this node has had an original saved, the controller's is that of an earlier declaration.
+    is_earlier_creation = preview.is_created and not row.has_original
+    if preview.is_created is not None and not is_earlier_creation:
         origin = Origin.CREATED if preview.is_created else Origin.ADOPTED
         row = replace(row, origin=origin.value, is_adopted=origin is Origin.ADOPTED or UNSET)
     return replace(row, stays=preview.stays or UNSET)

@@ -35,7 +35,7 @@ from .transitions import (
 REPLACED = "the declaration was replaced before the change had succeeded"
 
 MAX_FORMER_RESOURCES = 500
-"""The removed or released resources of a class whose records stay for a later rollback."""
+"""The removed resources of a class whose records stay for a later rollback."""
 
 
 def review_records(now: float, declared: DeclaredClass, observation: Observation, work: Work) -> None:
@@ -55,6 +55,8 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
             if resource_id in upcoming or _is_declared(declared, resource_id):
                 continue
             is_needed = _note_release(declared, resource_id, observation)
+            if is_needed and record.is_released:
+                continue  # Only the last rollback has such records, and finishing it needs them all.
             former_resources += is_needed
             if not is_needed or former_resources > MAX_FORMER_RESOURCES:
                 del declared.records[resource_id]

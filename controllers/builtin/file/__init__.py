@@ -191,9 +191,7 @@ class File(Controller, Restorable, Previewable):
         with suppress(Failed, OSError), locate(spec.path, self._state) as location:
             stays = self._changer.find_objection(spec.path, location.read(), spec.kind == "absent", leaving)
         history = self._store.history(spec.path)
-        is_created: bool | None = history.original == "" and not history.release
-        if is_created and history.is_redeclared:
-            is_created = None  # Only the node knows whether it was released, or merely awaited a turn.
+        is_created = history.original == "" and not history.release
         warnings = list(find_removal_warnings(spec.path, self._changer.environment()))
         return Preview(warnings=warnings, stays=stays, is_created=is_created)
 
@@ -225,13 +223,16 @@ class File(Controller, Restorable, Previewable):
     def save(self, resource: Resource, point: SavePoint) -> None:
         """Adopt a path that an earlier declaration has written and released, so that a rollback returns to that.
 
+        The node asks for an original only if it has none, so no discovery needs to have seen the release.
         Nothing is copied in advance, because each change saves what it replaces. That also covers a last edit.
         """
         path = resource.key["Path"]
-        if point != "original" or not os.path.lexists(path):
+        if point != "original":
             return
         history = self._store.history(path)
-        if history.is_redeclared and not history.release:
+        if history.is_left_absent and not os.path.lexists(path):
+            return
+        if history.has_original and not history.is_inherited:
             with self._changing(path):
                 self._store.record_adoption(path)
 

@@ -60,8 +60,16 @@ class History(msgspec.Struct):
     """Whether `Type: absent` has removed the path, and covey still has an original to give back."""
     taken_permissions: Snapshot | None = None
     """The owner and the mode that were replaced when only the original ones were given back."""
-    is_redeclared: bool = False
-    """Whether covey has written the path for an earlier declaration. Format 3 lacks this."""
+    is_inherited: bool = False
+    """Whether a release up to 0.6.0 has found the path, which has been neither changed nor declared anew since.
+
+    Up to 0.5.0, a node kept no record of that, so its request for an original shows no release. Format 3 lacks this.
+    """
+
+    @property
+    def has_original(self) -> bool:
+        """Whether covey has changed the path, and has not given it up since."""
+        return not self.release and (self.original is not None or self.permissions is not None)
 
     @property
     def has_foreign_data(self) -> bool:
@@ -184,7 +192,7 @@ class Store:
                 is_as_left = self.identify(path, found.kind, found.data) in history.written
             if not is_as_left:
                 history.release = ("", "")
-            history.is_redeclared = True
+            history.is_inherited = False
         self._save_history(path, history, sync=False)
 
     def _current_history(self, path: str, old: Snapshot | None, old_id: str, new_id: str = "") -> History:
@@ -195,6 +203,8 @@ class Store:
         history = self.history(path)
         if history.release and not (history.release[0] and history.release[0] == (old_id or new_id)):
             history = History(copies=history.copies, format=4, is_managed=history.is_managed)
+        if old:  # The node has asked for an original before any change but the repair of a missing path.
+            history.is_inherited = False
         if old and history.original is None and history.permissions is None:
             history.permissions = msgspec.structs.replace(old, data=None)
         return msgspec.structs.replace(history, release=None, is_left_absent=False, taken_permissions=None)
@@ -233,6 +243,8 @@ class Store:
         history = self.load(self.copies_directory(path) / ".history.json", History, History(format=4))
         if history.format == 1:
             history.original = next((copy.ids[0] for copy in history.copies if copy.reason == "original"), "")
+        if history.format < 4:
+            history.is_inherited = history.has_original and history.original != ""
         return msgspec.structs.replace(history, format=4)
 
     def _add_copy(self, path: str, history: History, old: Snapshot, ids: list[str]) -> _Copy:

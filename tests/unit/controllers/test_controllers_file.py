@@ -627,6 +627,44 @@ def test_what_is_written_between_two_declarations_is_the_original(host: Host, fi
     assert host.path.read_text() == "two"
 
 
+@pytest.mark.parametrize("first", [None, "first"])
+@pytest.mark.parametrize("released", [None, "one", "by hand"])
+def test_a_path_is_adopted_although_no_discovery_has_seen_its_release(host: Host, first: Any, released: Any) -> None:
+    if first:
+        host.path.write_text(first)
+    host.apply(Content="one")
+    host.path.unlink()
+    if released:
+        host.path.write_text(released)
+    host.controller.save(host.resource, "original")
+    host.apply(Content="two")
+    host.controller.restore(host.resource, "original")
+    assert (host.path.read_text() if host.path.exists() else None) == released
+
+
+def test_a_released_mode_is_adopted(host: Host) -> None:
+    covey.write_atomic(host.path, b"found", mode=0o666)
+    host.apply(Mode="0600")
+    host.controller.save(host.resource, "original")
+    host.apply(Mode="0640")
+    host.controller.restore(host.resource, "original")
+    assert mode_of(host.path) == 0o600
+
+
+@pytest.mark.parametrize(("contents", "original"), [(["two"], "first"), (["two", "three"], "two")])
+def test_an_original_from_an_earlier_release_outlasts_only_the_first_save(
+    host: Host, contents: list[str], original: str
+) -> None:
+    host.path.write_text("first")
+    host.apply(Content="one")
+    store.Store(Path(host.node.state, "files")).update_history(str(host.path), format=2)
+    for content in contents:
+        host.controller.save(host.resource, "original")
+        host.apply(Content=content)
+    host.controller.restore(host.resource, "original")
+    assert host.path.read_text() == original
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("template", "variables", "message"),

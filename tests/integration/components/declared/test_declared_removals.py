@@ -13,6 +13,7 @@ from covey.components.declared.apply import removal_plan
 from covey.components.declared.apply.removal_decisions import RemovalDecisions
 from covey.components.declared.node import journal
 from covey.components.interfaces.cluster_file import RETURNS_FROM_COPY, RolledBack
+from covey.controllers.builtin.file import File
 from covey.errors import Refused
 from covey.testing import clock, cluster
 from msgspec import convert, msgpack
@@ -157,13 +158,15 @@ def test_a_rollback_leaves_a_file_on_a_node_that_was_offline_through_its_release
         text = yaml.safe_dump({"covey": 1, "resources": resources})
         return first.call("dcm", "cluster_apply", text=text, prune=True)["current_version"]
 
+    other = {"class": "File", "nodes": ["n1"], "values": {"Path": str(tmp_path / "other")}}
+    before_creation = apply({"other": other})
     apply(motd)
     first.clock.advance("3s")
     second.call("dcm", "node_offline")
     first.clock.advance("3s")
-    released = apply({})
+    apply({})
     apply(motd)
-    first.call("dcm", "cluster_rollback", version=released, undefine=[("File", str(path), "n2")])
+    first.call("dcm", "cluster_rollback", version=before_creation, undefine=[("File", str(path), "n2")])
     assert first.call("registry", "get", key="/declared-removals")["value"]["items"]
     second.call("dcm", "node_online")
     first.clock.advance("6s")
@@ -232,10 +235,13 @@ def test_a_deleted_resource_returns_with_its_reported_drift(site):
     assert site.contents("new") == [None] * 3
 
 
-def test_a_released_resource_is_adopted_as_it_is(site):
+def test_a_released_resource_is_adopted_as_it_is(site, monkeypatch):
     site.apply(site.entries("found", "good", CLASSES[:2]))
-    released = site.node.call("dcm", "cluster_apply", text="{covey: 1, resources: {}}", prune=True)
-    site.node.clock.advance("6s")
+    assert site.contents("found")[:2] == ["good"] * 2
+    with monkeypatch.context() as patch:
+        patch.setattr(File, "_load_declarations", lambda _: None)  # No discovery sees the file undeclared.
+        released = site.node.call("dcm", "cluster_apply", text="{covey: 1, resources: {}}", prune=True)
+        site.node.clock.advance("6s")
     site.apply(site.entries("found", "bad", CLASSES[:2]))
     site.roll_back(released["current_version"])
     assert site.contents("found")[:2] == ["good"] * 2

@@ -23,7 +23,7 @@ from covey.components.declared.store.leftovers import LEFTOVERS_KEY
 from covey.components.interfaces.hold import REMOVALS_KEY
 from covey.components.registry.client import NODES_PREFIX
 from covey.components.resources.messages import APPLIED_PREFIX
-from covey.components.sections import service
+from covey.components.sections import service, versions
 from covey.components.sections.owners import entry_path
 from covey.components.sections.plan import ClusterFile, Plan, Stored
 from msgspec.structs import replace
@@ -73,6 +73,7 @@ class Cluster:
         self._nodes = [host for host in hosts if not host.is_actor]
         self._actors = {cls: CLASSES[cls].controller for host in hosts if host.is_actor for cls in host.resources}
         self._registry = {}
+        self._history = {}
         self._removals = Removals()
         self._rollout = Rollout({}, {}, Progress())
         self._rollout_numbers = itertools.count(1)
@@ -93,6 +94,10 @@ class Cluster:
             return [Item(prefix, node) for node in nodes]
         if prefix == APPLIED_PREFIX:
             return [Item(prefix, {"node": host.number, "selected": host.selected}) for host in self.hosts]
+        if prefix in self._history:
+            summary = versions.summarize(versions.Head(), "", "", "", [])
+            ((_, content, _),) = versions.append_version(versions.Head(), summary, self._history[prefix], [])
+            return [Item(f"{prefix}0", content["value"])]
         values = encode_rollout(self._rollout) if prefix in (PROGRESS_KEY, CHANGES_KEY) else self._registry
         return [Item(prefix, values[prefix])] if prefix in values else []
 
@@ -137,6 +142,7 @@ class Cluster:
         paths = [entry_path(SECTION, name) for name in after]
         self.owners = {path: file.assign_owner(path, self.owners.get(path)) for path in paths}
         self.entries = after
+        self._history[f"{versions.CONTENTS_PREFIX}{self.version}/"] = {SECTION: after}
         self.start_rollout()
 
     def start_rollout(self):

@@ -1,0 +1,64 @@
+"""Finds in the history of the settings when the resources that a rollback drops were last undeclared.
+
+A node may have missed that version, so its own record cannot tell. See `removal_table.has_missed_release`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+from ....bus.rpc.client import Client
+from ...sections.plan import ClusterFile
+from ...sections.service import read_stored
+from ...sections.versions import CONTENTS_PREFIX, decode_content
+from ..model.declaration import SECTION, Declaration
+from .removal_plan import Classes
+from .slips import list_resources
+
+
+async def find_last_undeclared(
+    bus: Client, file: ClusterFile, replaced: Mapping[str, Declaration], classes: Classes
+) -> dict[str, int]:
+    """Return, for each declaration that a rollback replaces, the last version that had none of its resources.
+
+    Without such a version after the rollback's target, it is the target. For an apply, the result is empty.
+    """
+    if file.rollback_to is None:
+        return {}
+    last_undeclared = dict.fromkeys(replaced, file.rollback_to)
+    remaining = dict(replaced)
+    for version in reversed(range(file.rollback_to + 1, file.version)):
+        if not remaining:
+            break
+        parts = (await read_stored(bus, f"{CONTENTS_PREFIX}{version}/")).values
+        if not parts:
+            break  # Another change has dropped the version meanwhile.
+        for name in await asyncio.to_thread(_list_undeclared, parts, remaining, classes):
+            last_undeclared[name] = version
+            del remaining[name]
+    return last_undeclared
+
+
+def _list_undeclared(parts: Mapping[str, str], sought: Mapping[str, Declaration], classes: Classes) -> list[str]:
+    """Name the `sought` declarations whose resources a stored version lacks, under any name and on any node."""
+    entries = decode_content(parts[index] for index in sorted(parts, key=int)).get(SECTION, {})
+    if entries is None:
+        return []  # The section could not be read when the version was recorded.
+    earlier = {
+        name: Declaration(cls=entry["class"], values=entry["values"], per_node=entry.get("per_node", {}))
+        for name, entry in entries.items()
+    }
+    differing = {name: each for name, each in sought.items() if not _has_same_key(each, earlier.get(name), classes)}
+    if not differing:
+        return []
+    declared = {resource for each in earlier.values() for resource in list_resources(each, classes)}
+    return [name for name, each in differing.items() if declared.isdisjoint(list_resources(each, classes))]
+
+
+def _has_same_key(declaration: Declaration, other: Declaration | None, classes: Classes) -> bool:
+    """Compare the keys as they are written, which is much faster than finding their normal forms."""
+    if other is None or (other.cls, other.per_node) != (declaration.cls, declaration.per_node):
+        return False
+    attributes = {name for description in classes.get(declaration.cls, ()) for name in description.key}
+    return all(declaration.values.get(name) == other.values.get(name) for name in attributes)
