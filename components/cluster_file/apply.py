@@ -244,7 +244,7 @@ class ClusterFileHandlers:
         if plan:
             planners = await self._planners.find(sections, file.text)
             version = await self._read_version(conditions)
-            planned = await self._plan_file(file, planners)
+            planned = await self._plan_file(msgspec.structs.replace(file, version=version), planners)
             if request.role < planned.role:
                 planned.warnings.append(f"applying these changes requires the role {planned.role.name.lower()}")
             result = _apply_result(planned, None, version, plan=True)

@@ -166,6 +166,12 @@ def test_a_rollback_leaves_a_file_on_a_node_that_was_offline_through_its_release
     first.clock.advance("3s")
     apply({})
     apply(motd)
+    second.call("dcm", "node_online")
+    first.clock.advance("3s")
+    (row,) = first.call("dcm", "cluster_rollback", version=before_creation, plan=True)["node_changes"]
+    assert row["removal"] == "leave"
+    second.call("dcm", "node_offline")
+    first.clock.advance("3s")
     first.call("dcm", "cluster_rollback", version=before_creation, undefine=[("File", str(path), "n2")])
     assert first.call("registry", "get", key="/declared-removals")["value"]["items"]
     second.call("dcm", "node_online")
