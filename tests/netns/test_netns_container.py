@@ -91,6 +91,7 @@ def test_a_node_repairs_its_key_reaps_orphans_reloads_its_level_and_logs_only_js
         wait_for_log(log, "the node is online")
         wait_for_log(log, "from a subprocess")
         (init,) = parent.children()
+        assert "covey:stderr" in [child.name() for child in init.children()]  # No restarted daemon would reap it.
         orphans = block_until(lambda: [child for child in init.children() if child.name() == "sleep"], "an orphan")
         orphans[0].kill()
         block_until(lambda: not psutil.pid_exists(orphans[0].pid), "the orphan to be reaped")

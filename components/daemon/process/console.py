@@ -85,9 +85,14 @@ def switch_to_json() -> None:
     descriptor = os.dup(STDERR_DESCRIPTOR)
     log_handlers.install(ConsoleLog("node"))
     read_end, write_end = os.pipe()
-    if os.fork() == 0:
+    starter = os.fork()
+    if starter == 0:
         os.close(write_end)
-        _run_relay(read_end)
+        _detach_relay(read_end)
+    with suppress(ChildProcessError):  # Whatever has started the node ignores SIGCHLD, so there is no status.
+        _, status = os.waitpid(starter, 0)
+        if status:
+            raise OSError("cannot start the process that writes standard error as JSON")
     os.dup2(write_end, STDERR_DESCRIPTOR)
     os.close(read_end)
     os.close(write_end)
@@ -97,6 +102,17 @@ def restore_stderr() -> None:
     """Point descriptor 2 at the console again, for a program that replaces this process."""
     if is_json():
         os.dup2(descriptor, STDERR_DESCRIPTOR)
+
+
+def _detach_relay(pipe: int) -> NoReturn:
+    """Fork the relay and exit, so that init reaps it. It can outlast a restart, and the new daemon does not know it."""
+    code = os.EX_OSERR
+    try:
+        if os.fork() == 0:
+            _run_relay(pipe)
+        code = os.EX_OK
+    finally:
+        os._exit(code)
 
 
 def _run_relay(pipe: int) -> NoReturn:

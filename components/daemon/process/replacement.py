@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
@@ -19,9 +18,6 @@ from . import console
 
 def replace_daemon(file: Path) -> NoReturn:
     """Run `covey node start FILE` in place of this process."""
-    with suppress(ChildProcessError):  # The log relay of the daemon before this one is still a child of this process.
-        while os.waitpid(-1, os.WNOHANG) != (0, 0):
-            pass
     if sighup_reloads():  # A request to reload must not end a node that is still starting.
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     sys.stdout.flush()

@@ -127,6 +127,8 @@ class Supervisor:
             if self._is_restarting:
                 for number in TERMINATION_SIGNALS:  # A signal that nothing reads would be lost on the new daemon.
                     signal.signal(number, signal.SIG_DFL)
+                with suppress(BlockingIOError):  # One may have arrived since the loop's last round.
+                    self._on_signal(wakeup)
         finally:
             # Ignore further signals.
             signal.set_wakeup_fd(-1)

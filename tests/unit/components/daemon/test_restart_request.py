@@ -1,5 +1,6 @@
 """A daemon restarts on request only if it could start again, and never against a signal."""
 
+import json
 import signal
 import subprocess
 from types import SimpleNamespace
@@ -29,24 +30,34 @@ def test_a_signal_makes_the_shutdown_final_and_leaves_it_graceful(tmp_path, even
 
 
 async def test_a_unit_is_restarted_only_if_that_spares_its_services(monkeypatch) -> None:
-    unit = UNIT | {"KillMode": "mixed"}
+    unit = UNIT | {"KillMode": "mixed", "ExecStart": "{ argv[]=covey node start /n1.yaml ; }"}
     systemctl = Mock()
     monkeypatch.setattr(restart, "show_own_unit", lambda *_: unit)
     monkeypatch.setattr(restart, "systemctl", systemctl)
     monkeypatch.setattr("os.geteuid", lambda: 0)
-    handlers = restart.RestartHandlers(MagicMock())
+    rpc = MagicMock()
+    handlers = restart.RestartHandlers(rpc)
     with pytest.raises(Refused, match="KillMode=mixed"):
         await handlers.restart_check()
     unit["KillMode"] = "process"
+    rpc.local_node.settings.config.file = "/old.yaml"
+    with pytest.raises(Refused, match="does not name the running daemon's file"):
+        await handlers.restart_check()
+    rpc.local_node.settings.config.file = "/n1.yaml"
     await handlers.restart_begin(Mock())
     assert systemctl.call_args.args == ("restart", "--no-block", "--", "n1.service")
 
 
-def test_a_missing_or_invalid_node_file_is_refused(tmp_path, monkeypatch) -> None:
+def test_a_node_file_that_would_not_start_the_same_node_is_refused(tmp_path, monkeypatch) -> None:
     file = tmp_path / "n1.yaml"
     with pytest.raises(Refused, match="missing"):
-        restart._check_node_file(file)
+        restart._check_node_file(file, tmp_path)
     file.touch()
-    monkeypatch.setattr(subprocess, "run", Mock(return_value=Mock(returncode=10)))
-    with pytest.raises(Refused, match="has failed"):
-        restart._check_node_file(file)
+    for code, output, message in (
+        (10, json.dumps({"error": {"message": "unknown key\nthe file's line"}}), "unknown key"),
+        (1, "", "exited with code 1"),
+        (0, json.dumps({"data": {"node": {"state_dir": str(tmp_path / "other")}}}), "without its state"),
+    ):
+        monkeypatch.setattr(subprocess, "run", Mock(return_value=Mock(returncode=code, stdout=output)))
+        with pytest.raises(Refused, match=message):
+            restart._check_node_file(file, tmp_path)
