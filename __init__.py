@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from .components.client.features import require_feature as require_feature
     from .components.client.operations.cluster import Cluster as Cluster
     from .components.client.operations.nodes import Nodes as Nodes
+    from .components.client.operations.overview import Overview as Overview
+    from .components.client.operations.restart import Restarted as Restarted
     from .components.client.queues.api import Job as Job
     from .components.client.queues.api import Queue as Queue
     from .components.client.queues.blocking import SyncJob as SyncJob
@@ -47,7 +49,11 @@ if TYPE_CHECKING:
     from .components.groups.client import Group as Group
     from .components.groups.client import GroupEvent as GroupEvent
     from .components.groups.client import GroupProposal as GroupProposal
+    from .components.interfaces.cluster_file import Applied as Applied
     from .components.interfaces.health import Finding as Finding
+    from .components.interfaces.nodes import NodeDetails as NodeDetails
+    from .components.interfaces.nodes import NodeState as NodeState
+    from .components.interfaces.nodes import UndefinedNode as UndefinedNode
     from .components.interfaces.registry import RegistryEntry as RegistryEntry
     from .components.registry.api import Registry as Registry
     from .components.registry.api import RegistryListing as RegistryListing
@@ -130,6 +136,10 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Connection", "connect"), "components.client.connection"),
     "Cluster": "components.client.operations.cluster",
     "Nodes": "components.client.operations.nodes",
+    "Overview": "components.client.operations.overview",
+    "Restarted": "components.client.operations.restart",
+    "Applied": "components.interfaces.cluster_file",
+    **dict.fromkeys(("NodeDetails", "NodeState", "UndefinedNode"), "components.interfaces.nodes"),
     "ComponentContext": "components.client.context",
     "Finding": "components.interfaces.health",
     "require_feature": "components.client.features",

@@ -16,7 +16,7 @@ from ....config.loading.yaml_text import MAX_TEXT_BYTES, decode_text
 from ....errors import InvalidFile, Refused, UsageError
 from ...interfaces.cluster_file import Applied, Question
 from . import removals
-from .logged import operating, refuse_unconfirmed
+from .logged import operating, refuse_unconfirmed, require_booleans
 from .operation import Operation
 from .overview import Overview, fetch_overview
 from .questions import deletion_question, rollback_question
@@ -38,7 +38,10 @@ class Cluster:
         self._bus = bus
 
     async def status(self, *, timeout: float | None = None) -> Overview:
-        """Return the nodes, registry, failover services, alerts and rollout. Unless `quorate`, they may be stale."""
+        """Return the nodes, registry, failover services, alerts and rollout. Unless `quorate`, they may be stale.
+
+        A part that could not be read, such as `services` during an election, is None. `unchecked` has the reason.
+        """
         async with operating(self._bus, timeout, DEFAULT_TIMEOUT_SECONDS) as operation:
             return await fetch_overview(operation, await operation.dcm().cluster_status())
 
@@ -69,12 +72,14 @@ class Cluster:
         yes: bool = False,
         timeout: float | None = None,
     ) -> Applied:
-        """Apply a cluster file with its sources, and wait for the rollout.
+        """Apply a cluster file with its sources, and wait for the rollout of its declared resources.
 
         Deleting entries, undefining resources and interrupting services need `yes`. `if_version` takes the
         `current_version` of a plan. After InvalidFile, Refused or ChangedMeanwhile, nothing was changed. Failed means
-        that the settings were stored, but that the nodes did not carry them out.
+        that the settings were stored, but that the rollout has not succeeded. After another error, such as Timeout,
+        they may have been stored: `plan` tells.
         """
+        require_booleans(wait=wait, if_safe=if_safe, yes=yes)
         send = await _prepare_file(path, prune=prune, take_over=take_over, undefine=undefine)
         questions: list[Question] = ["deletion"] if prune else []
         change = SettingsChange(send, questions, deletion_question, yes, _known_version(if_version), if_safe)
@@ -97,8 +102,12 @@ class Cluster:
 
         It also needs `yes` to cancel a pending removal or, without `owner`, to change entries that have one.
         """
+        require_booleans(plan=plan, undefine=undefine, wait=wait, if_safe=if_safe, yes=yes)
+        _check_version("version", version)
         if version is None and owner is None:
             raise UsageError("a rollback needs a version or an owner", "`covey cluster history` lists the versions")
+        if owner is not None and not isinstance(owner, str):
+            raise UsageError(f"owner must be a name, not {owner!r}")
 
         def describe(planned: Applied) -> str:
             """The call itself confirms that values go back, but not what else that entails."""
@@ -117,7 +126,7 @@ class Cluster:
         planner = RemovingChange(change, waits_for_rollout=False) if undefine else change
         async with operating(self._bus, timeout, _default_timeout(undefine, wait=False)) as operation:
             planned = await planner.plan(operation)
-        return replace(planned, warnings=operation.warnings)
+        return replace(planned, warnings=operation.logged_warnings)
 
     async def _carry_out(self, change: SettingsChange, undefine: bool, wait: bool, timeout: float | None) -> Applied:
         removing = RemovingChange(change, waits_for_rollout=wait)
@@ -127,10 +136,11 @@ class Cluster:
                 planned = await removing.plan(operation)
                 await _accept(operation, change, planned, removal_question(planned))
             applied = await _commit_if_accepted(operation, change, commit)
+            operation.log_warnings()  # They describe the state before the rollout.
             applied = await follow_rollout(operation, applied, wait)
             if undefine and wait:
                 await removing.finish(operation)
-        return replace(applied, warnings=operation.warnings)
+        return replace(applied, warnings=operation.logged_warnings)
 
 
 async def _commit_if_accepted(
@@ -158,6 +168,7 @@ async def _accept(operation: Operation, change: SettingsChange, planned: Applied
 
 async def _prepare_file(path: str | os.PathLike[str], *, prune: bool, take_over: bool, undefine: bool) -> Send:
     """Read and parse a cluster file without blocking the event loop, and return the call that applies it."""
+    require_booleans(prune=prune, take_over=take_over, undefine=undefine)
     name = os.fspath(path)
 
     def prepare() -> Send:
@@ -175,7 +186,14 @@ def _known_version(if_version: Maybe[int] | None) -> int | None:
     """Raise Refused for the `current_version` of a plan that has none, rather than drop the condition."""
     if if_version is UNSET:  # The daemon lacks `DcmCapability.CONDITIONAL_APPLY`.
         raise Refused("this node runs an older release without if_version", UPGRADE_HINT)
+    _check_version("if_version", if_version)
     return if_version
+
+
+def _check_version(name: str, version: object) -> None:
+    """Raise UsageError for a wrong type. The daemon's rejection looks like that of a release without the option."""
+    if version is not None and type(version) is not int:
+        raise UsageError(f"{name} must be an int, not {type(version).__name__}")
 
 
 def _default_timeout(undefine: bool, *, wait: bool) -> float:

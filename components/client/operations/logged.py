@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 
 from ....bus.rpc.client import Client
-from ....errors import Refused, UsageError
+from ....errors import CoveyError, Refused, UsageError
 from .operation import Operation
 
 log = logging.getLogger("covey.operations")
@@ -21,6 +21,14 @@ class LoggedOperation(Operation):
         if timeout is not None and not (isinstance(timeout, int | float) and 0 < timeout < math.inf):
             raise UsageError(f"timeout must be a positive number of seconds, not {timeout!r}")
         super().__init__(bus, timeout or default_timeout, has_explicit_timeout=timeout is not None)
+        self.logged_warnings: list[str] = []
+
+    def log_warnings(self) -> None:
+        """Log the warnings that have been collected, and move them to `logged_warnings`."""
+        for warning in self.warnings:
+            self.report_warning(warning)
+        self.logged_warnings += self.warnings
+        self.warnings.clear()
 
     def report_note(self, text: str) -> None:
         log.info("%s", text)
@@ -40,15 +48,32 @@ class LoggedOperation(Operation):
 
 
 @asynccontextmanager
-async def operating(bus: Client, timeout: float | None, default_timeout: float) -> AsyncIterator[Operation]:
+async def operating(bus: Client, timeout: float | None, default_timeout: float) -> AsyncIterator[LoggedOperation]:
     """Run a block as one operation, and log its warnings at the end."""
     operation = LoggedOperation(bus, timeout, default_timeout)
     try:
-        async with operation.running():
-            yield operation
+        with several_calls():
+            async with operation.running():
+                yield operation
     finally:
-        for warning in operation.warnings:
-            operation.report_warning(warning)
+        operation.log_warnings()
+
+
+@contextmanager
+def several_calls() -> Iterator[None]:
+    """Set `may_have_run` on a block's errors. A call that did not run may follow one that has changed something."""
+    try:
+        yield
+    except CoveyError as error:
+        error.may_have_run = True
+        raise
+
+
+def require_booleans(**flags: object) -> None:
+    """Raise UsageError for a flag that is not a bool. The text "false" would otherwise confirm a deletion."""
+    for name, value in flags.items():
+        if not isinstance(value, bool):
+            raise UsageError(f"{name} must be True or False, not {value!r}")
 
 
 def refuse_unconfirmed(question: str) -> Refused:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ....bus.rpc.client import Client
 from ...interfaces.nodes import NodeDetails, NodeState, UndefinedNode
-from .logged import LoggedOperation, operating, refuse_unconfirmed
+from .logged import LoggedOperation, operating, refuse_unconfirmed, require_booleans, several_calls
 from .node_numbers import node_number
 from .node_states import TIMEOUT_SECONDS, bring_online, take_offline, undefine_node
 from .restart import RESTART_TIMEOUT_SECONDS, Restarted
@@ -16,7 +16,8 @@ class Nodes:
 
     `node` is a name or a number. With `if_safe`, a method raises Refused if it would cost the quorum, leave a failover
     service nowhere to run, or make commits wait. Without it, that is a warning of the logger `covey.operations`.
-    `timeout` is in seconds, and by default that of the command.
+    `timeout` is in seconds, and by default that of the command. `offline` and `online` raise Unreachable if the node's
+    daemon is down.
     """
 
     def __init__(self, bus: Client) -> None:
@@ -26,6 +27,7 @@ class Nodes:
         self, node: str | int, *, if_safe: bool = True, wait: bool = True, timeout: float | None = None
     ) -> NodeState | NodeDetails:
         """Take a node offline, leaving its daemon running. With `if_safe`, this always waits."""
+        require_booleans(if_safe=if_safe, wait=wait)
         async with operating(self._bus, timeout, TIMEOUT_SECONDS) as operation:
             return await take_offline(operation, str(node), if_safe=if_safe, wait=wait)
 
@@ -33,6 +35,7 @@ class Nodes:
         self, node: str | int, *, wait: bool = True, timeout: float | None = None
     ) -> NodeState | NodeDetails:
         """Bring a node online."""
+        require_booleans(wait=wait)
         async with operating(self._bus, timeout, TIMEOUT_SECONDS) as operation:
             return await bring_online(operation, str(node), wait=wait)
 
@@ -44,15 +47,19 @@ class Nodes:
         This may be the connection's own node. Raises RestartPostponed if the restart would not be safe. `force` accepts
         an outage of the registry, unless `if_safe` is set too. `timeout` applies to each wait separately.
         """
+        require_booleans(force=force, if_safe=if_safe)
         operation = LoggedOperation(self._bus, timeout, RESTART_TIMEOUT_SECONDS)
-        number = await node_number(operation, str(node))
-        return await restart_by_request(operation, number, force=force and not if_safe)
+        with several_calls():
+            number = await node_number(operation, str(node))
+            return await restart_by_request(operation, number, force=force and not if_safe)
 
     async def undefine(
         self, node: str | int, *, if_safe: bool = True, yes: bool = False, timeout: float | None = None
     ) -> UndefinedNode:
         """Remove a node from the cluster and erase its data for this cluster. Raises Refused unless `yes` is set."""
-        if not yes:
-            raise refuse_unconfirmed(f"Remove node {node} from the cluster and erase its local data?")
+        require_booleans(if_safe=if_safe, yes=yes)
         async with operating(self._bus, timeout, TIMEOUT_SECONDS) as operation:
+            if not yes:
+                details = await operation.dcm().node_show(number=await node_number(operation, str(node)))
+                raise refuse_unconfirmed(f"Remove node {details.name} from the cluster and erase its local data?")
             return await undefine_node(operation, str(node), if_safe=if_safe)

@@ -39,11 +39,10 @@ CALL_TIMEOUT_SECONDS = 30.0
 
 NO_RETURN_HINT = "see `covey cluster status`; services that were paused for the restart resume when the node is online"
 
-OUTAGE_HINT = (
-    "`covey node restart --force`, without --if-safe, pauses all failover services and accepts an outage "
-    "of the registry, "
-    "in which programs can lose their locks"
+FORCE_EFFECT = (
+    "pauses all failover services and accepts an outage of the registry, in which programs can lose their locks"
 )
+OUTAGE_HINT = f"`covey node restart --force`, without --if-safe, {FORCE_EFFECT}"
 
 
 def postpone(error: CoveyError) -> RestartPostponed:
@@ -64,23 +63,29 @@ class Restart:
     The operation's timeout limits both the wait for other servers' restarts and the wait for this node's return.
     """
 
-    def __init__(self, operation: Operation, node: int | None = None, *, force: bool) -> None:
+    def __init__(
+        self, operation: Operation, node: int | None = None, *, force: bool, outage_hint: str = OUTAGE_HINT
+    ) -> None:
         self._operation = operation
         self._bus = operation.bus
         self._timeout = operation.timeout
         self._node = node
         self._force = force
+        self._outage_hint = outage_hint
         self._lock: Lock | None = None
         self._has_warned = False
 
     async def run(self, restart_daemon: Callable[[], Awaitable[None]]) -> Restarted:
         """Raises RestartPostponed if the daemon was left running. `restart_daemon` returns once the new one runs."""
         try:
-            try:
-                services = await self._prepare()
-            except CoveyError as error:
+            services = await self._prepare()
+        except BaseException as error:
+            await self._release_lock()
+            if isinstance(error, CoveyError):
                 raise postpone(error) from None
-            number = self._number
+            raise
+        number = self._number
+        try:
             await restart_daemon()
             state = await self._wait_for_return(number, services)
         except RestartPostponed:
@@ -97,6 +102,11 @@ class Restart:
     def _number(self) -> int:
         return self._node or self._bus.node.number
 
+    @property
+    def _subject(self) -> str:
+        """What messages call the node."""
+        return "this node" if self._node is None else f"node {self._node}"
+
     async def _prepare(self) -> list[str] | None:
         """Return the services that were paused, or None if the node takes no part in a cluster."""
         status = await _retry_refusals(self._read_settled_status)
@@ -112,7 +122,7 @@ class Restart:
     async def _read_settled_status(self) -> ClusterStatus:
         status = await self._read_status()
         if status.node_state not in IDLE_STATES:
-            safety.check_online(status)
+            safety.check_online(status, self._subject)
         return status
 
     async def _acquire_lock(self, node_name: str) -> None:
@@ -134,10 +144,10 @@ class Restart:
 
     async def _pause_services(self) -> list[str]:
         status = await self._read_status()
-        safety.check_online(status)
+        safety.check_online(status, self._subject)
         outage = describe_lost_quorum(status, status.node_names()[self._number])
         if outage and not self._force:
-            raise Refused(outage, OUTAGE_HINT)
+            raise Refused(outage, self._outage_hint)
         if outage and not self._has_warned:
             self._has_warned = True
             await self._operation.announce([f"{outage}; all failover services are paused meanwhile"])
@@ -157,7 +167,7 @@ class Restart:
         if isinstance(error, NoVerb):  # The daemon lacks `FailoverCapability.RESTART_PAUSES`.
             hint = "run `covey failover pause`, restart the unit with systemctl, and run `covey failover resume`"
             raise Refused("the running daemon is too old to pause its services for a restart", hint)
-        raise Refused("the failover component is not running on this node", "see `covey plugin why failover`")
+        raise Refused(f"the failover component is not running on {self._subject}", "see `covey plugin why failover`")
 
     async def _wait_for_return(self, number: int, services: list[str] | None) -> str:
         """Return the node's state once it is back, and its services are managed again."""

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 
-from ....errors import ConnectionLost, CoveyError, NoVerb, Refused, ServiceDied, Timeout, Unreachable
+from ....errors import ConnectionLost, CoveyError, Denied, NoService, NoVerb, Refused, ServiceDied, Timeout, Unreachable
 from ...interfaces.dcm import call_dcm
 from .operation import Operation
-from .restart import CALL_TIMEOUT_SECONDS, NO_RETURN_HINT, Restart, Restarted, postpone
+from .restart import CALL_TIMEOUT_SECONDS, FORCE_EFFECT, NO_RETURN_HINT, Restart, Restarted, postpone
 from .waiting import POLL_INTERVAL_SECONDS
 
 PROBE_TIMEOUT_SECONDS = 2.0
 """A request to a daemon that is stopping may never be answered, so it is soon repeated."""
+
+OUTAGE_HINT = f"bring back any missing registry server first; force=True {FORCE_EFFECT}"
 
 
 async def restart_by_request(operation: Operation, number: int, *, force: bool) -> Restarted:
@@ -24,6 +26,11 @@ async def restart_by_request(operation: Operation, number: int, *, force: bool) 
     except NoVerb:  # The daemon lacks `DcmCapability.RESTART`.
         message = f"{details.name} runs an older release, which cannot restart on request"
         raise postpone(Refused(message, "run `covey node restart` on its host")) from None
+    except (ConnectionLost, NoService, ServiceDied, Unreachable) as error:
+        message = f"{details.name} does not respond, and may be down or restarting already: {error.message}"
+        raise postpone(Refused(message, "see `covey node ls`")) from None
+    except Denied:  # A program may retry what is postponed, and this would never succeed.
+        raise
     except CoveyError as error:
         raise postpone(error) from None
 
@@ -35,7 +42,7 @@ async def restart_by_request(operation: Operation, number: int, *, force: bool) 
         except TimeoutError:
             raise Timeout(f"{details.name} has not restarted within {operation.timeout:g} s", NO_RETURN_HINT) from None
 
-    return await Restart(operation, node, force=force).run(restart_daemon)
+    return await Restart(operation, node, force=force, outage_hint=OUTAGE_HINT).run(restart_daemon)
 
 
 async def _request_restart(operation: Operation, node: int | None) -> str:

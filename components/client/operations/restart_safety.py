@@ -6,11 +6,11 @@ from ....errors import Refused
 from ...interfaces.health import ClusterStatus
 
 
-def check_online(status: ClusterStatus) -> None:
-    """Raise Refused unless the node is online and its registry can record a pause."""
+def check_online(status: ClusterStatus, subject: str) -> None:
+    """Raise Refused unless the node, which messages call `subject`, is online and its registry can record a pause."""
     if status.node_state != "online":
         reason = f": {status.reason}" if status.reason else ""
-        raise Refused(f"this node is {status.node_state}, not online{reason}", "see `covey cluster status`")
+        raise Refused(f"{subject} is {status.node_state}, not online{reason}", "see `covey cluster status`")
     if not status.quorate:
         raise Refused("the cluster has no quorum", "see `covey cluster status`")
     if not status.registry.writable:
