@@ -129,6 +129,7 @@ class Cluster:
         return replace(planned, warnings=operation.logged_warnings)
 
     async def _carry_out(self, change: SettingsChange, undefine: bool, wait: bool, timeout: float | None) -> Applied:
+        """Commit an apply or a rollback. With `undefine`, remove undeclared resources. With `wait`, await the end."""
         removing = RemovingChange(change, waits_for_rollout=wait)
         commit = removing.commit if undefine else change.commit
         async with operating(self._bus, timeout, _default_timeout(undefine, wait=wait)) as operation:
@@ -146,6 +147,7 @@ class Cluster:
 async def _commit_if_accepted(
     operation: Operation, change: SettingsChange, commit: Callable[[Operation], Awaitable[Applied]]
 ) -> Applied:
+    """Commit a change. If the node wants its plan confirmed first, check the plan with `_accept` and commit again."""
     try:
         return await commit(operation)
     except Unconfirmed as unconfirmed:
@@ -183,7 +185,11 @@ async def _prepare_file(path: str | os.PathLike[str], *, prune: bool, take_over:
 
 
 def _known_version(if_version: Maybe[int] | None) -> int | None:
-    """Raise Refused for the `current_version` of a plan that has none, rather than drop the condition."""
+    """Return `if_version`, or raise Refused if it is UNSET.
+
+    Callers pass a plan's `current_version`, which an older daemon leaves UNSET. Treating that as None would silently
+    make the change unconditional.
+    """
     if if_version is UNSET:  # The daemon lacks `DcmCapability.CONDITIONAL_APPLY`.
         raise Refused("this node runs an older release without if_version", UPGRADE_HINT)
     _check_version("if_version", if_version)

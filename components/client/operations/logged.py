@@ -77,6 +77,6 @@ def require_booleans(**flags: object) -> None:
 
 
 def refuse_unconfirmed(question: str) -> Refused:
-    """Return the error that takes the place of a command's question."""
+    """Return the error that a program gets in a case in which the CLI would ask its user this question."""
     hint = "nothing was changed; pass yes=True to confirm"
     return Refused(f"this needs a confirmation: {question}", hint, question=question)

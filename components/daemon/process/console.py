@@ -27,7 +27,7 @@ descriptor = STDERR_DESCRIPTOR
 
 
 def is_json() -> bool:
-    """Return whether the console takes JSON."""
+    """Return whether the log is JSON. Only `switch_to_json` moves the console away from descriptor 2."""
     return descriptor != STDERR_DESCRIPTOR
 
 

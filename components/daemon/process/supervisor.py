@@ -193,7 +193,8 @@ class Supervisor:
         self._send_to_dcm({"shutdown": int(signal_number)})
 
     def _begin_restart(self) -> None:
-        if "dcm" not in self._kill_deadlines:  # A shutdown that a signal has begun stays final.
+        """Shut the node down in order to restart it, unless a shutdown is in progress already."""
+        if "dcm" not in self._kill_deadlines:  # `_begin_shutdown` sets this deadline.
             self._is_restarting = True
             self._begin_shutdown(signal.SIGTERM)
 

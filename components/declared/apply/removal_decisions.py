@@ -1,4 +1,7 @@
-"""Looks up each resource that an apply releases in the removal table, and keeps only the removals that it allows."""
+"""Looks up each resource that an apply releases in the removal table, and keeps only the removals that it allows.
+
+An apply *releases* a resource by no longer declaring it. `model/removal_table.py` has the table and its terms.
+"""
 
 from __future__ import annotations
 
@@ -39,12 +42,12 @@ class RemovalDecisions:
     last_undeclared: Mapping[str, int] = field(default_factory=dict)
     """For a rollback, the last version without the resource of each declaration."""
     nodes_use_table: bool = False
-    """Whether all nodes have `ResourcesCapability.REMOVAL_TABLE`. Any other deletes what it cannot restore."""
+    """Whether all nodes have `ResourcesCapability.REMOVAL_TABLE`. Older nodes delete what they cannot restore."""
     nodes_mark_adopted: bool = False
     """Whether all nodes run 0.6.0 or later, so that a row without `is_adopted` is about a created resource."""
 
     async def fetch_features(self, bus: Client) -> None:
-        """Find out what the oldest node can do."""
+        """Set `nodes_use_table` and `nodes_mark_adopted` from the features that all nodes have."""
         self.nodes_use_table = await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name)
         self.nodes_mark_adopted = self.nodes_use_table or await has_feature(bus, ResourcesCapability.RESTORE.name)
 
@@ -70,7 +73,10 @@ class RemovalDecisions:
         return decision
 
     def list_allowed(self, confirmed: Sequence[PlacedResource], rows: Sequence[NodeChange]) -> list[PlacedResource]:
-        """Return the confirmed removals without those that the plan's rows leave. Raises CoveyError."""
+        """Return the confirmed removals, except those whose row says to leave the resource in place.
+
+        Raises Refused if a row refuses a removal, and ChangedMeanwhile if a row that is needed is missing.
+        """
         releases = {(row.cls, row.key, node): row for row in rows if row.action == "release" for node in row.nodes}
         allowed = []
         for cls, key, node in confirmed:
@@ -85,29 +91,36 @@ class RemovalDecisions:
         return allowed
 
     def _require_any_origin_allowed(self, cls: str, key: str, node: str) -> None:
-        """Raise ChangedMeanwhile if a removal depends on a row that the node has not sent this time."""
+        """Check a confirmed removal for which the node has sent no row, so that the resource's origin is unknown.
+
+        Raise ChangedMeanwhile if the table leaves a resource of unknown origin in place. Also raise it if the apply has
+        any `slips`, since only the row would show whether they concern this resource.
+        """
         unknown = DeclaredChange("", cls, key, "release", "", origin=Origin.UNKNOWN.value)
         if self.slips or self.decide(unknown, node).outcome == "leave":
             message = f"{node} has not confirmed that it may remove {cls} {key}; nothing was changed"
             raise ChangedMeanwhile(message, "run the command again")
 
     def _is_failed_adoption(self, row: DeclaredChange, node: str) -> bool:
-        if row.is_failed:  # A `define` may have created it.
+        """Return whether the resource was on the host already, and only a failed rollout has declared it."""
+        if row.is_failed:  # The failed change has called `define`, which may have created the resource.
             return False
         if self.is_file(row.cls) and row.has_original is not False:
             return False  # What covey has written may be the cause of the failure, so the controller decides.
         return (row.cls, row.key, node) in self.failed_additions
 
     def _origin(self, row: DeclaredChange) -> Origin:
+        """Return the resource's origin. Nodes before 0.7.0 send none, so it is then inferred from the row's flags."""
         if row.origin:
             return Origin(row.origin)
         if not self.nodes_mark_adopted:
             return Origin.UNKNOWN
-        if row.is_failed:  # 0.6.0 takes it for created even if `define` has failed because it existed.
+        if row.is_failed:  # 0.6.0 reports "created" even if `define` has failed because the resource existed.
             return Origin.UNKNOWN
         return Origin.ADOPTED if row.is_adopted else Origin.CREATED
 
     def _ability(self, row: DeclaredChange, origin: Origin) -> Ability:
+        """Return whether the row's class can delete or restore, as an `Ability`. Infer it for a node before 0.7.0."""
         if row.ability:
             return Ability(row.ability)
         descriptions = self.classes.get(row.cls, ())

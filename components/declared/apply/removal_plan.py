@@ -140,7 +140,10 @@ async def plan_removals(
 async def _take_back(
     variants: ClassVariants, file: ClusterFile, plan: Plan, pending: Removals, unfinished: Collection[str]
 ) -> Removals:
-    """Return the removals that stay pending after a rollback. Add the others to its plan, with the role they need."""
+    """If `file` is a rollback, cancel the unfinished removals that were confirmed after its target version.
+
+    Record the cancellations in `plan`, and return the removals that stay pending.
+    """
     version = file.rollback_to
     if version is None:
         return pending
@@ -150,7 +153,10 @@ async def _take_back(
 
 
 async def note_cancelled(variants: ClassVariants, plan: Plan, removals: Collection[Removal]) -> None:
-    """Add the removals that a plan cancels without declaring their resources, and the role that this needs."""
+    """Record in a plan that it cancels these removals, warn of each, and require the role admin if one needs it.
+
+    This is for resources that stay undeclared. `drop_obsolete` handles those that are declared again.
+    """
     for cls in {item.cls for item in removals}:
         descriptions = [variant.description for variant in await variants.fetch_variants(cls)]
         if any(item.needs_admin_to_cancel(descriptions) for item in removals if item.cls == cls):
@@ -189,8 +195,10 @@ class _RemovalPlanner:
     def drop_obsolete(self, stored: Removals, rows: Sequence[NodeChange]) -> Removals:
         """Return the stored removals that stay pending, and add the cancelled ones to the plan.
 
-        A removal ends on a node that is no longer defined, or that has the resource declared again. The declaration
-        already needs the role of the class. Raises Refused if that would cancel a removal of another owner.
+        A removal is dropped for a node that is no longer defined. It is cancelled for a node on which the resource is
+        declared again. No role is checked here, because the new declaration already requires the role of the class.
+
+        Raises Refused if a cancelled removal belongs to another owner.
         """
 
         def is_of_former_node(_: Removal, node: int) -> bool:
@@ -205,7 +213,8 @@ class _RemovalPlanner:
                 message = f"{item.owner} is removing {item.cls} {item.key}, and declaring it would cancel that"
                 raise Refused(message, "nothing was changed; wait for the removal, or apply with --take-over")
         self._plan.cancelled_removals += _list_cancelled(cancelled)
-        # A removal that is carried out stays stored until its turn has passed.
+        # Warn only if the resource still exists. A removal stays stored until the end of the node's turn in the
+        # rollout, so the node may have carried it out already. The plan then has a `define` row.
         missing = {(row.cls, row.key, node) for row in rows if row.action == "define" for node in row.nodes}
         spared = [
             item
@@ -252,7 +261,11 @@ class _RemovalPlanner:
         return [msgspec.structs.replace(each, makes_way=each.name in first) for each in added.values()]
 
     def _find_making_way(self, removals: Collection[Removal], growing_classes: Collection[str]) -> set[str]:
-        """Name the removals that must precede the new resources of some classes, directly or through other removals."""
+        """Return the names of the removals that must be carried out before new resources are created.
+
+        `growing_classes` are the classes that get new resources. If such a class has `replace: remove_first`, its
+        removals go first. So do the removals of all resources that depend on the removed ones, directly or not.
+        """
         replacing = {cls for cls in growing_classes if any(each.removes_first for each in self._classes[cls])}
         found = [each for each in removals if each.cls in replacing]
         names: set[str] = set()

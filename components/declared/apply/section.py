@@ -151,10 +151,14 @@ class DeclarationSection(SectionPlanner):
         return plan
 
     async def _plan_work(self, file: ClusterFile, plan: Plan, review: Review, reviewed: _Reviewed) -> None:
-        """Add what the nodes will do to a valid plan: steps 4 to 6."""
+        """Add the nodes' changes, the removals and the rollout to a valid plan: steps 4 to 6 of the module's list.
+
+        `../README.md` defines *actor*, `slips.py` defines *slip* and *claim*, and `leftover_plan.py` defines
+        *leftovers*.
+        """
         before, after, listed, wanted, nodes, labels, stored_actors, actors = reviewed
         new = bind_selectors(wanted, labels)
-        # Both sides have the same actors, so a class whose scope has changed releases no resource.
+        # `old` gets the same actors as `new`, so a class whose scope has changed releases no resource.
         old = assign_to_actors(as_declarations(before), actors)
         enforced = assign_to_actors(as_declarations(before), stored_actors)  # The rollout starts from these.
         left_alone = await self._find_left_alone(file, plan, before.keys() | after.keys())
@@ -173,6 +177,7 @@ class DeclarationSection(SectionPlanner):
         slips = explain_slips(find_unmatched(old, new, review.classes, nodes), claims)
         online = list_online(self._variants.table, actors, file.classes)
 
+        # Step 4: ask the nodes.
         may_check = file.role >= plan.role  # The nodes read the secret files, so that needs the role of the changes.
         rollout = await OpenRollout.read(self._bus, unfinished.names)
         replaced = {name: old[name] for name in names & old.keys()}
@@ -181,6 +186,7 @@ class DeclarationSection(SectionPlanner):
         decisions = RemovalDecisions(file, review.classes, slips, failed_additions, last_undeclared)
         preview = NodePreview(self._bus, self._contents, file, self._directory, old, new, names, decisions, may_check)
         rows = [row for row in await preview.run(nodes, actors, online) if row.name not in unfinished.unrelated]
+        # Step 5: plan the new removals, and review the pending ones.
         stored, revision = await read_removals(self._bus)
         pending = PendingRemovals(file, plan, stored, revision, rollout, new, left_alone, nodes)
         file = replace(file, undefine=decisions.list_allowed(pending.list_newly_confirmed(rows), rows))
@@ -203,6 +209,7 @@ class DeclarationSection(SectionPlanner):
         _add_rows(plan, rows, file.role)
         plan.effects = declared_effects(old, new, plan.node_changes, file.undefine)
         warn_of_slips(plan, slips)
+        # Step 6: plan the rollout.
         if plan.changes or plan.cancelled_removals or file.undefine:
             await plan_leftovers(self._bus, file, plan, old, claims)
             plan_actors(plan, stored_actors, actors)

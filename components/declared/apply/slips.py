@@ -28,7 +28,7 @@ Claims = dict[str, list[str]]
 
 
 def explain_slips(unmatched: Collection[str], claims: Claims) -> dict[str, str]:
-    """Return why the resources of some declarations must stay, by their names."""
+    """Return, by the name of each slip's declaration, the reason why its resource must not be removed."""
     claimed = {name: f"the file of {' and '.join(owners)} also lists it" for name, owners in claims.items()}
     return claimed | dict.fromkeys(unmatched, "its selector matches no node")
 
@@ -42,7 +42,10 @@ def warn_of_slips(plan: Plan, slips: Mapping[str, str]) -> None:
 def find_unmatched(
     before: Mapping[str, Declaration], after: Mapping[str, Declaration], classes: Classes, nodes: Collection[str]
 ) -> set[str]:
-    """Return the declarations `before` whose successor selects no node. That has the same name or the same resource."""
+    """Return the names of the declarations in `before` whose successor has a selector that matches no node.
+
+    A *successor* is a declaration in `after` with the same name, or for the same resource.
+    """
     unmatched = {name: bind_to(each, nodes) for name, each in after.items() if each.selector and not each.named_nodes}
     if not unmatched:
         return set()
@@ -57,7 +60,10 @@ def find_unmatched(
 def find_renames(
     before: Mapping[str, Declaration], after: Mapping[str, Declaration], classes: Classes
 ) -> dict[str, set[str]]:
-    """Return, for each changed declaration, the names of the deleted ones with the same key, on whichever node."""
+    """Map the name of each renamed declaration to its former names.
+
+    A new or changed declaration counts as a rename of each deleted one with the same class and key, on any node.
+    """
     deleted = {name: each for name, each in before.items() if name not in after}
     if not deleted:
         return {}
@@ -89,9 +95,11 @@ async def plan_claims(
     remaining: Collection[str],
     renames: Mapping[str, set[str]],
 ) -> Claims:
-    """Store the claims of a file that has `listed` some names. Return other owners' claims on what it changes.
+    """Add the updated claims to the plan. Return the claims of other owners on the declarations that it changes.
 
-    A claim ends with its declaration, or when its owner prunes with a file that omits it. It outlasts a rename.
+    `listed` names the declarations in the file, and `remaining` all that exist after the apply. The file's owner claims
+    each listed declaration that belongs to somebody else. A claim follows a rename. It ends when the declaration is
+    deleted, or when the claimant applies, with `--prune`, a file that omits the declaration.
     """
     stored = await read_stored(bus, CLAIMS_KEY)
     before: Claims = stored.values.get("", {})  # The key is the whole prefix, which leaves "".

@@ -38,7 +38,7 @@ def may_have_diffs(description: ClassDescription, declaration: Declaration) -> b
 
 
 def is_built_in_file(description: ClassDescription) -> bool:
-    """Tell covey's own class from a plugin's with the same name, which is allowed to replace it."""
+    """Return whether this is covey's own class `File`, and not a plugin's replacement with the same name."""
     template = description.attribute("Template")
     has_templates = template is not None and template.type == "content"
     return description.name == FILE_CLASS and description.controller == "file" and has_templates

@@ -64,11 +64,14 @@ MISSED_RELEASE = Decision("leave", "its node has kept it through a version that 
 
 
 def has_missed_release(managed_since: int | None, last_undeclared: int | None) -> bool:
-    """Return whether a node's record of a resource is too old for the rollback that drops its declaration.
+    """Return whether a rollback shows that a node has missed a time in which the resource was not declared.
 
-    The version `last_undeclared` lacks the resource. If the record is no newer, the node has missed a release,
-    as when it was offline. The other nodes have adopted the resource since, while this record still has its first
-    origin. So the decision is `MISSED_RELEASE`, whatever that origin is.
+    Both arguments are versions of the settings. The node's record of the resource begins at `managed_since`. The
+    version `last_undeclared` does not declare the resource, so a record that is no newer should have ended there. The
+    node has missed that version, for example while it was offline.
+
+    The other nodes have adopted the resource since, but this record may still say that covey has created it. The caller
+    must therefore ignore the record's origin, and use the decision `MISSED_RELEASE`.
     """
     if managed_since is None or last_undeclared is None:
         return False
@@ -111,7 +114,7 @@ def decide_declined(objection: str, origin: Origin, ability: Ability) -> Decisio
 
 
 def _give_back(origin: Origin, ability: Ability) -> Decision:
-    """Decide about a resource that a rollback must not delete."""
+    """Decide about a rolled-back resource that covey is not known to have created: restore it, or else leave it."""
     if ability is not Ability.RESTORE:
         return Decision("leave", NOT_CREATED)
     if origin is Origin.UNKNOWN:

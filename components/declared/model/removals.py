@@ -66,7 +66,10 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         return self.name in unfinished and self.is_after(version, owner)
 
     def is_after(self, version: int, owner: str | None) -> bool:
-        """Return whether it was confirmed after a version, and belongs to `owner` if that is given."""
+        """Return whether this removal was confirmed after `version` of the settings, and belongs to `owner`.
+
+        An `owner` of None matches every removal. A removal without a recorded version counts as confirmed later.
+        """
         if owner not in (None, self.owner):
             return False
         return self.follows is None or self.follows >= version

@@ -91,6 +91,11 @@ class PlannedChange:
         return points
 
     def _needs_removal_copy(self, record: Record) -> bool:
+        """Return whether the controller must save a copy of the resource before this removal.
+
+        A guarded removal, which is undone after a failure, always needs a copy. Any other needs one only if data could
+        be lost. In both cases, a retry keeps the copy from the first try.
+        """
         if self._declared.is_guarded(self.entry):
             return not isinstance(record.undo, Restore)
         is_retry = isinstance(record.state, Changing) and record.state.change.version == self.entry.version
@@ -98,9 +103,10 @@ class PlannedChange:
 
     @property
     def _may_hold_data(self) -> bool:
-        """Whether the resource may have data that no declaration has, which deleting or restoring it would lose."""
+        """Whether the resource may contain data that covey could not recreate from a declaration."""
         if self.assessment.state == "missing":
             return False
+        # A file has `matched_digests` only with `drift: report`, which lets it keep edits that were made by hand.
         return self._declared.restores_deleted or bool(self._declared.record_of(self.entry).matched_digests)
 
     @property
@@ -141,7 +147,7 @@ class PlannedChange:
 
     @property
     def _removal(self) -> Decision:
-        """What this tombstone does with its resource."""
+        """The removal table's decision for this change, which must be a removal: delete, restore or leave."""
         tombstone = self.entry.declaration.tombstone
         assert tombstone is not None
         record = self._declared.record_of(self.entry)
@@ -187,7 +193,11 @@ class PlannedChange:
             self._note_overwritten(record, observation)
 
     def _note_overwritten(self, record: Record, observation: Observation) -> None:
-        """Remember the values that covey has found, so that a rollback can name what it does not give back."""
+        """Record, as text, the values of an adopted resource that this change is about to overwrite.
+
+        They serve only for a warning: a rollback that cannot restore the resource shows them to the user.
+        `can_set_back` selects the values that are no secrets, and that the user could set again by hand.
+        """
         assert self._declared.description is not None
         if record.is_created or record.is_new or self.entry.applied:  # Once it is applied, a difference is drift.
             return
@@ -260,7 +270,10 @@ class PlannedChange:
         return ChangeRequest("set", cls, self.entry.id, {name: values[name] for name in self.assessment.attributes})
 
     def copy_request(self) -> ChangeRequest | None:
-        """Return the request that brings a deleted resource back with its data, to be tried in place of `define`."""
+        """Return a request to restore a deleted resource from its saved copy, which is tried before `define`.
+
+        Return None if this change is no `define`, or if there is no suitable copy.
+        """
         if self.assessment.action != "define" or not self._declared.has_copy_for(self.entry):
             return None
         return ChangeRequest("restore", self.entry.declaration.cls, self.entry.id, self.key, "removal")

@@ -104,7 +104,7 @@ class NodePreview:
         return changes + releases
 
     def _list_maintained(self, cls: str) -> set[str]:
-        """Return the ids of the resources that this node has applied, and would define again."""
+        """Return the ids of the applied resources that this node would recreate if they went missing."""
         running = self._workload.classes.get(cls)
         entries = running.entries.values() if running else ()
         applied = [entry for entry in entries if entry.applied and not entry.declaration.tombstone]
@@ -166,8 +166,8 @@ class NodePreview:
         return [_with_preview(row, by_name.get(row.name, ReportedPreview())) for row in rows]
 
     async def _fetch_ability(self, description: ClassDescription) -> Ability:
-        """Return what a class can do with a resource that is no longer wanted."""
-        can_undefine = True  # Without a response, nothing is known against a removal.
+        """Find out whether a class can delete and restore its resources, and return that as an `Ability`."""
+        can_undefine = True  # This is assumed if the controller does not respond.
         service = f"controller.{description.controller}"
         controller = call_controller(self._bus, service=service, timeout=PREVIEW_TIMEOUT_SECONDS)
         with suppress(CoveyError):
@@ -193,7 +193,11 @@ class NodePreview:
 
 
 def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChange:
-    """Add what a controller expects to a row."""
+    """Return the row with the controller's warnings and, for a released resource, its objection to a deletion.
+
+    If the controller knows whether covey has created the resource, that replaces the row's origin. The exception is a
+    creation for an earlier declaration of the same resource.
+    """
     row = replace(row, warnings=_warnings_of(preview) or UNSET)
     if row.action != "release":
         return row
@@ -206,7 +210,7 @@ def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChan
 
 
 def _with_ability(row: DeclaredChange, ability: Ability) -> DeclaredChange:
-    """Add the ability of its class to a release. Up to 0.6.0, a plan reads only the note."""
+    """Return a `release` row with its class's ability. A planning node of 0.6.0 or older reads only the `note`."""
     return replace(row, ability=ability.value, note=NOT_REMOVABLE if ability is Ability.NONE else row.note)
 
 

@@ -68,21 +68,30 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
 
 
 def _is_declared(declared: DeclaredClass, resource_id: str) -> bool:
-    """Return whether a resource has a declaration here, be it one that is awaited or does not fit the class."""
+    """Return whether a recorded resource still counts as declared on this node.
+
+    Besides a declaration in force, these count: one that a later turn of the rollout may bring, one whose selector no
+    longer matches the node's labels, and one whose values do not fit the class (it has no `target`).
+    """
     name = declared.records[resource_id].name
     if resource_id in declared.names_by_id or source_name(name) in declared.awaited:
         return True
     if declared.unselected.get(name) == declared.records[resource_id].selector:
-        # The node has only lost a label. If that returns, a rollback must still know what the host had at first.
+        # The node has only lost a label. If the label returns, a rollback will need the record of the original.
         return True
     return name in declared.entries and declared.entries[name].target is None
 
 
 def _note_release(declared: DeclaredClass, resource_id: str, observation: Observation) -> bool:
-    """Note which removal may delete or restore an undeclared resource. Return whether its record is still needed."""
+    """Update the record of a resource that is no longer declared. Return whether the record must be kept.
+
+    After a rollback, the user may repeat the command with `--undefine` to delete or restore the resource, which needs
+    the record. `finishing_token` identifies that possible removal, and is None if there is none. The record stores the
+    token in `released_for`, and is kept for as long as the token stays the same.
+    """
     record = declared.records[resource_id]
-    is_affected = record.is_created or record.is_original_saved
-    if not is_affected or observation.is_gone(resource_id):
+    is_changed_by_covey = record.is_created or record.is_original_saved
+    if not is_changed_by_covey or observation.is_gone(resource_id):
         record.released_for = None
         return record.only_serves_rollback
     if not record.is_released:

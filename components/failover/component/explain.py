@@ -49,7 +49,10 @@ class Summary(NamedTuple):
 
 
 def is_owner_lost(situation: Situation) -> bool:
-    """Whether the owner is gone, and the lease alone does not allow a takeover."""
+    """Return whether the service's node has vanished, and a takeover needs more than the expiry of its lease.
+
+    That is so if the node can be fenced, or if a pause may have left the service running there (`unguarded`).
+    """
     state = situation.state
     is_gone = state.active and state.owner not in situation.members
     return is_gone and (state.unguarded or situation.can_fence(state.owner))
@@ -162,6 +165,7 @@ def _summarize_unconfirmed_stop(situation: Situation, cause: str) -> Summary:
 
 
 def summarize_without_candidate(situation: Situation) -> Summary:
+    """Summarize a service that no node can run now: "waiting" if reports are still due, and otherwise "stopped"."""
     if note := describe_no_match(situation):
         return Summary("stopped", reason=note)
     definition = situation.definition

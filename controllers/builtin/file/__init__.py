@@ -185,12 +185,14 @@ class File(Controller, Restorable, Previewable):
         return Preview(warnings=list(find_change_warnings(spec, proposal.declared)))
 
     def _preview_removal(self, spec: Spec, proposal: Proposal) -> Preview:
+        """Predict the removal of a path: its warnings, any reason why the path stays, and whether covey created it."""
         with self._lock:
             leaving = self._entries.keys() - {each.key["Path"] for each in proposal.declared}
         stays = ""
         with suppress(Failed, OSError), locate(spec.path, self._state) as location:
             stays = self._changer.find_objection(spec.path, location.read(), spec.kind == "absent", leaving)
         history = self._store.history(spec.path)
+        # An `original` of "" means that covey has created the path. `release` is set once covey has given the path up.
         is_created = history.original == "" and not history.release
         warnings = list(find_removal_warnings(spec.path, self._changer.environment()))
         return Preview(warnings=warnings, stays=stays, is_created=is_created)

@@ -73,7 +73,7 @@ class History(msgspec.Struct):
 
     @property
     def has_foreign_data(self) -> bool:
-        """Whether it holds a content or permissions that covey has found, and not written itself."""
+        """Whether this history has saved any content or permissions that did not come from covey."""
         return self.permissions is not None or any(copy.reason != "previous" for copy in self.copies)
 
 
@@ -164,12 +164,15 @@ class Store:
         self._save_history(path, msgspec.structs.replace(self.history(path), release=ids))
 
     def record_adoption(self, path: str) -> None:
-        """Make what a path has now its original. The former one is kept like an edit, since it may be the only copy."""
+        """Record that covey adopts a path anew, so that the next change saves the present content as the original.
+
+        The former original is kept, relabelled as "edited", because no other copy of that content may exist.
+        """
         history = self.history(path)
         for copy in history.copies:
             if copy.reason == "original":
                 copy.reason = "edited"
-        history.release = ("", "")
+        history.release = ("", "")  # This makes the next change look for a new original.
         self._save_history(path, history)
 
     def update_history(self, path: str, **fields: Any) -> None:
@@ -222,11 +225,14 @@ class Store:
         raise Failed(f"{path}: this node has no saved copy of that content")
 
     def prune_histories(self, listed: Iterable[str]) -> None:
-        """Delete the oldest histories of unlisted paths beyond the limit, if they hold only what covey has written."""
+        """Delete the histories of the paths that are not `listed`, except for the newest `MAX_UNLISTED_HISTORIES`.
+
+        A history is always kept if it has an original, or other data that did not come from covey.
+        """
         unlisted = set(self.directory.glob("saved/*")).difference(map(self.copies_directory, listed))
         oldest_first = sorted(unlisted, key=lambda directory: directory.stat().st_mtime_ns)
         for directory in oldest_first[:-MAX_UNLISTED_HISTORIES]:
-            if any(directory.glob("*.original")):  # A damaged history would not name it.
+            if any(directory.glob("*.original")):  # Look on the disk, since the history may be damaged.
                 continue
             if not self.load(directory / ".history.json", History, History()).has_foreign_data:
                 shutil.rmtree(directory)
