@@ -31,11 +31,14 @@ async def read_lines(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
 
 
 async def read_timely_lines(
-    reader: asyncio.StreamReader, on_missed: Callable[[int], None] = lambda _: None
+    reader: asyncio.StreamReader,
+    on_missed: Callable[[int], None] = lambda _: None,
+    is_starting: Callable[[], bool] = lambda: False,
 ) -> AsyncIterator[bytes]:
     """Like `read_lines`, but raises PeerHung. `on_missed` gets the number of heartbeats missed since the last line.
 
     Heartbeats are counted instead of timed, so that a pause of this process does not count against the other.
+    No heartbeat is due while the other process `is_starting`.
     """
     missed = 0
     while missed < HUNG_HEARTBEATS:
@@ -43,8 +46,9 @@ async def read_timely_lines(
             async with asyncio.timeout(HEARTBEAT_SECONDS):
                 line = await reader.readline()
         except TimeoutError:
-            missed += 1
-            on_missed(missed)
+            if not is_starting():
+                missed += 1
+                on_missed(missed)
             continue
         if not line.endswith(b"\n"):
             return

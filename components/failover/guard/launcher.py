@@ -10,6 +10,8 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
+
 from ...interfaces.thread_reserve import PoolWithReserve
 from ..host.processes import Targets, kill_targets, service_cgroup
 from ..model.worker_messages import FORK_OPTION, OWN_WORKER, SHARED_WORKER
@@ -62,6 +64,15 @@ class Launcher:
         if not self._users[group]:
             del self._users[group]
             self._close_group(group)
+
+    def is_server_busy(self) -> bool:
+        """Return whether the fork server uses a CPU or waits for one. One that is idle or hangs does neither."""
+        if self._server is None:
+            return False
+        try:
+            return psutil.Process(self._server.pid).status() == psutil.STATUS_RUNNING
+        except (psutil.Error, OSError):
+            return False
 
     def kill_server(self) -> None:
         """End the fork server, which its workers do not need. The next worker gets a new one."""

@@ -14,7 +14,7 @@ import msgspec
 import psutil
 
 from ...interfaces.failover import ResourceRef
-from ..lines import MAX_LINE_BYTES, PeerHung, encode_line, read_timely_lines
+from ..lines import HEARTBEAT_SECONDS, HUNG_HEARTBEATS, MAX_LINE_BYTES, PeerHung, encode_line, read_timely_lines
 from ..model.messages import Source
 from ..model.steps import Step
 from ..model.worker_messages import Heartbeat, Interrupt, LogLine, Perform, Result
@@ -46,6 +46,7 @@ class WorkerLink:
         self._writer: asyncio.StreamWriter | None = None
         self._keeper: psutil.Process | None = None
         self._worker: psutil.Process | None = None
+        self._end_reason = "the process of its controller has ended; see guard.log"
         self._task = asyncio.create_task(self._run())
         self._task.add_done_callback(lambda _: self._fail_pending())
 
@@ -109,7 +110,7 @@ class WorkerLink:
 
     def _fail_pending(self) -> None:
         for number, (_, result) in self._pending.items():
-            result.set_result(Result(number, "failed", "the process of its controller has ended; see guard.log"))
+            result.set_result(Result(number, "failed", self._end_reason))
         self._pending.clear()
 
     async def _run(self) -> None:
@@ -132,13 +133,23 @@ class WorkerLink:
     async def _listen(self, reader: asyncio.StreamReader) -> None:
         decoder = msgspec.json.Decoder(Result | Heartbeat | LogLine)
         try:
-            async for line in read_timely_lines(reader):
+            async for line in read_timely_lines(reader, is_starting=self._is_starting):
                 self._receive(decoder.decode(line))
         except PeerHung:
             log.error("%s: killing the worker, which does not respond", self._service)
+            seconds = HUNG_HEARTBEATS * HEARTBEAT_SECONDS
+            self._end_reason = f"the guard killed its worker process, which did not respond within {seconds:g} s"
             self._kill_worker()
             if self._worker is None:
                 self._launcher.kill_server()
+
+    def _is_starting(self) -> bool:
+        """Return whether the worker is still to come from a fork server that is making progress.
+
+        On an overloaded host, the server's imports can outlast the heartbeat limit. A new server would only begin
+        them again, so no worker would ever start.
+        """
+        return self._worker is None and self._launcher.is_server_busy()
 
     def _receive(self, message: Result | Heartbeat | LogLine) -> None:
         if isinstance(message, Result):

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import socket
+import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -14,7 +16,8 @@ import psutil
 import pytest
 from covey.components.failover.guard.launcher import KEEPER_MODULE, Launcher
 from covey.components.failover.guard.service_workers import ServiceWorkers
-from covey.components.failover.lines import encode_line, read_lines
+from covey.components.failover.guard.worker_link import WorkerLink
+from covey.components.failover.lines import HUNG_HEARTBEATS, encode_line, read_lines
 from covey.components.failover.model.messages import Plan
 from covey.components.failover.model.steps import Step
 from covey.components.failover.model.worker_messages import Heartbeat, LogLine, Perform, Result
@@ -91,3 +94,33 @@ async def test_the_command_line_of_a_released_guard_starts_a_worker(services: Se
             writer.write_eof()
     writer.close()
     assert services.flags.active == ["n1.a"]
+
+
+async def test_a_fork_server_is_killed_when_it_hangs_but_not_while_it_is_busy(services: Services, monkeypatch) -> None:
+    servers = []
+    loop = asyncio.get_running_loop()
+    spawned = asyncio.Event()
+
+    def spawn_busy_server(control: socket.socket) -> subprocess.Popen[bytes]:
+        command = ["sh", "-c", "echo; while :; do :; done"]
+        server = subprocess.Popen(command, stdout=subprocess.PIPE, pass_fds=[control.fileno()])
+        with server.stdout:
+            server.stdout.readline()
+        servers.append(server)
+        loop.call_soon_threadsafe(spawned.set)
+        return server
+
+    heartbeat_seconds = 0.001
+    monkeypatch.setattr("covey.components.failover.lines.HEARTBEAT_SECONDS", heartbeat_seconds)
+    monkeypatch.setattr("covey.components.failover.guard.launcher._spawn_server", spawn_busy_server)
+    probe = WorkerLink("web", None, services.launcher).perform(Step("probe", FLAG), services.source)
+    await spawned.wait()
+    for _ in range(3 * HUNG_HEARTBEATS):
+        await asyncio.wait([probe], timeout=heartbeat_seconds)
+    assert not probe.done()
+
+    servers[0].send_signal(signal.SIGSTOP)
+    result = await probe
+    assert result.outcome == "failed"
+    assert result.reason == "the guard killed its worker process, which did not respond within 30 s"
+    assert await asyncio.to_thread(servers[0].wait) == -signal.SIGKILL
