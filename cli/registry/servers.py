@@ -20,7 +20,7 @@ from ..core.waiting import ignored_wait_option, should_wait, wait_option
 
 if TYPE_CHECKING:
     from ...components.interfaces.dcm import DcmMethods
-    from ...components.interfaces.registry import ServerStatus
+    from ...components.interfaces.registry import RegistryStatus, ServerStatus
 
 TIMEOUT_SECONDS = 60.0
 """Default timeout in seconds, which allows a new server to catch up."""
@@ -92,7 +92,20 @@ def undefine_server(node: str) -> int:
     N is a node number or name. The node stays in the cluster. A primary transfers leadership first. Fails for the last
     server, or if the registry would lose quorum.
     """
-    return _change_servers((node,), lambda dcm, number: dcm.registry_undefine_server(number=number), None)
+    return _change_servers(
+        (node,),
+        lambda dcm, number: dcm.registry_undefine_server(number=number),
+        None,
+        review=_warn_if_no_failure_is_tolerated,
+    )
+
+
+def _warn_if_no_failure_is_tolerated(session: Session, status: RegistryStatus) -> None:
+    """Go by the number of voters, not by their health: a new primary may not have heard from all of them yet."""
+    if status.tolerates == 0:
+        session.report_warning(
+            "the registry now tolerates no server failure; add a server with `covey registry define-server NODE`"
+        )
 
 
 @standalone_command("online", examples=["covey registry online 3 --wait"])
@@ -136,8 +149,12 @@ def _change_servers(
     change: Callable[[DcmMethods, int], Awaitable[object]],
     goal: Goal | None,
     guard: Callable[[Session], AbstractAsyncContextManager[object]] = nullcontext,
+    review: Callable[[Session, RegistryStatus], None] | None = None,
 ) -> int:
-    """Change one server after another, and wait for each to reach `goal` if there is one."""
+    """Change one server after another, and wait for each to reach `goal` if there is one.
+
+    `review` gets the registry's status after the last change.
+    """
 
     async def request(session: Session) -> dict[str, list[ServerStatus]]:
         numbers = [await node_number(session, node) for node in nodes]
@@ -146,7 +163,10 @@ def _change_servers(
                 await change(session.dcm(), number)
                 if goal:
                     await _wait_for_server(session, node, number, goal)
-        return {"servers": (await session.registry().status()).servers}
+        status = await session.registry().status()
+        if review:
+            review(session, status)
+        return {"servers": status.servers}
 
     return run_query(request, lambda data: [servers_table(data["servers"])], timeout=TIMEOUT_SECONDS)
 

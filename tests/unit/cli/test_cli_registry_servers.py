@@ -89,3 +89,16 @@ def test_a_refusal_and_a_timeout_are_reported_with_their_reasons(covey, bus, mon
     monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
     timed_out = covey("registry", "online", "2", "--wait")
     assert timed_out.exit_code == 7 and "registry server n2: offline" in timed_out.stderr
+
+
+@pytest.mark.parametrize(("followers", "tolerates", "warns"), [(0, 0, True), (1, 0, True), (2, 1, False)])
+def test_undefine_server_warns_if_no_failure_is_tolerated(followers, tolerates, warns, covey, bus) -> None:
+    status = registry_status("primary", *["follower"] * followers) | {"tolerates": tolerates}
+    bus.responses["dcm", "registry_undefine_server"] = CHANGED
+    bus.responses["registry", "status"] = status
+    result = covey("registry", "undefine-server", "4", "-o", "json")
+    assert result.exit_code == 0
+    assert ("tolerates no server failure" in result.stderr) == warns
+    output = json.loads(result.stdout)
+    assert output["data"] == {"servers": status["servers"]}
+    assert output["warnings"] == []
