@@ -8,7 +8,7 @@ from ...errors import NoDaemon, Overloaded
 from ..core.command_types import standalone_command
 from ..core.options import settings
 from ..core.output import Block
-from ..core.session import print_local_result, run_query
+from ..core.session import Session, print_local_result, run_query
 
 if TYPE_CHECKING:
     from ...components.interfaces.health import Finding
@@ -30,7 +30,7 @@ def command() -> int:
     """
 
     try:
-        return run_query(lambda session: session.dcm().doctor(), _render, timeout=30, code=_exit_code)
+        return run_query(_fetch_findings, _render, timeout=30, code=_exit_code)
     except NoDaemon:
         from ...components.diagnostics.doctor.probes import check_stopped_node
 
@@ -42,6 +42,11 @@ def command() -> int:
 
         findings = [Finding("doctor.open_files", "error", None, error.message, error.hint)]
     return print_local_result(findings, _render, code=_exit_code(findings))
+
+
+async def _fetch_findings(session: Session) -> list[Finding]:
+    session.timeout_hint = "a node may be overloaded; use --timeout to wait longer"
+    return await session.dcm().doctor()
 
 
 def _exit_code(data: list[Finding]) -> int:
