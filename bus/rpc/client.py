@@ -839,7 +839,7 @@ async def connect(
     endpoint: str = "",
     read_only: bool = False,
 ) -> AsyncIterator[Client]:
-    """Connect to the daemon of a state folder (default: $COVEY_STATE or /var/lib/covey); raises NoDaemon.
+    """Connect to the daemon of a state directory (default: $COVEY_STATE or /var/lib/covey); raises NoDaemon.
 
     `name` is the client's name on the bus (default: assigned by the broker). `endpoint` is used inside a daemon.
     With `read_only`, the connection has the read-only role whatever the user's; a daemon without

@@ -12,11 +12,11 @@ DEFAULT_STATE = "/var/lib/covey"
 
 
 def find_endpoint(state: str | os.PathLike[str] | None) -> str:
-    """Return the bus endpoint of a state folder; raises NoDaemon if nothing listens on it."""
+    """Return the bus endpoint of a state directory; raises NoDaemon if nothing listens on it."""
     run_directory = Path(state or os.environ.get("COVEY_STATE") or DEFAULT_STATE).absolute() / "run"
     path = run_directory / "bus.sock"
     hint = (
-        "start it with `covey node start FILE`, a lab with `covey lab up`; or name another state folder: --state or "
+        "start it with `covey node start FILE`, a lab with `covey lab up`; or name another state directory: --state or "
         "COVEY_STATE, such as covey-lab/n1 for a lab"
     )
     with sockets.socket(sockets.AF_UNIX) as probe:
@@ -26,13 +26,13 @@ def find_endpoint(state: str | os.PathLike[str] | None) -> str:
         except BlockingIOError:
             pass  # A broker is listening, but its backlog is full.
         except PermissionError:
-            hint = "have the owner run `chmod o+x` on it and on its parent folders"
-            message = f"the state folder {run_directory.parent} is not accessible to this user"
+            hint = "have the owner run `chmod o+x` on it and on its parent directories"
+            message = f"the state directory {run_directory.parent} is not accessible to this user"
             raise not_run(NoDaemon(message, hint)) from None
         except OSError as error:
             reason = error.strerror or str(error)
             nested_sockets = sorted(run_directory.parent.glob("*/run/bus.sock"))
             if nested_sockets:
-                hint = f"a subfolder is a node's state folder: --state {nested_sockets[0].parents[1]}"
+                hint = f"a subdirectory is a node's state directory: --state {nested_sockets[0].parents[1]}"
             raise not_run(NoDaemon(f"no daemon is listening on {path}: {reason}", hint)) from None
     return f"ipc://{path}"

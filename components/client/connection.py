@@ -194,7 +194,7 @@ async def connect(
     cluster: str | None = None,
     middleware: Iterable[Middleware | str] = (),
 ) -> AsyncIterator[Connection]:
-    """Connect to the daemon of a state folder (default: $COVEY_STATE or /var/lib/covey); raises NoDaemon.
+    """Connect to the daemon of a state directory (default: $COVEY_STATE or /var/lib/covey); raises NoDaemon.
 
     `name` is the client's name on the bus. By default the broker assigns one. With `read_only`, the connection has
     the read-only role whatever the user's; a daemon of release 0.1.0 raises Refused.

@@ -44,7 +44,7 @@ def lock_state_directory(directory: Path) -> Iterator[None]:
             lock = stack.enter_context(StateLock(Layout(directory).lock))
         except OSError as error:
             action = "write to" if os.path.isdir(directory) else "create"  # noqa: PTH112 (Path raises if denied)
-            message = f"cannot {action} the state folder {directory}: {error.strerror or error}"
+            message = f"cannot {action} the state directory {directory}: {error.strerror or error}"
             raise CoveyError(message, _suggest_remedy(directory, error)) from None
         if lock.holder is not None:
             hint = f"stop it first: kill {lock.holder}, or stop its container"

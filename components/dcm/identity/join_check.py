@@ -66,7 +66,7 @@ REMEDIES = {
     "dcm.not_defined": f"to join a cluster, or rejoin after a reinstall: {DEFINE_HINT}",
     "identity.unreadable": "fix the source that `identity:` names in its YAML, then run `covey node online`",
     "identity.clone": "if this is the right host, stop the other or swap the disks back, then run "
-    "`covey node online`; to make it a separate node, start it with an empty state folder, a new "
+    "`covey node online`; to make it a separate node, start it with an empty state directory, a new "
     f"key and a new id: {DEFINE_HINT}",
     "registry.wrong_cluster": "if its cluster was undefined: `covey node offline`, `covey node forget CLUSTER`, "
     f"{DEFINE_HINT}; else `covey node move --to CLUSTER` on that server's node",

@@ -125,11 +125,11 @@ def survey_replicas(directories: Sequence[StoppedNode], selector: str | None = N
                 clusters[cluster_id] = known.name
     if len(clusters) > 1:
         listed = ", ".join(f"{name} ({cluster_id})" for cluster_id, name in sorted(clusters.items()))
-        raise Ambiguous(f"these folders contain several clusters: {listed}", "name one: --cluster ID")
+        raise Ambiguous(f"these directories contain several clusters: {listed}", "name one: --cluster ID")
     if not clusters:
         raise NotDefined(
-            "these state folders contain no node of " + (selector or "a cluster"),
-            "name the state folders of registry servers",
+            "these state directories contain no node of " + (selector or "a cluster"),
+            "name the state directories of registry servers",
         )
     [cluster_id] = clusters
     replicas = [replica for directory in directories if (replica := _inspect_replica(directory, cluster_id))]

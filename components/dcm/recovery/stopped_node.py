@@ -64,7 +64,7 @@ def lock_stopped_node(state_dir: Path) -> Iterator[StoppedNode]:
     _require_daemon_user(layout)
     with StateLock(layout.lock) as lock:
         if lock.holder == os.getpid():
-            raise Busy(f"{layout.state_dir} is named twice", "name each state folder once")
+            raise Busy(f"{layout.state_dir} is named twice", "name each state directory once")
         if lock.holder is not None:
             raise AlreadyRunning(
                 f"process {lock.holder} is running on {layout.state_dir}",

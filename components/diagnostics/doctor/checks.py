@@ -111,7 +111,7 @@ def _check_node_states(survey: Survey) -> Iterator[Finding]:
         if health.problem:
             hint = (
                 "restore the file, then run `covey node online`; or define the node again after "
-                "`covey node forget CLUSTER` (if `covey cluster ls` shows none, start with an empty state folder)"
+                "`covey node forget CLUSTER` (if `covey cluster ls` shows none, start with an empty state directory)"
             )
             yield Finding("doctor.damaged_file", "error", health.number, health.problem, hint)
         elif health.state == "failed":
@@ -452,7 +452,7 @@ def check_disk_space(node: int | None, subject: str, free: int, used: int | None
         free < size and fraction > limit for size, limit in zip(FREE_SPACE_LIMITS_BYTES, DISK_USE_LIMITS, strict=True)
     )
     if is_low:
-        message = f"{subject} has {free // 2**20} MiB free for its state folder"
+        message = f"{subject} has {free // 2**20} MiB free for its state directory"
         hint = "free disk space: the registry stops writing when the disk is full"
         yield Finding("doctor.disk", "error" if is_error else "warning", node, message, hint)
 

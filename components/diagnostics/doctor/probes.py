@@ -61,8 +61,8 @@ def check_stopped_node(state_dir: Path) -> list[Finding]:
     """Check a node whose daemon does not respond. Read-only; blocks."""
     layout = Layout(state_dir)
     if not layout.state_dir.is_dir():
-        hint = "pass the folder set by `node: {state_dir: …}` in the node's YAML as --state"
-        return [Finding("doctor.no_folder", "error", None, f"there is no folder {layout.state_dir}", hint)]
+        hint = "pass the directory set by `node: {state_dir: …}` in the node's YAML as --state"
+        return [Finding("doctor.no_folder", "error", None, f"there is no directory {layout.state_dir}", hint)]
     pid = lock_holder(layout.lock)
     if pid:
         hint = "check that process and its log; it may be suspended"

@@ -49,7 +49,7 @@ def test_missing_cluster_list_is_damage_if_a_definition_exists(store: Store) -> 
 def test_state_directory_that_is_a_file_is_reported(tmp_path: Path) -> None:
     taken = tmp_path / "taken"
     taken.write_text("")
-    with pytest.raises(CoveyError, match=r"cannot create the state folder .*taken: File exists"):
+    with pytest.raises(CoveyError, match=r"cannot create the state directory .*taken: File exists"):
         supervisor.run(SimpleNamespace(node=SimpleNamespace(state_dir=str(taken))))
 
 
