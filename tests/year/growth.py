@@ -10,7 +10,7 @@ import sys
 from collections import Counter, defaultdict
 from pathlib import Path
 
-from .levels import MIN_SAMPLES, TOLERANCES, Gauge, Sample, is_level
+from .levels import MIN_SAMPLES, Gauge, Sample, is_level
 
 KEYS_PER_DEPARTED_HOST = {
     "/cluster/revoked": 1,
@@ -50,7 +50,7 @@ def find_growth(samples: list[Sample]) -> list[str]:
     growing = []
     for gauge in sorted(set().union(*samples)):
         values = [sample[gauge] for sample in samples]
-        if not is_level(values, TOLERANCES[gauge.kind]):
+        if not is_level(values, gauge.tolerance):
             shown = reversed(values[:: -max(1, len(values) // 9)])
             growing.append(f"{gauge} grows: {' '.join(f'{value:,}' for value in shown)}")
     return growing

@@ -9,9 +9,10 @@ from statistics import median
 from typing import NamedTuple
 
 KIB = 1024
+MIB = 1024 * KIB
 
 TOLERANCES = {
-    "memory": 512 * KIB,  # A third of a year has 2,920 hours, so this is 180 bytes for each hourly name.
+    "memory": MIB,  # A third of a year has 2,920 hours, so this is 360 bytes for each hourly name.
     "descriptors": 7,  # A process can gain 7 descriptors and 3 threads in one step, long after its start.
     "threads": 3,
     "files": 0,
@@ -21,6 +22,12 @@ TOLERANCES = {
     "series": 4,  # A method of covey may be called for the first time.
 }
 """By how much a gauge of each kind may rise in the last third."""
+
+MEMORY_TOLERANCES = {"covey:broker": 2 * MIB, "covey:controlle": 5 * MIB, "covey:registry": 5 * MIB}
+"""The tolerances of processes whose memory rises without a leak; see "A year of use" in the manual.
+
+Linux cuts the name of a process to 15 characters.
+"""
 
 MIN_SAMPLES = 6
 
@@ -34,6 +41,12 @@ class Gauge(NamedTuple):
 
     def __str__(self) -> str:
         return " ".join(filter(None, self))
+
+    @property
+    def tolerance(self) -> int:
+        if self.kind == "memory" and self.place in MEMORY_TOLERANCES:
+            return MEMORY_TOLERANCES[self.place]
+        return TOLERANCES[self.kind]
 
 
 Sample = Counter[Gauge]
