@@ -136,7 +136,7 @@ class NodeMachine:
     @property
     def has_dropped_out(self) -> bool:
         """Whether the cluster has removed this node from its membership view at any time since the daemon started."""
-        return self._rejoin_boot_id is not None
+        return self._rejoin_boot_id is not None  # Each removal sets this id, and nothing clears it.
 
     @property
     def is_rejoining(self) -> bool:
@@ -154,7 +154,7 @@ class NodeMachine:
     @property
     def leave_step(self) -> str:
         """A description of the current step of leaving the cluster, for use in messages."""
-        if "leave" in self._timers:
+        if "leave" in self._timers:  # This timer runs during the first step, before the components are stopped.
             return "stopping its plugins and leaving the view"
         return f"stopping {self.running[-1]}" if self.running else self.state
 
@@ -464,7 +464,7 @@ class NodeMachine:
         """
         if self.is_rejoining:
             return name in self._plan.order
-        return self._keep_processes
+        return self._keep_processes  # This flag is set for a move.
 
     def _on_component_stopped(self, now: float, input: ComponentStopped) -> list[Effect]:
         if not self.running or self.running[-1] != input.name:

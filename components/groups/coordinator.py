@@ -367,11 +367,14 @@ class Coordinator:
         That is possible if the sender's floor is below the number from which the current group counts. Such a message
         could be a duplicate, and the state that would reveal this was deleted with the earlier group.
         """
-        return message.floor is not None and message.floor < self._replica.get_or_new(message.group).base
+        if message.floor is None:  # Releases up to 0.6.0 send no floor.
+            return False
+        return message.floor < self._replica.get_or_new(message.group).base
 
-    def handle_support(self, now: float, is_supported: bool) -> None:
-        """Tell the forgetter whether all nodes support forgetting empty groups. It asks before each batch."""
+    def handle_forgetting_support(self, now: float, is_supported: bool) -> None:
+        """Tell the forgetter whether all nodes support forgetting empty groups, as checked before each batch."""
         if self.state == "leading":
+            # A group has a queue only while it has work in progress.
             self.forgetter.handle_support(now, is_supported, busy=self._queues)
 
     def _forget(self, now: float, batch: Forgotten) -> None:
@@ -383,7 +386,7 @@ class Coordinator:
         for name in batch.names:
             del census.bases[name]
             self._abandoned_members.pop(name, None)
-        self._apply_census(census)
+        self._apply_census(census)  # This deletes the groups that the census no longer lists.
         self._sequencer.forget(set(batch.names))
         self.announcement_number += 1  # Nothing is sent under this number, so every node sees a gap.
         self._send_heartbeats(now)

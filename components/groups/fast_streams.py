@@ -146,6 +146,7 @@ class Streams:
 
     def apply_census(self, census: Census) -> None:
         """Discard the streams of the groups that `census` shows to have been deleted (see `forgetting.py`)."""
+        # A group's streams are keyed by view number, so `max(views)` is its latest view.
         self._groups = {
             name: views for name, views in self._groups.items() if not census.is_forgotten(name, max(views))
         }

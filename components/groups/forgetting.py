@@ -85,6 +85,7 @@ class Forgetter:
         """Record the size and time of a group's committed log entry. Skip system groups, which are never forgotten."""
         if name.startswith(SYSTEM_PREFIX) or name not in self._replica.groups:
             return
+        # Remove and reinsert the slot, to keep `_slots` ordered by the time of the last write.
         slot = self._slots.pop(name, None) or _Slot(self._settings.retained_log_entries)
         slot.sizes.append(size)
         slot.written_at = now
@@ -109,7 +110,8 @@ class Forgetter:
     def _choose_groups(self, now: float, busy: Collection[str]) -> list[str]:
         """Return the empty groups to forget, oldest first, so that the rest fit the limits on count and bytes.
 
-        `busy` groups are spared. So are recently written groups, unless a new group is waiting for room.
+        The `busy` groups have work in progress, and are never chosen. A recently written group is chosen only if a new
+        group is waiting for room.
         """
         settings, groups = self._settings, self._replica.groups
         sizes = {name: self._retained_bytes(name) for name in self._slots if not groups[name].members}
@@ -123,7 +125,7 @@ class Forgetter:
                 break
             is_recent = now < self._slots[name].written_at + settings.min_empty_duration
             if is_recent and not self._needs_room:
-                break
+                break  # The remaining groups are even more recent.
             if name not in busy:
                 chosen.append(name)
                 excess_bytes -= size
@@ -135,7 +137,7 @@ class Forgetter:
         return sum(self._slots[name].sizes) + in_memory
 
     def handle_support(self, now: float, is_supported: bool, busy: Collection[str]) -> None:
-        """Handle the answer to whether all nodes support forgetting. If they do, choose a batch and log its names.
+        """Handle the answer to whether all nodes support forgetting. If they do, append a new batch to the log.
 
         The `busy` groups have work in progress, and are not chosen.
         """
@@ -149,10 +151,10 @@ class Forgetter:
             return
         groups = [self._replica.groups[name] for name in names]
         highest = max(max(group.version, group.view, group.sequence) for group in groups)
-        # Every batch raises the floor, so the floor also tells which batches a node knows.
+        # The new floor exceeds the groups' counters. It also exceeds the old floor, so that it identifies this batch.
         self._batch = Forgotten(max(highest, self._replica.floor) + 1, tuple(names))
         self._phase = Phase.COMMITTING
-        # Releases up to 0.6.0 decode every slot as a group, and skip one at version 0.
+        # Releases up to 0.6.0 expect a group in every entry, so include a dummy group at version 0, which they skip.
         entry = Entry(self._term, GroupState(FORGOTTEN_SLOT), Decision(FORGOTTEN_SLOT, 0, 0), self._batch)
         entry_id = f"groups/{self._epoch}/{self._term}/floor={self._batch.floor}"
         self._append(entry_id, FORGOTTEN_SLOT, msgspec.msgpack.encode(entry), RETAINED_BATCHES)
@@ -170,13 +172,16 @@ class Forgetter:
     def take_committed_batch(self, busy: Collection[str]) -> Forgotten | None:
         """If the current batch is committed, start clearing its slots and return it. Otherwise return None.
 
-        The caller must then delete the batch's groups. The batch is held back while a group is being created, which is
-        a name in `busy` that the replica lacks.
+        The caller must then delete the batch's groups. `busy` names the groups with work in progress. If one of them is
+        still being created, the batch is held back.
         """
-        if self._phase is not Phase.COMMITTING or self._appends:
+        is_committed = self._phase is Phase.COMMITTING and not self._appends  # No append is unconfirmed.
+        if not is_committed:
             return None
-        # A group that is being created counts from the old floor. Unless the census lists it, nodes would drop it.
-        if any(name not in self._replica.groups for name in busy):
+        # A group that is being created counts from the old floor, and is not in the replica yet. A census taken now
+        # would omit that group, so the nodes would delete it as forgotten.
+        is_creating_group = any(name not in self._replica.groups for name in busy)
+        if is_creating_group:
             return None
         self._clear_slots(self._batch)
         return self._batch
@@ -191,7 +196,7 @@ class Forgetter:
             self._append(self._clearing_id(name), name, b"", keep=0)
 
     def _clearing_id(self, name: str) -> str:
-        """Return the id of the append that clears a group's slot. A successor in this epoch derives the same id."""
+        """Return the id of the append that clears a group's slot. All coordinators of an epoch use the same id."""
         return f"groups/{self._epoch}/floor={self._batch.floor}/{name}"
 
     # --- timers --------------------------------------------------------------------------------------------------

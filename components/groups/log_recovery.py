@@ -61,12 +61,14 @@ def _find_uncleared(batches: list[Entry], groups: dict[str, list[Entry]]) -> For
     Earlier batches need no check, because each batch is cleared before the next begins. `forgetting.py` explains
     batches and the floor.
     """
+    # Take the newest batch of the highest term.
     last = max(reversed(batches), key=lambda entry: entry.term, default=None)
     if last is None or last.forgotten is None:
         return Forgotten()
     floor = last.forgotten.floor
     states = [groups[name][-1].state for name in last.forgotten.names if name in groups]
-    # A reused name counts from the floor, unless a later coordinator ran a release up to 0.6.0.
+    # Leave out new groups that reuse a forgotten name. Such a group's version has normally reached the floor. If a
+    # coordinator of a release up to 0.6.0 created the group, it counts from 0, and only its later term reveals it.
     return Forgotten(floor, tuple(state.name for state in states if state.version < floor and state.term <= last.term))
 
 

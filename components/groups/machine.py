@@ -135,7 +135,7 @@ class GroupsMachine:
             self.voters.client_gone(input.client)
             self.proposer.client_gone(now, input.client)
         elif isinstance(input, SupportChecked):
-            self.coordinator.handle_support(now, input.is_supported)
+            self.coordinator.handle_forgetting_support(now, input.is_supported)
         self.coordinator.tick(now)
         self._sync_with_local_coordinator(now)
         self.proposer.tick(now)
@@ -260,10 +260,10 @@ class GroupsMachine:
         """Apply an announced decision, and return "applied", "known" or "gap" as `Replica.apply` does.
 
         A delayed decision must not bring a forgotten group back. So a decision for an unknown group is applied only if
-        that group counts from this node's current floor.
+        the group's `base`, which is the floor at its creation, equals this node's current floor.
         """
         if decision.group not in self.replica.groups and decision.base != self.replica.floor:
-            return "gap"  # If the group exists, a fetch brings it.
+            return "gap"  # This node then fetches from the coordinator, and so gets the group if it still exists.
         return self._apply_decision(decision)
 
     def _on_fast(self, now: float, node: int, message: Fast) -> None:
@@ -323,12 +323,14 @@ class GroupsMachine:
         Return False if the response is outdated, or if it has another floor but lacks the census (`bases`) that tells
         which groups to delete.
         """
-        # Within a term the floor only rises. A registry restore lowers it, and a release up to 0.6.0 has none.
+        # Within a term the floor only rises, so a lower floor marks an outdated response. In another term, a lower
+        # floor can be valid: the registry was restored, or the coordinator runs a release up to 0.6.0.
         if message.term == self._floor_term and message.floor < self.replica.floor:
             return False
+        # A floor of 0 means that no group is forgotten, so it can be adopted without `bases`.
         if message.bases is not None or not message.floor:
             self._apply_census(Census(message.floor, message.bases or {}))
-        if message.floor != self.replica.floor:
+        if message.floor != self.replica.floor:  # The census was missing.
             return False
         self._floor_term = message.term
         return True

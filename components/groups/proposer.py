@@ -70,7 +70,7 @@ class ProposalQueue:
         self.retry_at = 0.0
 
     def number_from_one(self) -> None:
-        """Renumber the unsettled proposals, for a coordinator that knows none of the earlier ones."""
+        """Renumber the unsettled proposals from 1, as a coordinator expects if it has no record of this queue."""
         self.last_number = len(self.items)
         for number, item in enumerate(self.items, 1):
             item.number = number
@@ -216,6 +216,7 @@ class Proposer:
         were settled, so the coordinator can no longer detect duplicates. Proposals that are unsafe to repeat are
         therefore withdrawn. The queue is then renumbered from 1 and sent again.
         """
+        # Drop the timeout extensions that votes in the deleted groups have caused.
         for name in self._extended_until.keys() - self._replica.groups.keys():
             del self._extended_until[name]
         for name in sorted(self._queues.keys() - self._replica.groups.keys()):
@@ -226,17 +227,19 @@ class Proposer:
             for item in queue.items:
                 # A forgotten group had no members, so a client's own membership changes can safely be repeated.
                 if item.op not in ("join", "leave", "failed"):
-                    self._give_up(name, item)
+                    self._withdraw_with_timeout(name, item)
             queue.number_from_one()
             self._send_all(now, name, queue)
 
-    def _give_up(self, group: str, item: PendingProposal) -> None:
+    def _withdraw_with_timeout(self, group: str, item: PendingProposal) -> None:
         """Withdraw a proposal whose outcome can no longer be determined, and answer its client with Timeout."""
         error = errors.Timeout(f"the outcome of the operation in group {group} is unknown", "it may have taken effect")
         if item.request is not None:
             self._reply(item.request, error, item.cause)
             item.request = None
-        item.original = msgspec.structs.replace(item.original, rules=None)  # New members must get no `rejected` event.
+        # Withdrawing a proposal that has voting `rules` causes a `rejected` event. Remove the rules, so that the event
+        # does not reach the members of a new group with this name.
+        item.original = msgspec.structs.replace(item.original, rules=None)
         item.withdraw(error.message)
 
     # --- settling ------------------------------------------------------------------------------------------------

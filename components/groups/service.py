@@ -102,7 +102,7 @@ class GroupsEngine:
         self._primary = 0  # The node of the registry primary, or 0 while it is unknown.
         self._view: tuple[int, int] = (0, 0)  # The id of the membership view, or (0, 0) while it is unknown.
         self._gone_clients: deque[str] = deque(maxlen=MAX_GONE_CLIENTS)
-        self._must_check_members = asyncio.Event()
+        self._late_join_ended = asyncio.Event()
         self.synced = asyncio.Event()
 
     async def run(self) -> None:
@@ -133,7 +133,7 @@ class GroupsEngine:
             return await self.submit(operation, cause)
         finally:
             if operation.client in self._gone_clients:
-                self._must_check_members.set()
+                self._late_join_ended.set()
 
     @property
     def group_count(self) -> int:
@@ -226,12 +226,15 @@ class GroupsEngine:
                     await self._fail_disconnected_members()
 
     async def _check_late_joins(self) -> None:
-        """Fail the members of disconnected clients whenever a join ends after its client has disconnected."""
+        """After each late join, report the group members whose clients have disconnected as failed.
+
+        A join is *late* if it ends after its client has disconnected. It may have added a member that will never leave.
+        """
         while True:
-            await self._must_check_members.wait()
-            self._must_check_members.clear()
+            await self._late_join_ended.wait()
+            self._late_join_ended.clear()
             await self._fail_disconnected_members()
-            await asyncio.sleep(RETRY_SECONDS)  # Listing the clients is too costly for each join.
+            await asyncio.sleep(RETRY_SECONDS)  # Limit the rate, since each check lists the broker's clients.
 
     async def _poll_missed_events(self) -> None:
         """Query the primary and the view while they are unknown or the groups are frozen: events can be missed."""

@@ -52,7 +52,7 @@ class Place(NamedTuple):
 
     def find_in(self, entries: Mapping[str, Any]) -> Any:
         """Return the value at the same place of other entries, or None."""
-        return list_holders(entries.get(self.name)).get(self.node, {}).get(self.attribute)
+        return attributes_by_node(entries.get(self.name)).get(self.node, {}).get(self.attribute)
 
     def problem(self, message: str, hint: str = "", severity: Severity = "error") -> Problem:
         """Return a problem at this place of the file."""
@@ -65,21 +65,21 @@ class Place(NamedTuple):
 def list_places(entries: Mapping[str, Any]) -> Iterator[Place]:
     """Yield every attribute of every entry. The entries may have any shape."""
     for name, entry in entries.items():
-        for node, holder in list_holders(entry).items():
+        for node, holder in attributes_by_node(entry).items():
             yield from (Place(name, str(entry.get("class")), node, attribute, holder) for attribute in holder)
 
 
-def list_holders(entry: Any) -> dict[str, dict[str, Any]]:
+def attributes_by_node(entry: Any) -> dict[str, dict[str, Any]]:
     """Return the attribute mappings of a declaration that has not been validated, skipping malformed ones.
 
     The mapping `values` is returned under the key "", and each mapping in `per_node` under its node's name.
     """
     if not isinstance(entry, dict):
         return {}
-    holders = {"": entry.get("values")}
+    by_node = {"": entry.get("values")}
     if isinstance(entry.get("per_node"), dict):
-        holders |= entry["per_node"]
-    return {node: values for node, values in holders.items() if isinstance(values, dict)}
+        by_node |= entry["per_node"]
+    return {node: values for node, values in by_node.items() if isinstance(values, dict)}
 
 
 def attribute_type(description: ClassDescription | None, name: str) -> str:

@@ -541,6 +541,7 @@ class ServiceRecords:
         if selector and not self.members[node].has(FailoverCapability.SELECTORS):
             return "its older release does not know labels"
         if self.is_catching_up(node):
+            # Name a declaration that the node has yet to apply, preferably one that this service needs.
             awaited = self.labels[node].awaited.get(self.name) or self.labels[node].waiting_for
             detail = f" (it has yet to apply resources/{awaited}; see `covey cluster drift`)" if awaited else ""
             return f"it has not caught up with its labels{detail}"

@@ -210,16 +210,19 @@ class QueueMethods(Protocol):
         take: int = ...,
         leaving: bool = ...,
     ) -> Exchanged:
-        """Renew a worker's lease, record its outcomes, and hand it up to `take` jobs. It never waits for a job.
+        """Renew a worker's lease, record its outcomes, and assign it at most `take` jobs, without waiting for any.
 
-        `worker` is an id that is never used again. A worker makes one exchange at a time, each with a higher
-        `sequence`, also after an error. It lists every job that it has, in `running` or in `outcomes`, and repeats an
-        outcome until it gets a response. A job that it omits becomes ready again without using an attempt, which
-        covers a lost response and a planned stop. With `leaving`, it does not count as a worker until its next call.
+        `worker` is an id that no other worker ever uses. A worker makes one exchange at a time, each with a higher
+        `sequence`, even after an error. It lists every job that it has, in `running` or in `outcomes`, and repeats an
+        outcome until it gets a response.
+
+        An omitted job becomes ready again without using an attempt. A worker omits a job if the response that assigned
+        the job was lost, or to give the job back before stopping. With `leaving`, the worker gets no jobs, and `stats`
+        does not count it until its next call.
         """
 
     async def wait_ready(self, *, queue: str, wait: float) -> bool:
-        """Wait until the queue has a job to hand out, and return whether it has. This renews no lease."""
+        """Wait up to `wait` seconds for a job to be available, and return whether one is. This renews no lease."""
 
     async def job(self, *, queue: str, id: str, wait: float = ...) -> JobDetails:
         """Wait up to `wait` seconds for a job to be done or failed, then return it in any state. Raises JobNotFound."""
@@ -252,7 +255,7 @@ call_queue = Interface(SERVICE, QueueMethods)
 
 
 def explain_plugin_fault(plugins: list[PluginRow], node_name: str) -> tuple[str, str] | None:
-    """Return a message and a hint if a node with these plugins cannot run the component."""
+    """Return a message and a hint if a node's `plugins` show that it cannot run the queue component."""
     plugin = next((each for each in plugins if each.name == SERVICE and each.state != "shadowed"), None)
     if plugin is None:
         hint = "install or reinstall covey 0.7.0 or later there, and restart its daemon"

@@ -14,6 +14,7 @@ __all__ = ["cgroup_root", "delegated_cgroup", "find_by_tag_variable", "service_t
 
 
 def service_tag(guard_directory: Path, service: str) -> str:
-    """Return the tag of a service's processes on one node, which is also the name of its cgroup."""
-    node = hashlib.sha256(os.fsencode(guard_directory)).hexdigest()[:8]
-    return f"covey-{node}-{quote(service, safe='')}"
+    """Return the tag of a service's processes on one node, which is also the name of the service's cgroup."""
+    # Each node on a host has its own guard directory, so the hash keeps their tags apart.
+    node_hash = hashlib.sha256(os.fsencode(guard_directory)).hexdigest()[:8]
+    return f"covey-{node_hash}-{quote(service, safe='')}"

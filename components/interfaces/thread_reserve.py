@@ -35,6 +35,7 @@ class PoolWithReserve(ThreadPoolExecutor):
                     result.set_exception(error)
 
         def pass_cancellation(job: Future[None]) -> None:
+            """Cancel the caller's future, `result`, if the pool has cancelled its own future for the job."""
             if job.cancelled():
                 result.cancel()
 

@@ -49,7 +49,7 @@ class Dispatcher:
     async def execute(self, operation: Callable[[QueueMachine], T]) -> T:
         """Apply an operation, and return its result after the next commit. Raises NoQuorum if that fails."""
         if self._has_ended:
-            raise _interrupted()
+            raise _dispatcher_changed_error()
         committed = asyncio.get_running_loop().create_future()
         self._uncommitted.append(committed)
         self._has_requests.set()
@@ -60,8 +60,8 @@ class Dispatcher:
             await committed  # An error such as "no such job" also reveals state.
 
     async def wait_for(self, subject: Subject, seconds: float) -> bool:
-        """Wait for a subject, and return whether it has happened. That is only a hint, since it may not be durable."""
-        if seconds and not self._has_happened(subject):
+        """Wait up to `seconds` for `_can_end_poll`, and return its result, which may rest on uncommitted state."""
+        if seconds and not self._can_end_poll(subject):
             event = asyncio.Event()
             self._polls.setdefault(subject, set()).add(event)
             try:
@@ -70,7 +70,7 @@ class Dispatcher:
                 self._polls[subject].remove(event)
                 if not self._polls[subject]:
                     del self._polls[subject]
-        return self._has_happened(subject)
+        return self._can_end_poll(subject)
 
     async def run(self) -> None:
         """Tick and commit until cancelled, or until a commit raises."""
@@ -93,7 +93,7 @@ class Dispatcher:
         changes = self._machine.take_changes()
         count = len(self._uncommitted)
         for subject in self._polls.keys() & {*changes, *(queue for queue, _ in changes)}:
-            if self._has_happened(subject):
+            if self._can_end_poll(subject):
                 self._wake(subject)
         if changes or count or self._machine.is_held:  # An empty commit notices the end of the hold.
             await self._storage.commit(changes)
@@ -106,17 +106,18 @@ class Dispatcher:
         self._has_ended = True
         for committed in self._uncommitted:
             if not committed.cancelled():
-                committed.set_exception(_interrupted())
+                committed.set_exception(_dispatcher_changed_error())
         for subject in self._polls:
             self._wake(subject)
 
-    def _has_happened(self, subject: Subject) -> bool:
+    def _can_end_poll(self, subject: Subject) -> bool:
         """Return whether a long poll can end: the named queue has a job to hand out, or the job is finished or gone."""
-        if isinstance(subject, str):
+        if isinstance(subject, str):  # The subject is a queue's name.
             return self._machine.can_hand_out(subject)
         return not self._machine.is_pending(subject)
 
     def _wake(self, subject: Subject) -> None:
+        """Wake the long polls that wait for this queue or job."""
         for event in self._polls[subject]:
             event.set()
 
@@ -127,5 +128,5 @@ async def _wait(event: asyncio.Event, seconds: float) -> None:
             await event.wait()
 
 
-def _interrupted() -> covey.NoQuorum:
+def _dispatcher_changed_error() -> covey.NoQuorum:
     return covey.NoQuorum("the queues' dispatcher has changed, and the request may have taken effect", "repeat it")

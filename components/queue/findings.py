@@ -24,7 +24,7 @@ def check_queues(stats: Stats) -> list[covey.Finding]:
     failed = {queue.name: queue.failed for queue in stats.queues if queue.failed}
     hint = "see `covey queue ls {queue} --failed`, then retry or remove them"
     findings += _report_jobs("doctor.jobs_failed", "jobs have failed", failed, hint)
-    if stats.held:  # A worker would get no job, and the hold has a finding of its own.
+    if stats.held:  # The cluster is on hold after a restore, so no job can start. Another check reports that.
         return findings
     waiting = {queue.name: queue.ready for queue in stats.queues if _is_unattended(queue)}
     hint = "start a worker, or remove the jobs; see `covey queue ls {queue}`"
@@ -42,6 +42,7 @@ def _check_limits(stats: Stats) -> list[covey.Finding]:
 
 
 def _is_unattended(queue: QueueStats) -> bool:
+    """Return whether a queue has no workers, and its oldest ready job has waited too long."""
     return queue.workers == 0 and queue.oldest_seconds > MAX_UNATTENDED_SECONDS
 
 

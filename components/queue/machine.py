@@ -125,6 +125,7 @@ class QueueMachine:
         return "created"
 
     def _admits_queue(self, queue: str) -> bool:
+        """Return whether the queue exists, or can be created within the limit on queues."""
         return queue in self._queues or len(self._queues) < MAX_QUEUES
 
     # --- workers ---
@@ -139,23 +140,26 @@ class QueueMachine:
         take: int = 0,
         leaving: bool = False,
     ) -> Exchanged:
-        """Renew a worker's lease, record its `outcomes`, and hand it up to `take` new jobs.
+        """Renew a worker's lease, record its `outcomes`, and assign it at most `take` new jobs.
 
         A job of this worker that is in neither `running` nor `outcomes` becomes ready again. The result also lists the
-        reported claims that the worker has lost. `interfaces/queue.py` describes the protocol.
+        reported jobs that have been taken from the worker. `interfaces/queue.py` describes the protocol.
         """
         lease = self._renew_lease(queue, worker, sequence)
         lease.has_left = leaving
 
         def is_valid(claim: Claim) -> bool:
+            """Whether the job's record still names this worker, and the exchange (`claim.claim`) that assigned it."""
             record = self._jobs.get((queue, claim.id))
             return record is not None and (record.worker, record.claim) == (worker, claim.claim)
 
         lost = [Claim(claim.id, claim.claim) for claim in (*running, *outcomes) if not is_valid(claim)]
+        assigned_ids = lease.deadlines.keys()  # A live view: recording an outcome removes its job.
         for outcome in filter(is_valid, outcomes):
-            if outcome.id in lease.deadlines:  # Otherwise the outcome is a repetition.
+            if outcome.id in assigned_ids:  # Otherwise the outcome is a repetition.
                 self._record_outcome((queue, outcome.id), outcome)
-        for job_id in sorted(lease.deadlines.keys() - {claim.id for claim in running if is_valid(claim)}):
+        omitted_ids = assigned_ids - {claim.id for claim in running if is_valid(claim)}
+        for job_id in sorted(omitted_ids):
             self._release((queue, job_id))
         if leaving or self.is_held:
             return Exchanged([], lost)
@@ -168,8 +172,9 @@ class QueueMachine:
         workers = self._queues[queue].workers
         if worker not in workers and sum(len(each.workers) for each in self._queues.values()) >= MAX_WORKERS:
             raise covey.QueueFull(f"the cluster has its limit of {MAX_WORKERS} workers", "raise `concurrency` instead")
-        lease = workers.setdefault(worker, Worker(self._uptime))
-        if sequence <= lease.sequence:  # An overtaken request omits newer jobs, and must not release them.
+        lease = workers.setdefault(worker, Worker(expiry=self._uptime))
+        # A delayed request does not list the jobs assigned since it was sent, so `exchange` would release those jobs.
+        if sequence <= lease.sequence:
             raise covey.Refused(f"this worker has already made exchange {lease.sequence}", "use a higher `sequence`")
         lease.sequence = sequence
         lease.expiry = self._uptime + LEASE_SECONDS
@@ -245,7 +250,7 @@ class QueueMachine:
         count = MAX_CHANGES_PER_TICK // max(len(self._queues), 1)
         for name, queue in list(self._queues.items()):
             for worker in list(queue.workers):
-                self._check_worker(name, worker)
+                self._enforce_deadlines(name, worker)
             for job_id in queue.by_state["delayed"].first(count, self.now):
                 self._move((name, job_id), self._jobs[name, job_id], "ready")
             must_make_room = lacks_bytes or (lacks_names and queue.is_finished)
@@ -255,7 +260,7 @@ class QueueMachine:
             if not queue.bytes and not queue.workers:
                 del self._queues[name]
 
-    def _check_worker(self, queue: str, worker: str) -> None:
+    def _enforce_deadlines(self, queue: str, worker: str) -> None:
         """Revoke a worker's jobs that have timed out. If its lease has expired, revoke all and remove the worker."""
         lease = self._queues[queue].workers[worker]
         for job_id, deadline in list(lease.deadlines.items()):
@@ -264,7 +269,8 @@ class QueueMachine:
         if lease.expiry <= self._uptime:
             error = JobError(covey.WorkerLost.code, f"the worker {worker} stopped responding")
             for position, job_id in enumerate(list(lease.deadlines)):
-                # One of the jobs may be killing its workers. If they always returned together, all would fail.
+                # One job may be crashing its workers, and would make all jobs that are retried with it fail too.
+                # So jobs that lose their worker twice in a row get different delays, which separates them.
                 previous = self._jobs[queue, job_id].error
                 was_lost_before = previous is not None and previous.code == error.code
                 self._revoke((queue, job_id), error, delay=position * STAGGER_SECONDS if was_lost_before else 0.0)
@@ -302,14 +308,14 @@ class QueueMachine:
         if job_id is not None:
             return ([(queue, job_id)], 1) if self.find(queue, job_id).state in states else ([], 0)
 
-        def precedes_cutoff(found: str) -> bool:
+        def precedes_cutoff(candidate_id: str) -> bool:
             """Whether the job with this id existed at the `cutoff`, and was already in `state` if a state is given."""
-            record = self._jobs[queue, found]
+            record = self._jobs[queue, candidate_id]
             if cutoff is None or record is UNDECODABLE:
                 return True
-            if state and record.since > cutoff.time:
+            if state and record.since > cutoff.time:  # The job entered its state after the cutoff.
                 return False
-            return record.number <= cutoff.number
+            return record.number <= cutoff.number  # Jobs are numbered in the order of their creation.
 
         by_state = self._queues.get(queue, Queue()).by_state
         keys: list[JobKey] = []
@@ -352,7 +358,8 @@ class QueueMachine:
             counts: dict[str, int] = {state: len(ranking) for state, ranking in queue.by_state.items()}
             oldest = queue.by_state["ready"].first(1)
             age = max(self.now - self._jobs[name, oldest[0]].since, 0.0) if oldest else 0.0
-            if queue.bytes or workers:
+            has_jobs = bool(queue.bytes)
+            if has_jobs or workers:
                 rows.append(QueueStats(name, **counts, oldest_seconds=age, workers=workers, bytes=queue.bytes))
         return Stats(rows, self._bytes, self._limit_bytes, self.is_held)
 
@@ -392,6 +399,7 @@ class QueueMachine:
         self._changes[key] = record
 
     def _delete(self, key: JobKey) -> None:
+        """Remove a job from memory and from all indexes, and note the deletion for `take_changes`."""
         name, job_id = key
         queue = self._queues[name]
         record = self._jobs.pop(key)

@@ -37,6 +37,7 @@ class Data(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def _check_depth(container: Any, depth: int) -> None:
+    """Raise TooLarge if the nesting exceeds `MAX_DEPTH`. `depth` is the level of `container` itself."""
     if depth > MAX_DEPTH:
         raise covey.TooLarge(f"a job's body or result is nested more than {MAX_DEPTH} levels deep")
     children = (*container, *container.values()) if isinstance(container, dict) else container
@@ -92,9 +93,10 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         return self.since if self.state == "done" else self.number
 
     def count_bytes(self, key: JobKey) -> int:
-        """Return what the job counts against the byte limit. The data is stored in base64."""
+        """Return the job's size for the queues' byte limit. The data is stored in base64, hence the factor 4/3."""
         error_bytes = len(msgspec.json.encode(self.error)) if self.error else 0
-        return OVERHEAD_BYTES + len(key[0]) + len(key[1]) + len(self.data) * 4 // 3 + error_bytes
+        queue, job_id = key
+        return OVERHEAD_BYTES + len(queue) + len(job_id) + len(self.data) * 4 // 3 + error_bytes
 
     def summarize(self, key: JobKey) -> JobSummary:
         """Return the job as a list shows it."""
@@ -127,7 +129,7 @@ def decode_record(value: object) -> Record:
     """Return the record in a registry value, or else `UNDECODABLE`."""
     try:
         record = msgspec.convert(value, Record)
-        unpack_data(record.data)
+        unpack_data(record.data)  # Only to check that the data can be decoded.
     except (msgspec.DecodeError, ValueError, RecursionError):
         return UNDECODABLE
     return record

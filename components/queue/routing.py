@@ -48,15 +48,15 @@ class Router:
         try:
             listing = await call_registry(self._bus).ls(prefix=PREFIX, limit=1)
         except covey.NoQuorum:
-            raise _no_registry() from None
+            raise _unwritable_registry_error() from None
         if listing.items:
             self._in_use.set()
         return self._in_use.is_set()
 
     async def enable(self) -> None:
-        """Turn queues on for the whole cluster, unless they are in use already. Raises Refused.
+        """Turn queues on for the whole cluster, unless they are in use already.
 
-        This cannot be undone, so check the permissions of a request before calling this method for it.
+        This cannot be undone, so check the client's permissions first. Raises Refused if a node's release is too old.
         """
         if await self.is_in_use():
             return
@@ -65,7 +65,7 @@ class Router:
         self._in_use.set()
 
     async def follow_primary(self) -> None:
-        """Start and stop this node's dispatcher, until cancelled."""
+        """Track the registry's primary, and run the dispatcher while this node is the primary. Runs until cancelled."""
         dispatching: asyncio.Task[None] | None = None
         async with asyncio.TaskGroup() as tasks, self._bus.subscribe("registry.leading") as events:
             async for event in events:
@@ -122,8 +122,9 @@ class Router:
         """Return the most specific error for a request that has found no dispatcher in time."""
         primary = self._primary
         if not primary:
-            return _no_registry()
+            return _unwritable_registry_error()
         try:
+            # A starting dispatcher makes this call too, so an error from it may be why none has started.
             await enable_queues(self._bus)
         except covey.CoveyError as error:
             return error
@@ -136,5 +137,5 @@ class Router:
         return covey.NoQuorum(f"the queues' dispatcher has not started on node {primary}", hint)
 
 
-def _no_registry() -> covey.NoQuorum:
+def _unwritable_registry_error() -> covey.NoQuorum:
     return covey.NoQuorum("queues need a registry that accepts writes", "see `covey registry status`")

@@ -57,7 +57,7 @@ class QueueService:
 
     @covey.verb()
     async def put_all(self, request: covey.Request, *, jobs: NewJobs) -> list[bool]:
-        """Add several jobs, and return whether each one exists now."""
+        """Add several jobs. Return True for each job that was added or already existed, and False if it was refused."""
         return [isinstance(response, Added) for response in await self._add_jobs(request, jobs)]
 
     async def _add_jobs(self, request: covey.Request, jobs: list[NewJob]) -> list[Added | covey.CoveyError]:
@@ -67,7 +67,7 @@ class QueueService:
         valid: dict[int, Submission] = {}
         for position, job in enumerate(jobs):
             try:
-                if grant is not None:
+                if grant is not None:  # None means that the caller's role allows every queue.
                     grant.require("queues", job.queue)
                 valid[position] = Submission.pack(job)
             except covey.CoveyError as error:
@@ -75,7 +75,7 @@ class QueueService:
         if valid:
             admissions = await self.submit(request, jobs=list(valid.values()))
             for position, admission in zip(valid, admissions, strict=True):
-                responses[position] = _respond_to_put(jobs[position], admission)
+                responses[position] = _build_put_response(jobs[position], admission)
         return [responses[position] for position in sorted(responses)]
 
     @covey.verb(covey.Role.COMPONENT)
@@ -101,9 +101,9 @@ class QueueService:
         take: Count = 0,
         leaving: bool = False,
     ) -> Exchanged:
-        """Renew a worker's lease, record its outcomes, and hand it up to `take` jobs."""
+        """Renew a worker's lease, record its outcomes, and assign it at most `take` jobs."""
         await self._require_grant(request, queue)
-        await self._router.enable()
+        await self._router.enable()  # The first worker or job turns queues on for the cluster.
         report: dict[str, Any] = {
             "queue": queue,
             "worker": worker,
@@ -117,19 +117,20 @@ class QueueService:
 
     @covey.verb(long_poll=True)
     async def wait_ready(self, request: covey.Request, *, queue: QueueName, wait: Seconds) -> bool:
-        """Wait until the queue has a job to hand out, and return whether it has."""
+        """Wait up to `wait` seconds for a job to be available in the queue, and return whether one is."""
 
         async def poll(dispatcher: Dispatcher) -> bool:
             return await dispatcher.wait_for(queue, min(wait, MAX_WAIT_SECONDS))
 
         if not await self._router.is_in_use():
+            # Queues have never been used, so there is no dispatcher to ask. Pause, or the caller would poll rapidly.
             await asyncio.sleep(min(wait, UNUSED_POLL_SECONDS))
             return False
         return await self._router.route(request, "wait_ready", {"queue": queue, "wait": wait}, bool, poll)
 
     @covey.verb(long_poll=True)
     async def job(self, request: covey.Request, *, queue: QueueName, id: Identifier, wait: Seconds = 0.0) -> JobDetails:
-        """Return a job, after up to `wait` seconds unless it is done or failed."""
+        """Wait up to `wait` seconds for a job to be done or failed, then return the job in any state."""
 
         async def poll(dispatcher: Dispatcher) -> JobDetails:
             await dispatcher.wait_for((queue, id), min(wait, MAX_WAIT_SECONDS))
@@ -198,11 +199,13 @@ class QueueService:
     ) -> T:
         """Run `operation` if the dispatcher is on this node, and otherwise forward `verb` and `arguments` to it.
 
-        A cluster that has never used queues has no dispatcher, so `operation` then runs on an empty machine.
+        A cluster that has never used queues has no dispatcher, so `operation` then runs on an empty `QueueMachine`.
         """
         if not await self._router.is_in_use():
             return operation(QueueMachine())
-        return await self._router.route(request, verb, arguments, result_type, lambda local: local.execute(operation))
+        return await self._router.route(
+            request, verb, arguments, result_type, lambda dispatcher: dispatcher.execute(operation)
+        )
 
     async def _fetch_grant(self, request: covey.Request) -> covey.Grant | None:
         """Return what the caller may use, or None if its role allows every queue."""
@@ -217,7 +220,7 @@ class QueueService:
             grant.require("queues", queue)
 
 
-def _respond_to_put(job: NewJob, admission: Admission) -> Added | covey.QueueFull:
+def _build_put_response(job: NewJob, admission: Admission) -> Added | covey.QueueFull:
     hint = "see `covey queue ls`, then start workers or remove jobs"
     if admission == "too_many_bytes":
         return covey.QueueFull(f"the queues have reached their limit of {LIMIT_BYTES // 2**20} MiB", hint)

@@ -3,6 +3,8 @@
 Each transaction requires the fence to have the revision of its writer's previous one, and writes it again. A new
 dispatcher writes the fence before it reads the jobs. No earlier transaction can commit after that, so what it reads is
 final, even if the outcome of such a transaction was unknown.
+
+The *hold* is the time after a restore in which no job is handed out. `HOLD_KEY` exists while the hold lasts.
 """
 
 from __future__ import annotations
@@ -95,7 +97,8 @@ class Storage:
             page = await self._registry.ls(prefix=JOBS_PREFIX, after=after, limit=PAGE_SIZE)
             for entry in page.items:
                 key = _parse_key(entry.key)
-                if _format_key(key) != entry.key:
+                is_well_formed = _format_key(key) == entry.key
+                if not is_well_formed:
                     log.warning("ignoring %s, which is not the key of a job", entry.key)
                     continue
                 record = decode_record(entry.value)
@@ -114,6 +117,7 @@ class Storage:
             await self._transact(operations)
 
     async def _read_revisions(self) -> dict[str, int]:
+        """Return the current revisions of the fence key and the hold key. A missing key has revision 0."""
         keys = (FENCE_KEY, HOLD_KEY)
         found = {entry.key: entry.mod_revision for entry in (await self._registry.ls(prefix=keys)).items}
         return {key: found.get(key, 0) for key in keys}
@@ -129,7 +133,10 @@ class Storage:
 
 
 def split_transactions(changes: Mapping[JobKey, Record | None], max_jobs: int) -> Iterator[list[Operation]]:
-    """Yield the operations of each transaction. Jobs are independent, so it does no harm if only some are stored."""
+    """Split the changes into transactions of limited size, and yield the operations of each. None deletes a job.
+
+    Jobs are independent of each other, so it does no harm if only some of the transactions commit.
+    """
     operations: list[Operation] = []
     size = 0
     for key, record in changes.items():
@@ -147,6 +154,7 @@ def split_transactions(changes: Mapping[JobKey, Record | None], max_jobs: int) -
 
 
 def _superseded() -> covey.CompareFailed:
+    """Return the error for a commit that finds the fence key or the hold key changed."""
     return covey.CompareFailed("another dispatcher has taken over, or the cluster's hold has changed")
 
 

@@ -8,5 +8,5 @@ from ... import hookimpl
 
 @hookimpl
 def covey_middleware() -> dict[str, str]:
-    """Name the middleware without importing it."""
+    """Return the middleware's import path by its name, so that it is imported only when used."""
     return {"opentelemetry": f"{__name__}.middleware:OpenTelemetry"}

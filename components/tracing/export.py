@@ -41,17 +41,19 @@ def current_tracer() -> trace.Tracer:
 
 
 def _has_program_provider() -> bool:
+    """Return whether the program has set a global tracer provider. Until then, OpenTelemetry returns a proxy."""
     return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
 
 class _RepeatFilter(logging.Filter):
-    """Drops the repetitions of a log statement, unless the program has taken over the export."""
+    """Limits the log messages about the fallback provider's export."""
 
     def __init__(self) -> None:
         super().__init__()
         self._silent_until: dict[tuple[str, int], float] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
+        """Pass each log statement once per `REPEAT_LOG_SECONDS`, or always if the program has its own provider."""
         if _has_program_provider():
             return True
         statement = (record.pathname, record.lineno)
@@ -79,7 +81,7 @@ def _fallback_tracer(pid: int) -> trace.Tracer:
     for name in _EXPORT_LOGGERS:
         logging.getLogger(name).addFilter(_RepeatFilter())
     defaults = Resource({"host.name": socket.gethostname(), "process.pid": pid})
-    resource = defaults.merge(Resource.create())  # The variables take precedence.
+    resource = defaults.merge(Resource.create())  # `create` reads the `OTEL_*` variables, which take precedence.
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)
     provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
     _shut_down_at_exit(provider.shutdown, pid)
@@ -109,12 +111,16 @@ def is_export_configured() -> bool:
 
 
 def _read_otlp_variable(name: str) -> str:
+    """Return an exporter setting from its environment variable for traces, or else from the general one, or ""."""
     value = os.environ.get(f"OTEL_EXPORTER_OTLP_TRACES_{name}") or os.environ.get(f"OTEL_EXPORTER_OTLP_{name}", "")
     return value.strip()
 
 
 def _shut_down_at_exit(shut_down: Callable[[], None], pid: int) -> None:
-    """Export the last spans at exit, but wait only briefly. The SDK's own handler waits up to 30 s for a collector."""
+    """Arrange for `shut_down`, which exports the last spans, to be called when the process `pid` exits.
+
+    The call can block for 30 s if the collector is down. So it runs in a thread, for which the exit waits only briefly.
+    """
     exiting = threading.Event()
 
     def shut_down_when_exiting() -> None:
@@ -126,7 +132,7 @@ def _shut_down_at_exit(shut_down: Callable[[], None], pid: int) -> None:
             exiting.set()
             thread.join(EXIT_TIMEOUT_SECONDS)
 
-    # Some versions of Python refuse to start a thread during the exit.
+    # Start the thread now, because some versions of Python refuse to start one during the exit.
     thread = threading.Thread(target=shut_down_when_exiting, name="covey-tracing-exit", daemon=True)
     thread.start()
     atexit.register(wait_for_shutdown)

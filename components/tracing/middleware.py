@@ -49,12 +49,14 @@ class OpenTelemetry(Middleware):
         links = [Link(sender)] if sender.is_valid else []
         if message.kind == "call":
             span = _start_rpc_span(message, SpanKind.SERVER, parent)
-        elif message.kind != "event":
+        elif message.kind != "event":  # The message has a handler, but gets no response.
             span = _start_messaging_span(message, "process", parent, links)
         elif sender.is_valid:
             span = _start_messaging_span(message, "receive", parent, links)
         else:
-            return nullcontext()  # The event's reader runs after this span, so the trace would have nothing else.
+            # The event's sender has no span, and the program reads the event only after a "receive" span would end.
+            # Such a span would be alone in its trace, so record none.
+            return nullcontext()
         return _recording(span, parent, message)
 
 
@@ -96,7 +98,7 @@ def _peer_attributes(message: Message) -> dict[str, str]:
 
 @contextmanager
 def _recording(span: Span, parent: Context, message: Message) -> Iterator[None]:
-    """Make a span current in a block, and end it with the block's outcome."""
+    """Make `span` the current span during a `with` block, then end the span. Mark it as failed if the block raises."""
     token = context.attach(trace.set_span_in_context(span, parent))
     try:
         yield

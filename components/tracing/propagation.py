@@ -36,16 +36,17 @@ def outgoing_context(message: Message) -> Context:
     """
     current = context.get_current()
     if message.kind in ("event", "job"):
-        current = baggage.clear(current)  # Every local user can read events and jobs.
-        explicit = message.headers
+        current = baggage.clear(current)  # Baggage may be private, and every local user can read events and jobs.
+        explicit = message.headers  # Events and jobs inherit no headers.
     else:
-        # Skip inherited headers: the current context began with them, and the handler may have changed it since.
+        # A request inherits the headers of the request being handled. Skip those: the current context was built from
+        # them, and extracting them again would undo the handler's changes to that context.
         explicit = dict(message.headers.items() - _received_headers.get({}).items())
-    completed = propagate.extract(explicit, current)
+    merged_context = propagate.extract(explicit, current)
     span = trace.get_current_span(current)
     if span.get_span_context().is_valid:
-        return trace.set_span_in_context(span, completed)
-    return completed
+        return trace.set_span_in_context(span, merged_context)
+    return merged_context
 
 
 def write_headers(message: Message) -> None:
@@ -55,12 +56,15 @@ def write_headers(message: Message) -> None:
     """
     for name in propagate.get_global_textmap().fields:
         message.headers.pop(name, None)
-    for candidate in (context.get_current(), baggage.clear()):
+    with_baggage = context.get_current()
+    without_baggage = baggage.clear()
+    for candidate in (with_baggage, without_baggage):
         injected: dict[str, str] = {}
         propagate.inject(injected, candidate)
         if sum(len(name) + len(value) for name, value in injected.items()) > MAX_CONTEXT_BYTES:
             continue
-        # With empty context variables, the check does not count the headers of the surrounding blocks.
+        # Run the check with empty context variables. It would otherwise add the headers of any enclosing
+        # `with covey.headers(...)` block.
         if contextvars.Context().run(_is_within_limits, message.headers | injected):
             message.headers.update(injected)
             return

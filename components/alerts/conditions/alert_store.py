@@ -322,7 +322,8 @@ class AlertStore:
         names: set[str] = set()
         for alert in self.alerts_by_path.values():
             for record in filter(None, (alert.record, alert.record_after_write)):
-                names.update(record.open_responses, record.oldest_due())
+                due_by_response = record.oldest_due()
+                names.update(record.open_responses, due_by_response.keys())
         return names
 
     def _writes_in_flight(self) -> list[PendingWrite]:

@@ -81,6 +81,7 @@ def registry_listing(registry: RegistrySummary, names: Mapping[int, str]) -> Lis
 
 def has_silent_holder(service: Service) -> bool:
     """Return whether a service is enabled and not paused, but the node that holds its lock reports no state."""
+    # `enabled` may be UNSET, which counts as enabled.
     return service.state == "unknown" and not service.paused and service.enabled is not False
 
 
@@ -120,6 +121,7 @@ def service_listing(
 
 
 def _name_finding(finding: Finding) -> str:
+    """Return a finding's name in the form `CODE[:NODE][/SUBJECT]`."""
     name = finding.code
     if finding.node_name:
         name += f":{finding.node_name}"

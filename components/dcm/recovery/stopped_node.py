@@ -48,6 +48,7 @@ def _require_daemon_user(layout: Layout) -> None:
         return
     owner = layout.state_dir.stat().st_uid
     # With Kubernetes' `fsGroup`, a volume belongs to root, and only its contents to the daemon's user.
+    # So check the owner of the DCM's subdirectory instead. If that is missing, accept the current user.
     if owner == 0 and os.access(layout.state_dir, os.W_OK | os.X_OK):
         owner = layout.dcm.stat().st_uid if layout.dcm.exists() else os.geteuid()
     if owner != os.geteuid():

@@ -69,11 +69,11 @@ def encode_record(record: logging.LogRecord, process: str) -> bytes:
     }
     if cause := current_cause.get():
         entry["cause"] = cause
-    trace = getattr(record, TRACEBACK, "")
+    traceback_text = getattr(record, TRACEBACK, "")  # A caller may supply one that is already formatted.
     if record.exc_info and record.exc_info[0]:
-        trace = "".join(traceback.format_exception(*record.exc_info))
-    if trace:
-        entry["trace"] = _sanitize(trace)[-MAX_TEXT_LENGTH:]
+        traceback_text = "".join(traceback.format_exception(*record.exc_info))
+    if traceback_text:
+        entry["trace"] = _sanitize(traceback_text)[-MAX_TEXT_LENGTH:]
     return msgspec.json.encode(entry)
 
 

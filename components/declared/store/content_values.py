@@ -15,7 +15,14 @@ from typing import TYPE_CHECKING, Any
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.content import MAX_CONTENT_BYTES, content_reference, is_content_reference
 from ...interfaces.cluster_file import ContentSource
-from ...interfaces.declarations import PRIVATE_KEY_PATTERN, TOO_LARGE, Place, attribute_type, list_holders, list_places
+from ...interfaces.declarations import (
+    PRIVATE_KEY_PATTERN,
+    TOO_LARGE,
+    Place,
+    attribute_type,
+    attributes_by_node,
+    list_places,
+)
 from ..model.declaration import has_reference
 
 if TYPE_CHECKING:
@@ -94,7 +101,7 @@ def warn_about_secrets(resolved: Resolved, sources: Mapping[str, ContentSource])
     with_key |= {reference for reference, data in resolved.texts.items() if PRIVATE_KEY_PATTERN.search(data)}
     private = {source.reference for source in sources.values() if source.is_private}
     for place in resolved.places:
-        holders = list_holders(resolved.entries[place.name]).values()
+        holders = attributes_by_node(resolved.entries[place.name]).values()
         modes = [str(holder.get("Mode")) for holder in holders]
         # `repr` lets one search cover the values beside the content, at any depth, such as a template's variables.
         if place.value in with_key or PRIVATE_KEY_PATTERN.search(repr(place.holder).encode()):

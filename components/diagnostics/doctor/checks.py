@@ -265,11 +265,13 @@ def _check_quota(survey: Survey) -> Iterator[Finding]:
 
 
 def _check_leases(survey: Survey) -> Iterator[Finding]:
+    """Warn if the number of registry leases is near its limit."""
     hint = "each key with a time to live has one; see `covey lease ls`, then revoke some or let keys share a lease"
     yield from check_limit("leases", survey.status.registry.leases or 0, MAX_LEASES, hint)
 
 
 def _check_watches(survey: Survey) -> Iterator[Finding]:
+    """Warn if the number of registry watches is near the limit on long polls, since each watch is a long poll."""
     hint = "each holder of a lock and each waiter has one; end unused watches, or watch a common prefix"
     yield from check_limit("registry watches", survey.status.registry.watches or 0, MAX_LONG_POLLS, hint)
 

@@ -25,7 +25,7 @@ LIMITS = Settings()
 
 
 async def check_group_limits(bus: Client) -> list[Finding]:
-    """Warn of too many groups or members."""
+    """Warn if the number of groups, or of a group's members, is near its limit."""
     findings: list[Finding] = []
     with suppress(CoveyError):  # Other checks report a component that does not respond.
         groups = await call_groups(bus, timeout=HEALTH_TIMEOUT_SECONDS).ls()
@@ -33,6 +33,7 @@ async def check_group_limits(bus: Client) -> list[Finding]:
             subject = f"the members of group {group.name}"
             findings += check_limit(subject, group.members, LIMITS.max_members, "use several groups")
         hint = "leave the groups that are no longer needed; `covey group ls` lists them"
+        # `ls` omits empty groups, so check again with those included if there is no warning yet.
         findings += check_limit("groups", len(groups), LIMITS.max_groups, hint) or await _check_with_empty_groups(bus)
     return findings
 
@@ -51,7 +52,10 @@ async def _check_with_empty_groups(bus: Client) -> list[Finding]:
 
 
 async def check_server_releases(bus: Client, survey: Survey) -> list[Finding]:
-    """Report the registry servers of releases up to 0.6.0, once groups have been forgotten."""
+    """Warn of each registry server that runs a release up to 0.6.0, but only if the cluster forgets groups.
+
+    `FORGETTING_KEY` is created before the first group is forgotten.
+    """
     try:
         await call_registry(bus, timeout=HEALTH_TIMEOUT_SECONDS).get(key=FORGETTING_KEY)
     except CoveyError:

@@ -22,7 +22,8 @@ async def check_dispatcher(bus: Client, survey: Survey) -> list[Finding]:
         return []
     with suppress(CoveyError):  # Other checks report a registry or a node that does not respond.
         listing = await call_registry(bus, timeout=HEALTH_TIMEOUT_SECONDS).ls(prefix=PREFIX, limit=1)
-        if listing.items and (fault := await _find_fault(bus, primary, survey.name_of(primary))):
+        are_queues_in_use = bool(listing.items)
+        if are_queues_in_use and (fault := await _find_fault(bus, primary, survey.name_of(primary))):
             cause, hint = fault
             message = f"all queues have stopped: {cause}, the registry's primary"
             return [Finding("doctor.queues_down", "error", None, message, hint)]

@@ -121,9 +121,10 @@ class Renewal:
         A call that acquires the lease or the lock has the program's headers and passes its middleware. Other calls,
         such as renewals, have no headers and skip middleware.
         """
-        if isinstance(call, Grant | Enqueue):
+        is_acquiring = isinstance(call, Grant | Enqueue)
+        if is_acquiring:
             return self._acquirer_context.copy()
-        with housekeeping():
+        with housekeeping():  # Inside this block, headers and middleware are off.
             return copy_context()
 
     def _report_deadline(self) -> None:

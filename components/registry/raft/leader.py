@@ -234,7 +234,7 @@ class Leadership:
         return {self._raft.node, *followers}
 
     def _discount_own_pause(self, now: float) -> None:
-        """If the leader is late with its heartbeat, extend each follower's time to respond by that delay.
+        """If the leader's heartbeat is over one interval late, extend each follower's time to respond by the delay.
 
         The followers had no heartbeat to answer meanwhile. Without the extension, a leader on a busy host would step
         down, and the work of a new term would add to the load. A delay above `max_leader_pause_seconds` gets no
@@ -245,6 +245,7 @@ class Leadership:
         if not settings.heartbeat_seconds < pause_seconds <= settings.max_leader_pause_seconds:
             return
         for progress in self.followers.values():
+            # A follower's silence before `tracked_since` does not count, so moving that time forward is the extension.
             silent_since = max(progress.last_response_at, progress.tracked_since)
             progress.tracked_since = min(silent_since + pause_seconds, now)
 

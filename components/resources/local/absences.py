@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from .settling import next_look_time
+from .settling import next_discovery_time
 
 
 class Absences:
@@ -33,7 +33,8 @@ class Absences:
 
     def note_missing(self, now: float, path: str) -> None:
         """Record when a resource was first missed, which puts it in doubt. Ignore a resource not expected to exist."""
-        if path in self._settle_by_path:
+        is_expected = path in self._settle_by_path
+        if is_expected:
             self._missed_at.setdefault(path, now)
 
     def is_in_doubt(self, path: str) -> bool:
@@ -55,7 +56,7 @@ class Absences:
         for path, missed_at in self._missed_at.items():
             # A doubt outlasts its time only if the listing was partial. Repeating that at once would never end.
             if self._compared_at < self._expires_at(path):
-                times.append(next_look_time(now, missed_at, self._expires_at(path)))
+                times.append(next_discovery_time(now, missed_at, self._expires_at(path)))
         return min(times, default=None)
 
     def _expires_at(self, path: str) -> float:

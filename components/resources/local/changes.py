@@ -192,7 +192,7 @@ class ChangeQueue:
             elif change.state == "writing" and (supervisor is None or change.path not in supervisor.backlog.values):
                 change.apply_event("written")
                 effects += self._finish(change, self._build_row(now, change, supervisor))
-            elif change.state == "writing" and change.expires_at <= now and _may_end_unstored(change, supervisor):
+            elif change.state == "writing" and change.expires_at <= now and _may_succeed_unstored(change, supervisor):
                 change.apply_event("late")
                 effects += self._finish(change, self._build_row(now, change, supervisor))
             elif change.state in ("calling", "writing") and change.expires_at <= now:
@@ -396,7 +396,7 @@ def _expect_despite_failure(now: float, change: PendingChange, supervisor: Contr
         supervisor.expect(now, change.query.cls, change.path, expected[change.query.what])
 
 
-def _may_end_unstored(change: PendingChange, supervisor: ControllerSupervisor | None) -> bool:
+def _may_succeed_unstored(change: PendingChange, supervisor: ControllerSupervisor | None) -> bool:
     """Return whether a change that the controller has made may be reported as a success before the registry has it.
 
     This is allowed only for a change that a declaration has caused, which is one without a `run` id. The node verifies
@@ -406,7 +406,8 @@ def _may_end_unstored(change: PendingChange, supervisor: ControllerSupervisor | 
     registry write proves that this node still had that right.
     """
     local_class = supervisor.classes.get(change.query.cls) if supervisor else None
-    return not change.query.run and local_class is not None and not local_class.description.cluster_scoped
+    is_from_declaration = not change.query.run
+    return is_from_declaration and local_class is not None and not local_class.description.cluster_scoped
 
 
 def _unstored_error(change: PendingChange) -> Timeout:

@@ -116,7 +116,7 @@ class Backlog:
         """
         while self._newly_gone:
             path = self._newly_gone.pop()
-            if path in self.values and _is_gone_without_values(self.values[path]) and not may_be_stored(path):
+            if path in self.values and _is_gone_without_set_values(self.values[path]) and not may_be_stored(path):
                 del self.values[path]
                 self.awaited.discard(path)
 
@@ -194,12 +194,14 @@ class StoredResources:
     def _surplus_with_values(self, controller: str, max_gone: int) -> list[str]:
         """Return the paths to delete among a controller's gone resources that have values set by an operator.
 
-        The newest `max_gone` are kept. So is any that vanished within `SET_VALUES_RETENTION` before the newest.
+        The `max_gone` resources that vanished last are kept. Any other is deleted only if it vanished more than
+        `SET_VALUES_RETENTION` before the last one did.
         """
         gone_at = self._gone_with_values[controller]
         if len(gone_at) <= max_gone:
             return []
-        cutoff = next(reversed(gone_at.values())) - SET_VALUES_RETENTION
+        latest_gone_at = next(reversed(gone_at.values()))
+        cutoff = latest_gone_at - SET_VALUES_RETENTION
         return [path for path in _oldest_beyond(gone_at, max_gone) if gone_at[path] < cutoff]
 
     def value(self, path: str) -> Mapping[str, Any]:
@@ -250,7 +252,7 @@ class StoredResources:
 
     def _is_up_to_date(self, path: str, value: Mapping[str, Any]) -> bool:
         """Whether nothing needs to be written. A resource that came and went before it was stored leaves no trace."""
-        return self.value(path) == value or (path not in self._items and _is_gone_without_values(value))
+        return self.value(path) == value or (path not in self._items and _is_gone_without_set_values(value))
 
     def _revision(self, path: str) -> int:
         # If another node's value is under this node's key, it comes from a hash collision or an old store. Comparing
@@ -258,7 +260,7 @@ class StoredResources:
         return self._items[path][1] if path in self._items else self._foreign_revisions.get(path, 0)
 
 
-def _is_gone_without_values(value: Mapping[str, Any]) -> bool:
+def _is_gone_without_set_values(value: Mapping[str, Any]) -> bool:
     """Return whether a stored resource is marked as gone, and has no values that an operator set."""
     return bool(value["gone"]) and not value.get("set")
 

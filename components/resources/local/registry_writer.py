@@ -47,7 +47,7 @@ class RegistryWriter:
         self._stored: StoredResources | None = None
         self._pending_read: PendingRead | None = None
         self.writes: dict[str, PendingWrite] = {}
-        self._doubtful_paths: set[str] = set()  # Those of abandoned or refused writes, until the cache is reloaded.
+        self._possibly_written_paths: set[str] = set()  # From abandoned or refused writes, until the next reload.
 
     @property
     def deadline(self) -> float | None:
@@ -67,7 +67,7 @@ class RegistryWriter:
         if self._pending_read is None or message.id != self._pending_read.id:
             return []
         self._pending_read = None
-        self._doubtful_paths.clear()
+        self._possibly_written_paths.clear()
         is_first_load = self._stored is None
         self._stored = StoredResources(self._node, message.items)
         return [Notify("loaded")] if is_first_load else []
@@ -101,12 +101,15 @@ class RegistryWriter:
 
     def _reload_after(self, now: float, write: PendingWrite) -> None:
         """Reload the cache after an abandoned or refused write. Until then, assume that its paths may be stored."""
-        self._doubtful_paths.update(path for path, _ in write.transaction.puts)
+        self._possibly_written_paths.update(path for path, _ in write.transaction.puts)
         self.reload(now)
 
     def _may_be_stored(self, path: str) -> bool:
-        """Return whether the registry may have a resource. That is assumed while the cache is not loaded."""
-        if self._stored is None or self._stored.value(path) or path in self._doubtful_paths:
+        """Return whether the registry may have a resource.
+
+        It may if the cache is not loaded or has the resource, or if a failed or unfinished write includes the resource.
+        """
+        if self._stored is None or self._stored.value(path) or path in self._possibly_written_paths:
             return True
         return any(path == written for write in self.writes.values() for written, _ in write.transaction.puts)
 

@@ -149,7 +149,8 @@ class ResourceTable:
         """
         known = {path: polled.resource for path, polled in self._poller.resources.items()}
         inherited = self._list_inherited()
-        for path in self._inherited.keys() - inherited.keys() - known.keys():
+        no_longer_expected = self._inherited.keys() - inherited.keys() - known.keys()
+        for path in no_longer_expected:
             self.absences.forget(path)
         self._inherited = inherited
         self._expect_presence(inherited)
@@ -165,15 +166,16 @@ class ResourceTable:
     def _list_inherited(self) -> dict[str, Resource]:
         """Return, by path, the resources that the registry has as present, but that have not been discovered yet.
 
-        Only classes with `settle` are considered.
+        Only classes with `settle` count, except the cluster-scoped classes that this node ignores in this discovery.
         """
         classes = self.settle_by_class.keys() - self.role.ignored
         if not classes:
             return {}
         inherited = {}
         for resource in self._list_stored():
-            is_unknown = resource.cls in classes and resource.path not in self._poller.resources
-            if is_unknown and not self._latest_value(resource.path).get("gone"):
+            is_undiscovered = resource.cls in classes and resource.path not in self._poller.resources
+            # A write that is still in the backlog may already mark the resource as gone.
+            if is_undiscovered and not self._latest_value(resource.path).get("gone"):
                 inherited[resource.path] = resource
         return inherited
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-MIN_LOOK_INTERVAL_SECONDS = 1.0
+MIN_DISCOVERY_INTERVAL_SECONDS = 1.0
 """The shortest pause between discoveries. It grows with the age of the change, so a long `settle` costs few calls."""
 
 Values = Mapping[str, Any] | None
@@ -71,14 +71,14 @@ class RecentChanges:
         times = []
         for expectation in self._expected.values():
             if not expectation.is_shown:
-                times.append(next_look_time(now, expectation.changed_at, expectation.expires_at))
+                times.append(next_discovery_time(now, expectation.changed_at, expectation.expires_at))
         return min(times, default=None)
 
 
-def next_look_time(now: float, since: float, expires_at: float) -> float:
+def next_discovery_time(now: float, since: float, expires_at: float) -> float:
     """Return the time of the next discovery during a wait that began at `since` and ends at `expires_at`.
 
     The pause is half of the time waited so far, so discoveries become less frequent.
     """
-    pause = max((now - since) / 2, MIN_LOOK_INTERVAL_SECONDS)
+    pause = max((now - since) / 2, MIN_DISCOVERY_INTERVAL_SECONDS)
     return min(now + pause, expires_at)

@@ -113,11 +113,12 @@ class ActionHandlers:
         """
         if run.ended is not None:
             return
+        # Nodes may have different versions of a class, called variants. Use the variant on the run's node.
         variants = await self._cluster.variants.fetch_variants(run.cls)
         actions = [each.description.action(run.action) for each in variants if run.node in each.nodes]
         roles = {action.role for action in actions if action}
-        # While the class is unavailable, the action's role is unknown. Only the user who started the run may cancel.
-        is_allowed = roles == {"operator"} if roles else run.uid == request.uid
+        # `roles` is empty while the class is unavailable. In that case, only the user who started the run may cancel.
+        is_allowed = (roles == {"operator"}) if roles else (run.uid == request.uid)
         if not is_allowed:
             await audit_cancellation(self._bus, run, request.source, request.uid, Denied.code)
             raise Denied(f"cancelling {run.action} of a {run.cls} requires the role admin", "the action continues")

@@ -216,6 +216,7 @@ class ChangeRouter:
         return run, self._background.start(self._record_outcome(pending, response), f"change {run}")
 
     def _headers_of_run(self, run: str) -> Mapping[str, str]:
+        """Return the request headers of the pending change with the id `run`, to pass on to its controller."""
         pending = self._pending.get(run)
         return pending.headers if pending else {}
 

@@ -119,7 +119,11 @@ def managed_resources(cls: str, items: Iterable[RegistryEntry]) -> list[ManagedR
 
 
 def used_resources(cls: str, items: Iterable[RegistryEntry]) -> list[tuple[str, str]]:
-    """Return the service and the key of each resource of a class that failover starts, checks or requires."""
+    """Return (service name, resource key) for each resource of class `cls` that a failover service uses.
+
+    `items` are the services' stored definitions and states. Both list the `resources` that a service starts. Only a
+    definition lists the `watched` resources, which the service checks or requires.
+    """
     used = []
     for service, value in _decode(items):
         watched = value.watched if isinstance(value, Definition) else ()
