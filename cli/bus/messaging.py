@@ -82,7 +82,8 @@ def call(service: str, verb: str, pairs: tuple[str, ...], node: str | None, labe
 def _call_node(service: str, verb: str, arguments: dict[str, Any], node: str | None) -> int:
     """Call a method, print its result, and return the exit code.
 
-    Every CoveyError gets `may_have_run`, even if it arises while connecting or while printing the result.
+    Set `may_have_run` on every CoveyError, so that a script knows whether it can safely repeat the call. It is False
+    for an error while connecting, and True for an error while printing the result.
     """
     may_have_run = False
 
@@ -96,7 +97,7 @@ def _call_node(service: str, verb: str, arguments: dict[str, Any], node: str | N
             return await bus.call(service, verb, arguments, node=node, timeout=timeout, cluster=cluster)
         except CoveyError as error:
             may_have_run = error.may_have_run
-            if isinstance(error, NoVerb) and "@" in service:  # The tap and `covey ping` name a service like that.
+            if isinstance(error, NoVerb) and "@" in service:  # Users copy SERVICE@NODE from the tap or `covey ping`.
                 name, _, place = service.partition("@")
                 error.hint = f"name the node separately: `covey call {name} {verb} --node {place}`"
             elif isinstance(error, NoService):

@@ -41,6 +41,7 @@ async def _find_providers(session: Session) -> dict[str, list[str]]:
 
 
 def _choose_hint(service: str, providers: Mapping[str, list[str]], advise: Callable[[str], str]) -> str:
+    """Return the hint for a missing service: it is on other nodes, was written as SERVICE.METHOD, or is misspelled."""
     if service in providers:
         nodes = sorted(providers[service])
         return f"it is on {format_some(nodes)}: {advise(nodes[0])}"

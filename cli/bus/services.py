@@ -115,8 +115,9 @@ def _recent_histograms(requests: Measurement) -> Iterator[LatencyHistogram]:
     for topic, histogram in requests.total.items():
         if is_long_poll(topic):
             continue
-        if histogram.recent_steps is UNSET:  # A broker up to 0.6.0 lacks this, so use the measured interval.
-            yield requests.recent[topic]
+        # `recent_steps` has the bucket counts of the last 10 to 20 s. A broker up to 0.6.0 does not send them.
+        if histogram.recent_steps is UNSET:
+            yield requests.recent[topic]  # The responses that were counted while this command measured.
         else:
             yield structs.replace(histogram, steps=histogram.recent_steps)
 

@@ -59,9 +59,10 @@ def run_confirmed(change: SettingsChange, command: Callable[[], int]) -> int:
     except Unconfirmed as unconfirmed:
         planned = unconfirmed.planned
         warnings = unconfirmed.warnings
-    for warning in warnings if sys.stdin.isatty() else ():
-        print_warning(warning)
-    ask(change, planned)
+    if sys.stdin.isatty():
+        for warning in warnings:
+            print_warning(warning)
+    ask(change, planned)  # This records the confirmation in `change`, so the second run commits.
     return command()
 
 

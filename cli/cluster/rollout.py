@@ -129,12 +129,13 @@ def _render_leftovers(applied: Applied) -> Iterator[Block]:
     """
     from ...components.interfaces.cluster_file import MAY_NOT_EXIST, RolledBack
 
+    # The action "release" means that covey stops managing a resource, and leaves it in place.
     rows = [row for row in applied.node_changes or () if row.action == "release" and row.removal_note != MAY_NOT_EXIST]
     if not rows or not isinstance(applied, RolledBack):
         return
     resources = list(dict.fromkeys(f"{row.cls} {row.key}" for row in rows))
     yield one_line(f"these resources stay as they are: {format_some(resources, MAX_NAMED_DECLARATIONS)}")
-    # Repeating the rollback with --undefine does not revive a cancelled removal, so those get no hint.
+    # Suggest --undefine only if it would delete or restore a resource. It skips those whose removal was cancelled.
     cancelled = {(each.cls, each.key) for each in applied.cancelled_removals or ()}
     if any(row.removal in ("delete", "restore") and (row.cls, row.key) not in cancelled for row in rows):
         owner = f" --owner {applied.owner}" if applied.owner else ""

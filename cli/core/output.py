@@ -314,7 +314,10 @@ def fit_table(table: Table, width: int) -> tuple[Table, list[str]]:
 
 
 def _reserved_width(column_width: int, terminal_width: int) -> int:
-    """Return the space that a column needs. A very wide one wraps, since it would otherwise displace all others."""
+    """Return the width to reserve for a column when deciding which columns fit.
+
+    A very wide column gets a quarter of the terminal and wraps. Its full width would displace all other columns.
+    """
     if column_width <= MAX_UNWRAPPED_SHARE * terminal_width:
         return column_width
     return max(terminal_width // 4, MIN_COLUMN_WIDTH)
@@ -332,7 +335,7 @@ def truncate(text: str, length: int) -> str:
 
 
 def _print_with_details(table: Table, width: int) -> None:
-    """Print the last column below each row, and break lines only between words."""
+    """Print a table with each row's last cell on an indented line below the row. Break lines only between words."""
     from textwrap import TextWrapper
 
     indent = " " * 4

@@ -266,6 +266,7 @@ class _Scrape:
                 samples.add("covey_failover_instance_lag_bytes", instance.lag_bytes, *labels)
 
     async def _collect_queues(self, samples: Samples) -> None:
+        """Add the samples of the job queues. A missing queue component is an error only if the cluster uses queues."""
         try:
             add_queues(samples, await call_queue(self._session, timeout=self._timeout).stats())
         except NoService:

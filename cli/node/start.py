@@ -17,8 +17,8 @@ log = logging.getLogger(__name__)
 
 
 def run_daemon(file: str) -> int:
-    """Run a node from its file, and return the exit code."""
-    # This precedes the validation, which can fail and which imports plugins.
+    """Run a node from its file, and return the exit code. If the log is JSON, log an error instead of raising it."""
+    # Switch before the file is validated, so that its errors and the output of imported plugins are JSON too.
     if asks_for_json_log(file):
         console.switch_to_json()
     try:
@@ -34,11 +34,13 @@ def run_daemon(file: str) -> int:
 
 
 def _load_and_run(file: str) -> int:
+    """Load the node file, report its warnings in the log's format, and run the daemon until it stops."""
     config, warnings = load_with_warnings(file)
-    warnings = [warning for warning in warnings if warning.code != KeyMode.code]  # `repair_modes` warns of this.
+    # Omit the warning about the key file's permissions, since the daemon gives its own in `repair_modes`.
+    warnings = [warning for warning in warnings if warning.code != KeyMode.code]
     log_handlers.set_node_level(config.log.level)
     if config.log.format == "json":
-        console.switch_to_json()  # `run_daemon` could not look ahead in a file that is a pipe.
+        console.switch_to_json()  # `run_daemon` has not switched if the file is a pipe, which can be read only once.
         for warning in warnings:
             log.warning("%s", render_findings([warning]))
     elif warnings and config.log.level != "error":

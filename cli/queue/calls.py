@@ -30,7 +30,7 @@ from ..core.node_names import COMPLETION_TIMEOUT_SECONDS
 from ..core.options import Settings
 from ..core.output import print_note
 from ..core.session import OUTAGES, Session, open_session
-from .views import count_jobs
+from .views import format_job_count
 
 T = TypeVar("T")
 
@@ -51,7 +51,7 @@ class Selection(NamedTuple):
     cluster_id: str
 
 
-async def _unless_unused(session: Session, call: Awaitable[T]) -> T | None:
+async def _result_if_queues_used(session: Session, call: Awaitable[T]) -> T | None:
     """Return the result of a call to the queue component, or None if the cluster does not use queues.
 
     The component does not run in such a cluster. Raises QueuesDown if it is absent although queues are in use.
@@ -64,9 +64,9 @@ async def _unless_unused(session: Session, call: Awaitable[T]) -> T | None:
     raise QueuesDown(f"the queues cannot be read: {SERVICE} is not running", f"see `covey plugin why {SERVICE}`")
 
 
-async def _on_job(session: Session, call: Awaitable[T]) -> T:
+async def _await_job_call(session: Session, call: Awaitable[T]) -> T:
     """Await a call that concerns one job. Raises JobNotFound."""
-    result = await _unless_unused(session, call)
+    result = await _result_if_queues_used(session, call)
     if result is None:
         raise JobNotFound("this cluster has no jobs")
     return result
@@ -74,7 +74,7 @@ async def _on_job(session: Session, call: Awaitable[T]) -> T:
 
 async def list_queues(session: Session) -> list[QueueStats]:
     """Return the statistics of each queue. Warn if the cluster is held after a restore, or storage is nearly full."""
-    stats = await _unless_unused(session, call_queue(session).stats())
+    stats = await _result_if_queues_used(session, call_queue(session).stats())
     if stats is None:
         return []
     if stats.held:
@@ -90,17 +90,17 @@ async def warn_of_restored_jobs(session: Session) -> None:
     with suppress(CoveyError):  # Queues may be unused or down, and then no job starts.
         queues = (await call_queue(session).stats()).queues
         if count := sum(queue.ready + queue.delayed + queue.running for queue in queues):
-            warning = f"{count_jobs(count)} will be handed out, and may have run since the backup"
+            warning = f"{format_job_count(count)} will be handed out, and may have run since the backup"
             session.warnings.append(f"{warning}; see `covey queue ls`")
 
 
 async def list_jobs(session: Session, queue: str, state: State | None, limit: int) -> JobList:
     """Return the first jobs, and warn if there are more."""
-    listing = await _unless_unused(session, call_queue(session).jobs(queue=queue, state=state, limit=limit))
+    listing = await _result_if_queues_used(session, call_queue(session).jobs(queue=queue, state=state, limit=limit))
     if listing is None:
         return JobList(jobs=[], total=0)
     if 0 < len(listing.jobs) < listing.total:
-        session.warnings.append(f"listed the first {len(listing.jobs):,} of {count_jobs(listing.total, state)}")
+        session.warnings.append(f"listed the first {len(listing.jobs):,} of {format_job_count(listing.total, state)}")
     return listing
 
 
@@ -111,7 +111,7 @@ async def _warn_if_unknown(session: Session, queue: str) -> None:
 
 
 async def fetch_job(session: Session, queue: str, job_id: str) -> JobDetails:
-    return await _on_job(session, call_queue(session).job(queue=queue, id=job_id))
+    return await _await_job_call(session, call_queue(session).job(queue=queue, id=job_id))
 
 
 async def list_completions(settings: Settings, queue: str | None, state: State | None) -> list[str]:
@@ -136,7 +136,7 @@ async def add_job(session: Session, queue: str, given_id: str | None, fields: di
     """
     job_id = secrets.token_hex(12) if given_id is None else given_id
     session.timeout_hint = f"the job may have been added; it is safe to repeat this with --id {shlex.quote(job_id)}"
-    may_be_added = False
+    may_be_added = False  # Whether a call that failed may have added the job nevertheless.
     while True:
         try:
             added = await _put(session, queue=queue, id=job_id, job_headers=explicit_headers.get(), **fields)
@@ -167,7 +167,7 @@ async def _put(session: Session, **arguments: Any) -> Added:
 async def retry_jobs(session: Session, queue: str, job_id: str | None) -> Changed:
     """Retry one job, or all that have failed."""
     if job_id is not None:
-        return await _on_job(session, call_queue(session).retry(queue=queue, id=job_id))
+        return await _await_job_call(session, call_queue(session).retry(queue=queue, id=job_id))
     selection = await select_jobs(session, queue, "failed")
     return await _change_in_batches(session, "retried", selection, partial(call_queue(session).retry, queue=queue))
 
@@ -186,7 +186,7 @@ async def remove_jobs(
     `confirmed` is the selection to which the user has agreed, or None if the user was not asked.
     """
     if job_id is not None:
-        return await _on_job(session, call_queue(session).remove(queue=queue, id=job_id))
+        return await _await_job_call(session, call_queue(session).remove(queue=queue, id=job_id))
     selection = confirmed or await select_jobs(session, queue, state)
     if selection.cluster_id != session.bus.node.cluster_id:
         raise ChangedMeanwhile("this node is now in another cluster; nothing was removed", "run the command again")
@@ -197,9 +197,9 @@ async def remove_jobs(
 async def _change_in_batches(
     session: Session, verb: str, selection: Selection, change: Callable[..., Awaitable[Changed]]
 ) -> Changed:
-    """Repeat a call until it has reached all selected jobs.
+    """Call `change`, which handles one batch, until all selected jobs are changed. `verb` is "retried" or "removed".
 
-    The default timeout applies to each call, and an explicit one to all together.
+    The default timeout starts again for each batch. An explicit --timeout limits all batches together.
     """
     if not selection.total:
         await _warn_if_unknown(session, selection.queue)
@@ -212,11 +212,11 @@ async def _change_in_batches(
             batch = await change(cutoff=selection.cutoff)
         except (CoveyError, asyncio.CancelledError):
             if count:
-                print_note(f"{verb} at least {count_jobs(count)}; run the command again for the rest")
+                print_note(f"{verb} at least {format_job_count(count)}; run the command again for the rest")
             raise
         count += batch.count
-        if batch.count < MAX_JOBS_PER_CALL:
+        if batch.count < MAX_JOBS_PER_CALL:  # A batch that is not full is the last.
             break
     if batch.remaining:
-        session.warnings.append(f"left {count_jobs(batch.remaining)} that came later")
+        session.warnings.append(f"left {format_job_count(batch.remaining)} that came later")
     return Changed(count=count, remaining=batch.remaining)

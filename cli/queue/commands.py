@@ -151,7 +151,8 @@ def retry(queue: str, job_id: str | None, failed: bool) -> int:
     if (job_id is not None) == failed:
         raise click.UsageError("pass either the ID of a job or --failed")
     return run_query(
-        lambda session: retry_jobs(session, queue, job_id), lambda data: [f"retrying {views.count_jobs(data.count)}"]
+        lambda session: retry_jobs(session, queue, job_id),
+        lambda data: [f"retrying {views.format_job_count(data.count)}"],
     )
 
 
@@ -172,12 +173,12 @@ def rm(queue: str, job_id: str | None, everything: bool, yes: bool, **flags: boo
     state = _chosen_state(flags)
     if [job_id is not None, state is not None, everything].count(True) != 1:
         raise click.UsageError("pass either the ID of a job, a state such as --failed, or --all")
-    plan = None
+    selection = None
     if job_id is None and not yes:
-        plan = run_in_session(lambda session: select_jobs(session, queue, state))
-        if plan.total:
-            confirm(f"Remove {views.count_jobs(plan.total, state)} from the queue {queue}?", yes)
+        selection = run_in_session(lambda session: select_jobs(session, queue, state))
+        if selection.total:
+            confirm(f"Remove {views.format_job_count(selection.total, state)} from the queue {queue}?", yes)
     return run_query(
-        lambda session: remove_jobs(session, queue, job_id, state, plan),
-        lambda data: [f"removed {views.count_jobs(data.count, state)}"],
+        lambda session: remove_jobs(session, queue, job_id, state, selection),
+        lambda data: [f"removed {views.format_job_count(data.count, state)}"],
     )

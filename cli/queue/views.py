@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from ...components.interfaces.queue import JobDetails, JobList, JobSummary, QueueStats
 
 
-def count_jobs(count: int, state: str | None = None) -> str:
+def format_job_count(count: int, state: str | None = None) -> str:
     """Return a phrase such as `1 job` or `2 failed jobs`."""
     noun = "job" if count == 1 else "jobs"
     return f"{count:,} {state} {noun}" if state else f"{count:,} {noun}"
@@ -32,7 +32,7 @@ def render_queues(queues: list[QueueStats]) -> list[Block]:
 def render_jobs(listing: JobList) -> list[Block]:
     def row(job: JobSummary) -> tuple[object, ...]:
         message = one_line(job.error.message) if job.error else None
-        return job.id, job.state, _attempts(job), _time(job.since), _time(job.due), message
+        return job.id, job.state, _format_attempts(job), _format_time(job.since), _format_time(job.due), message
 
     columns = ("id", "state", "attempts", "since", "due", "error")
     return [Table(columns, [row(job) for job in listing.jobs], "no jobs", has_details=True)]
@@ -44,28 +44,28 @@ def render_job(job: JobDetails) -> list[Block]:
     fields = {
         "id": job.id,
         "state": job.state,
-        "since": _time(job.since),
-        "created": _time(job.created),
-        "due": _time(job.due),
-        "attempts": _attempts(job),
+        "since": _format_time(job.since),
+        "created": _format_time(job.created),
+        "due": _format_time(job.due),
+        "attempts": _format_attempts(job),
         "timeout": format_duration(job.timeout) if job.timeout else None,
         "worker": job.worker,
-        "error": _error(job),
+        "error": _format_error(job),
         "headers": to_json(job.headers) if job.headers else None,
         data_name: to_json(to_plain(data)),
     }
-    if job.state == "done" and job.error:
+    if job.state == "done" and job.error:  # The job succeeded, and `error` says why its result was not stored.
         fields["result"] = "(dropped)"
     return [Fields([(name, value) for name, value in fields.items() if value is not None])]
 
 
-def _attempts(job: JobSummary) -> str:
+def _format_attempts(job: JobSummary) -> str:
     return f"{job.attempt}/{job.attempts}"
 
 
-def _time(at: float | None) -> str | None:
+def _format_time(at: float | None) -> str | None:
     return None if at is None else format_time(at, "seconds")
 
 
-def _error(job: JobSummary) -> str | None:
+def _format_error(job: JobSummary) -> str | None:
     return one_line(f"{job.error.code}: {job.error.message}") if job.error else None

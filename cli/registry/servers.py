@@ -101,7 +101,9 @@ def undefine_server(node: str) -> int:
 
 
 def _warn_if_no_failure_is_tolerated(session: Session, status: RegistryStatus) -> None:
-    """Go by the number of voters, not by their health: a new primary may not have heard from all of them yet."""
+    """Warn if the registry has too few voting servers to survive the failure of one."""
+    # `tolerates` assumes that all voters are healthy. Their reported health could cause a false warning here, because a
+    # new primary may not have heard from all of them yet.
     if status.tolerates == 0:
         session.report_warning(
             "the registry now tolerates no server failure; add a server with `covey registry define-server NODE`"

@@ -184,6 +184,7 @@ def envelope_part(node: Node) -> Node | None:
     left, right = envelope_part(node.left), envelope_part(node.right)
     if left is not None and right is not None:
         return Binary(node.operator, left, right)
+    # At least one side gives no filter. With &&, the other side must still match. With ||, any message may match.
     return (left or right) if node.operator == "&&" else None
 
 

@@ -78,11 +78,11 @@ class TraceView(PairView):
         self._histories: dict[str, tuple[float, RecordedPeriods]] = {}  # By node, with the time at which they end.
 
     def report_short_history(self, node: str, periods: RecordedPeriods) -> None:
-        """Wait for the end: a trace asks for more than any recorder holds, so only its own age matters."""
+        """Remember how far back a node's flight recorder reaches. `end` warns only if the trace began before that."""
         self._histories[node] = (time.time(), periods)
 
     def note_recent_start(self, node: str, periods: RecordedPeriods) -> None:
-        """Note that a node's broker has started recently, so that it may lack the beginning of the trace."""
+        """Remember that a node's broker has started recently, so that `end` can warn if the trace is older."""
         super().note_recent_start(node, periods)
         self.report_short_history(node, periods)
 

@@ -202,7 +202,7 @@ class View:
         self._uptimes[node] = periods.users  # The seconds for which it has recorded users' messages.
 
     def report_recent_starts(self) -> None:
-        """Name the brokers that may have lost the wanted messages in a restart."""
+        """Warn of each broker that started within the requested period, since it has no messages from before."""
         for node, seconds in self._uptimes.items():
             self.warn(f"the flight recorder of {node} started {format_duration(seconds)} ago, and has nothing older")
 

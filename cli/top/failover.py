@@ -41,7 +41,8 @@ async def _fetch_services(session: Session, timeout: float, *, has_quorum: bool)
     failover = query_failover(session, timeout=timeout)
     if has_quorum:
         with suppress(NoQuorum):
-            # Failover runs only once it has registry keys. Before that, each call would show in `top` as an error.
+            # The failover component runs only once the registry has keys under its prefix. Check that first, because
+            # a call to the absent component would fail, and `top` would display its own failed calls.
             keys = await session.registry(timeout=timeout).ls(prefix=PREFIX, limit=1, consistency="stale")
             return await failover.ls() if keys.items else []
     return await failover.last_known()

@@ -59,8 +59,8 @@ def _render_failover(sample: Sample) -> list[Block]:
 
 def failover_rows(sample: Sample) -> list[tuple[str, str, str, str]]:
     """Return the rows of the table `FAILOVER_COLUMNS`. The services that simply run come last."""
-    services = sample.get("failover", [])  # A recording has none.
-    if services is None:
+    services = sample.get("failover", [])  # A sample from a recording lacks this key.
+    if services is None:  # The node could not list the services.
         return [("-", "unknown", "-", "this node cannot list them; see `covey failover ls`")]
     rows = []
     for service in sorted(services, key=lambda each: (each["state"] == "running", not each["reason"])):

@@ -41,7 +41,7 @@ class LiveApi:
         self._status = Status(connections)
         self._queries = Slots("requests", MAX_QUERIES)
         self._pages = Slots("pages", MAX_PAGES)
-        self._taps = Slots("taps", MAX_TAPS)
+        self._tap_slots = Slots("taps", MAX_TAPS)
 
     def routes(self) -> list[web.RouteDef]:
         return [
@@ -104,7 +104,9 @@ class LiveApi:
 
     async def _trace(self, request: web.Request) -> web.Response:
         cause, trusted = _cause(request), request[TRUSTED]
-        return await self._run(request, self._taps, 60.0, lambda session: traffic.live_trace(session, cause, trusted))
+        return await self._run(
+            request, self._tap_slots, 60.0, lambda session: traffic.live_trace(session, cause, trusted)
+        )
 
     async def _recent(self, request: web.Request) -> web.Response:
         """Respond with the newest messages in the flight recorders that match the query's filter."""
@@ -115,7 +117,7 @@ class LiveApi:
         async def work(session: Session) -> dict[str, Any]:
             return await traffic.recent(session, view, parameters.get("filter", ""), parameters.get("node"))
 
-        return await self._run(request, self._taps, 60.0, work)
+        return await self._run(request, self._tap_slots, timeout=60.0, work=work)
 
     async def _run(
         self, request: web.Request, slots: Slots, timeout: float, work: Callable[[Session], Awaitable[Any]]
@@ -136,7 +138,7 @@ class LiveApi:
         parameters = _query(request)
         view = BatchView(_flag(request, "payload"), hidden=self._connections.is_own_trace)
         view.hides_routine = _flag(request, "hide_routine")
-        with self._taps.take(request[TRUSTED]):
+        with self._tap_slots.take(request[TRUSTED]):
             session = await self._connections.session(request[TRUSTED], 10.0)
             return await event_stream(
                 request,

@@ -1,4 +1,7 @@
-"""Who calls whom: rates, errors and latency between processes, derived from tap records."""
+"""Who calls whom: rates, errors and latency between processes, derived from tap records.
+
+An *edge* has the statistics of the calls from one caller to one service.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +32,14 @@ Pair = tuple[str, str]
 class _Edge:
     calls: int = 0
     errors: int = 0
-    seconds: Counter[int] = field(default_factory=Counter)
+    recent_calls: Counter[int] = field(default_factory=Counter)
+    """The number of calls in each second of the window over which rates are computed."""
     latencies: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_LATENCY_SAMPLES))
 
     def add(self, other: _Edge) -> None:
         self.calls += other.calls
         self.errors += other.errors
-        self.seconds.update(other.seconds)
+        self.recent_calls.update(other.recent_calls)
         self.latencies.extend(other.latencies)
 
 
@@ -85,11 +89,12 @@ class CallMap:
         if edge := self._edge(request):
             edge.calls += 1
             if self._window:
-                edge.seconds[int(request.at)] += 1
+                edge.recent_calls[int(request.at)] += 1
         else:
             self._unmapped += 1
 
     def _count_response(self, request: Record, response: Record) -> None:
+        """Add a response to its request's edge: any unexpected error, and the latency unless it is a long poll."""
         if edge := self._edge(request):
             edge.errors += response.kind == "error" and not is_expected(response)
             if not is_long_poll(request.topic):
@@ -123,7 +128,7 @@ class CallMap:
         for (caller, callee), edge in sorted(merged.items(), key=lambda item: (-item[1].calls, item[0])):
             ordered = sorted(edge.latencies)
             p50, p99 = (ordered[int(len(ordered) * part)] if ordered else None for part in (0.5, 0.99))
-            rate = (edge.seconds.total() if self._window else edge.calls) / span
+            rate = (edge.recent_calls.total() if self._window else edge.calls) / span
             counts = {"calls": edge.calls, "errors": edge.errors, "rate": round(rate, 2)}
             edges.append({"from": caller, "to": callee, **counts, "p50_ms": p50, "p99_ms": p99})
         if self._window and len(self._pairs) >= MAX_EDGES:
@@ -131,16 +136,17 @@ class CallMap:
         return {"edges": edges, "unmapped": self._unmapped}
 
     def _forget_idle_edges(self) -> None:
-        """Drop the edges without a recent call, to make room for new ones. `edge.seconds` has the recent calls."""
-        self._edges = {pair: edge for pair, edge in self._edges.items() if edge.seconds}
-        self._unnamed_edges = {pair: edge for pair, edge in self._unnamed_edges.items() if edge.seconds}
+        """Drop the edges without a recent call, to make room for new ones."""
+        self._edges = {pair: edge for pair, edge in self._edges.items() if edge.recent_calls}
+        self._unnamed_edges = {pair: edge for pair, edge in self._unnamed_edges.items() if edge.recent_calls}
+        # `_pairs` is counted against MAX_EDGES. All anonymous callers of a service count as one pair.
         self._pairs = {*self._edges, *((ANONYMOUS, service) for _, service in self._unnamed_edges)}
 
     def _merge_into(self, merged: dict[Pair, _Edge], edges: dict[Pair, _Edge], name: Callable[[str], str]) -> None:
         """Add edges under the names of their processes, and forget the counts that have left the window."""
         for (caller, service), edge in edges.items():
-            for second in [counted for counted in edge.seconds if counted < self._now - (self._window or 0)]:
-                del edge.seconds[second]
+            for second in [counted for counted in edge.recent_calls if counted < self._now - (self._window or 0)]:
+                del edge.recent_calls[second]
             _edge_of(merged, (name(caller), self.processes.provider_name(service))).add(edge)
 
 

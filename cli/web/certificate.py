@@ -53,6 +53,7 @@ class Certificate:
         connection.context = self._current
 
     def _read_versions(self) -> list[_FileVersion | None]:
+        """Return each file's inode, size and change time, which reveal a renewal. A missing file has None."""
         return [_read_version(path) for path in self._paths]
 
     def _load(self, password: str | None) -> ssl.SSLContext:

@@ -35,7 +35,9 @@ def _tap_arguments(view: BatchView, filter: str) -> dict[str, Any]:
 def _trace_arguments(view: StepsView, trace: str) -> dict[str, Any]:
     """Return the tap arguments that select a trace, given covey's own trace id (`cause`) or OpenTelemetry's."""
     if w3c_trace_id(trace):
-        if view.prefers_bodies:  # The browser has the token, so it may search the headers, which carry this id.
+        # An OpenTelemetry id is in the headers. Like bodies, those are read only for a browser with the access token.
+        may_read_headers = view.prefers_bodies
+        if may_read_headers:
             return {"trace": trace}
         view.warn("finding an OpenTelemetry trace needs the URL with the token")
     return {"filter": f"cause == {quote(trace)}"}
@@ -74,9 +76,10 @@ async def recent(session: Session, view: BatchView, filter: str, node: str | Non
 async def _read_recorders(
     session: Session, view: BatchView | StepsView, arguments: dict[str, Any], node: str | None
 ) -> None:
+    """Feed `view` all messages in the flight recorders that match the tap `arguments`."""
     capture = Capture(session, view, {**arguments, "last": WHOLE_HISTORY_SECONDS})
     await capture.attach(node)
-    if error := await capture.follow(lambda _: None):
+    if error := await capture.follow(on_error=lambda _: None):
         raise error
 
 

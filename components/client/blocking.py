@@ -377,8 +377,8 @@ class SyncConnection(BlockingCaller):
 
     def queue(self, name: str) -> SyncQueue:
         """Return a durable queue of jobs, which needs no definition."""
-        validated = self._bus.queue(name)
-        return SyncQueue(self._current, validated.name)
+        async_queue = self._bus.queue(name)  # This validates the name.
+        return SyncQueue(self._current, async_queue.name)
 
     def group(self, name: str, state: Any = b"", voted: Iterable[str] = ()) -> SyncGroup:
         """Return a group membership for use in a `with` statement."""

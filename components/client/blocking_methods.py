@@ -15,7 +15,10 @@ P = ParamSpec("P")
 
 
 class SyncApi(Generic[Api]):
-    """The blocking form of one part of a connection. `make_blocking` adds its methods."""
+    """The blocking form of one part of a connection, such as `bus.registry`. `make_blocking` adds its methods.
+
+    `current()` returns this process's event loop thread and async connection. `part(connection)` returns the part.
+    """
 
     def __init__(self, current: Callable[[], tuple[LoopThread, Connection]], part: Callable[[Connection], Api]) -> None:
         self._current = current

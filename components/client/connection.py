@@ -103,7 +103,7 @@ class Connection(Client):
 
     def queue(self, name: str) -> Queue:
         """Return a durable queue of jobs, which needs no definition."""
-        from .queues.api import Queue  # This would slow down the start of every command.
+        from .queues.api import Queue  # Imported late, so that commands start faster.
 
         return Queue(self, name)
 
@@ -180,7 +180,7 @@ def load_middleware(entries: Iterable[Middleware | str]) -> list[Middleware]:
     objects = [entry for entry in entries if not isinstance(entry, str)]
     if len(objects) == len(entries):
         return objects
-    from ...plugins.middleware import resolve_middleware  # This would slow down the start of every command.
+    from ...plugins.middleware import resolve_middleware  # Imported late, so that commands start faster.
 
     return resolve_middleware(entries, Middleware)
 

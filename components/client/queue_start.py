@@ -21,7 +21,7 @@ async def start_queues(bus: Client) -> None:
     Raises QueuesDown if the component has failed, which a restart may cure.
     """
     dcm = call_dcm(bus, timeout=2 * START_WAIT_SECONDS)
-    with housekeeping():
+    with housekeeping():  # These calls skip the program's headers and middleware.
         if not await _release_has_queues(bus):
             raise Refused(f"a queue needs all nodes upgraded, and {bus.node.name} runs an older release", "upgrade it")
         plugins = await dcm.plugins()
@@ -32,6 +32,7 @@ async def start_queues(bus: Client) -> None:
 
 
 async def _release_has_queues(bus: Client) -> bool:
+    """Return whether the caller's node runs a version of covey that supports queues."""
     try:
         return DcmCapability.QUEUES.name in await call_dcm(bus, timeout=2 * START_WAIT_SECONDS).features()
     except NoVerb:  # The daemon lacks `DcmCapability.FEATURES`.
@@ -43,6 +44,7 @@ async def are_queues_unused(bus: Caller) -> bool:
     try:
         listing = await call_registry(bus).ls(prefix=PREFIX, limit=1)
     except NoQuorum as error:
-        error.hint = "see `covey registry status`"  # The registry suggests a stale read, which queues do not have.
+        # Replace the registry's hint. It suggests a stale read, and queues have no such option.
+        error.hint = "see `covey registry status`"
         raise
     return not listing.items

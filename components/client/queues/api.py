@@ -63,6 +63,7 @@ class Job:
         return models.convert(await self.result(timeout), annotation, f"the result of the job {self.id}")
 
     async def _wait_for_end(self, seconds: float) -> JobDetails:
+        """Poll until the job is done or has failed, and return its details. Raises Timeout after `seconds`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
         while True:

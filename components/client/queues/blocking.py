@@ -76,11 +76,7 @@ class SyncQueue:
 
 @contextmanager
 def _working(loop: LoopThread, worker: AbstractAsyncContextManager[None]) -> Iterator[None]:
-    """Run an async worker on the loop's thread for the duration of the block, and drain the worker at the end.
-
-    A signal such as Ctrl-C may interrupt the drain. The worker then returns its unfinished jobs to the queue. Unlike
-    `loop.entered`, this waits for that cleanup, by acquiring the lock that `drain` holds.
-    """
+    """Run an async worker on the loop's thread for the duration of the block. Then let its running jobs finish."""
     draining = asyncio.Lock()
 
     async def drain() -> None:
@@ -95,5 +91,7 @@ def _working(loop: LoopThread, worker: AbstractAsyncContextManager[None]) -> Ite
             with suppress(ConnectionLost):
                 loop.run(drain)
         finally:
+            # Ctrl-C ends the wait above while `drain` is still returning the unfinished jobs to the queue. Acquiring
+            # its lock waits for that cleanup, which the general helper `loop.entered` would not do.
             with suppress(ConnectionLost):
                 loop.run(draining.acquire)

@@ -21,7 +21,7 @@ FIRST_RETRY_SECONDS = 0.05
 LONGEST_RETRY_SECONDS = 1.0
 
 
-async def starting_component(bus: Client, call: Awaitable[T]) -> T:
+async def start_component_if_missing(bus: Client, call: Awaitable[T]) -> T:
     """Await a call. If the component does not run, start it for the next call, and still raise NoService."""
     try:
         return await call
@@ -44,6 +44,7 @@ async def repeat_in_outage(bus: Client, call: Callable[[], Awaitable[T]], second
             return await call()
         except CoveyError as error:
             may_have_run |= error.may_have_run
+            # Inside a request's handler, `remaining_seconds` is the time until that request's own deadline.
             seconds_left = min(deadline - loop.time(), remaining_seconds())
             if bus.closed or seconds_left <= 0 or not isinstance(error, OUTAGES):
                 error.may_have_run = may_have_run

@@ -105,6 +105,7 @@ def _read_signature(function: Callable[..., object]) -> tuple[str, bool]:
     try:
         parameters = unbound_parameters(function)
         takes_job = any(parameter.name == "job" for parameter in parameters[1:])
+        # This raises TypeError if the function cannot be called with only these arguments.
         inspect.Signature(parameters).bind(None, **({"job": None} if takes_job else {}))
     except (TypeError, ValueError) as error:
         raise UsageError(f"{function!r} cannot handle a job: {error}", hint) from None
@@ -135,6 +136,7 @@ class Attempt:
         self.task.cancel()
 
     async def _run_in_middleware(self, job: RunningJob, body: Any) -> object:
+        """Run the handler inside the middleware, with the headers and context variables that the middleware sets."""
         message = Message("job", job.queue, dict(job.headers), body)
         current_headers.set(dict(job.headers))
         wrapping = Wrapping(self._handler.middleware, "incoming", message)
@@ -156,7 +158,8 @@ class Attempt:
     async def _wait_for_thread(self) -> None:
         """If the job was cancelled while its handler runs on a thread, wait until the handler returns.
 
-        Do not wait if the cancellation comes from the shutdown of the event loop, which leaves `requested` unset.
+        Wait only after a call of `cancel`, which sets `_control.requested`. The event loop's shutdown also cancels the
+        task, but must not wait for the thread.
         """
         thread_job = self._execution.thread_job
         if thread_job and not thread_job.done() and self._control.requested.is_set():

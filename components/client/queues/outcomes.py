@@ -39,7 +39,7 @@ def read_outcome(claim: Claim, job: RunningJob, task: asyncio.Task[object]) -> O
     try:
         return Outcome(claim.id, claim.claim, result=_encode_result(task.result()))
     except Exception as problem:  # A registered encoder can raise anything.
-        # Another attempt would repeat the job's effects, and end in the same way.
+        # `Failed` rules out a retry, which would repeat the job's effects and end in the same way.
         return failure_outcome(claim, job, Failed(f"the job ran, but its result cannot be stored: {problem}"))
 
 

@@ -21,7 +21,7 @@ from ....bus.rpc.header_context import housekeeping
 from ....bus.rpc.service import current_cause
 from ....errors import CoveyError
 from ...interfaces.queue import MAX_JOBS_PER_CALL, MAX_VALUE_BYTES, NewJob, call_queue
-from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, starting_component
+from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
 
 PUT_SECONDS = 20.0
 """How long `put` tries. A job that is done is kept for much longer, so a repeated call cannot add it again."""
@@ -92,9 +92,10 @@ class Producer:
             raise
 
     async def _put_alone(self, job: NewJob, seconds: float) -> None:
+        """Add one job in a call of its own, retrying for up to `seconds` during an outage."""
         put = partial(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).put, **msgspec.structs.asdict(job))
         with housekeeping():
-            await repeat_in_outage(self._bus, lambda: starting_component(self._bus, put()), seconds)
+            await repeat_in_outage(self._bus, lambda: start_component_if_missing(self._bus, put()), seconds)
 
 
 def _encode_for_batch(job: NewJob) -> bytes | None:
@@ -103,7 +104,8 @@ def _encode_for_batch(job: NewJob) -> bytes | None:
     A shared call cannot carry one caller's trace id or deadline. A job that cannot be encoded is also sent alone, so
     that its own call raises the error.
     """
-    if current_cause.get() or remaining_seconds() < math.inf:
+    trace_id = current_cause.get()
+    if trace_id or remaining_seconds() < math.inf:
         return None
     with suppress(CoveyError, TypeError):
         return encode_item(job)
@@ -111,6 +113,6 @@ def _encode_for_batch(job: NewJob) -> bytes | None:
 
 
 def _with_encoded_body(job: NewJob, encoded_job: bytes) -> NewJob:
-    """Return the job with the body that it had when `encoded_job` was made."""
+    """Return the job with its body taken from `encoded_job`. The caller may have changed the body's object since."""
     fields = msgspec.msgpack.decode(encoded_job, type=dict[str, msgspec.Raw])
     return msgspec.structs.replace(job, body=fields["body"])

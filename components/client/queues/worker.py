@@ -1,7 +1,10 @@
-"""A worker: takes jobs for its free slots, renews its lease, reports outcomes and drains.
+"""A worker: takes jobs for its free slots, renews its lease, and reports outcomes.
 
 All of that is one call, the *exchange*, in which the worker lists every job that it has. A job that it omits returns to
 the queue without using an attempt. So a failed exchange needs no repair: the next one states everything again.
+
+Each handler occupies a *slot* until it ends, even after its job was cancelled. A *claim* is the worker's right to run
+one job. To *drain* is to take no more jobs, and to let the running ones finish.
 
 A worker that cannot reach the dispatcher keeps its jobs running and keeps their outcomes. It cannot know whether its
 lease has ended, since none does while the cluster has no quorum.
@@ -42,7 +45,7 @@ from .calls import (
     FIRST_RETRY_SECONDS,
     LONGEST_RETRY_SECONDS,
     repeat_in_outage,
-    starting_component,
+    start_component_if_missing,
 )
 from .handler import Attempt, JobHandler, RunningJob
 from .outcomes import failure_outcome, read_outcome
@@ -72,10 +75,10 @@ BACKOFF_SECONDS = (1.0, 60.0)
 async def working(
     bus: Client, queue: str, function: Callable[..., object], concurrency: int, drain: float
 ) -> AsyncIterator[None]:
-    """Run a worker for the duration of the context."""
+    """Run a worker for the duration of the context. At its end, running jobs have `drain` seconds to finish."""
     with closing(Worker(bus, queue, JobHandler(function, concurrency, bus.middleware), concurrency)) as worker:
         await worker.start()
-        with draining_before_exit(partial(worker.drain, drain)):
+        with draining_before_exit(partial(worker.drain, drain)):  # Also drain if a SIGTERM handler calls `sys.exit`.
             try:
                 yield
             finally:
@@ -105,19 +108,19 @@ class Worker:
         self._unreported: dict[Claim, Outcome] = {}
         self._busy_slots = 0
         """The handlers that have not ended, including those whose jobs are lost or have timed out."""
-        self._usable_at = lease_clock()
+        self._last_usable_at = lease_clock()
         """When a slot was last seen to be free or to run a job."""
         self._is_stuck = False
-        self._is_cut_off = False
+        self._is_lease_overdue = False
         self._backoff = RetryDelay(*BACKOFF_SECONDS)
         self._backoff_left = 0.0
         """Seconds. They pass only after renewals that succeed, so a whole outage counts as one timeout."""
-        self._may_have_jobs = True
+        self._queue_may_have_jobs = True
         """False from an exchange that left slots free until the queue has a job again."""
         self._drain_deadline: float | None = None
         self._drain_lock = asyncio.Lock()
         self._changed = Signal()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._background_tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
         """Begin to work. Raises the errors that waiting would not cure, such as Denied."""
@@ -129,14 +132,14 @@ class Worker:
                     raise
                 log.warning("cannot work on the queue '%s' yet, retrying: %s", self._queue, error)
             for step in (self._exchange_when_due, self._wait_for_jobs):
-                self._tasks.append(asyncio.create_task(self._repeat(step), name=f"worker of {self._queue}"))
+                self._background_tasks.append(asyncio.create_task(self._repeat(step), name=f"worker of {self._queue}"))
 
     async def drain(self, seconds: float) -> None:
         """Take no more jobs, finish the running ones, and give back the rest. Draining again adds no time."""
         if self._drain_deadline is None:
             self._drain_deadline = self._loop.time() + seconds
         async with self._drain_lock:
-            if not self._tasks:
+            if not self._background_tasks:
                 return
             if self._running:
                 log.info("waiting up to %g s for %d jobs of the queue '%s'", seconds, len(self._running), self._queue)
@@ -154,8 +157,8 @@ class Worker:
             log.warning("giving back %d unfinished jobs of the queue '%s'", unfinished, self._queue)
         self._cancel_all()
         await self._changed.until(lambda: not self._busy_slots, CLEANUP_SECONDS)
-        with housekeeping():
-            await self._leave(unfinished)
+        with housekeeping():  # These calls skip the program's headers and middleware.
+            await self._report_leaving(unfinished)
 
     def close(self) -> None:
         """Stop at once."""
@@ -163,15 +166,16 @@ class Worker:
         self._handler.close()
 
     def _is_drained(self) -> bool:
+        """Return whether a drain can end: all jobs have ended and are reported, or the worker cannot continue."""
         return self._is_interrupted() or not (self._running or self._unreported)
 
     def _is_interrupted(self) -> bool:
         """Whether the connection was closed, or the event loop is ending and has cancelled every task."""
-        return self._bus.closed or any(task.cancelling() for task in self._tasks)
+        return self._bus.closed or any(task.cancelling() for task in self._background_tasks)
 
     def _cancel_all(self) -> None:
-        while self._tasks:
-            self._tasks.pop().cancel()
+        while self._background_tasks:
+            self._background_tasks.pop().cancel()
         self._cancel_jobs()
 
     def _cancel_jobs(self) -> None:
@@ -179,7 +183,7 @@ class Worker:
             attempt.cancel()
         self._running.clear()
 
-    async def _leave(self, unfinished: int) -> None:
+    async def _report_leaving(self, unfinished: int) -> None:
         try:
             while self._unreported:
                 await repeat_in_outage(self._bus, self._exchange, LEAVE_SECONDS)
@@ -205,15 +209,18 @@ class Worker:
         self._changed.notify()
 
     def _free_slots(self) -> int:
-        is_taking = self._tasks and self._drain_deadline is None
-        return self._concurrency - self._busy_slots if is_taking else 0
+        """Return how many more jobs the worker can take now."""
+        is_started = bool(self._background_tasks)
+        is_draining = self._drain_deadline is not None
+        return self._concurrency - self._busy_slots if is_started and not is_draining else 0
 
     async def _exchange_when_due(self) -> None:
         """Make an exchange, and wait until there is a reason for the next."""
-        self._check_slots()
+        self._update_is_stuck()
         is_backing_off = self._backoff_left > 0
         try:
-            # A stuck worker reports that it is leaving. Counted as a worker, it would prevent the alert `jobs-waiting`.
+            # A stuck worker can run no job, so it reports that it is leaving. The dispatcher then stops counting it,
+            # and the alert `jobs-waiting` can report a queue without workers.
             await self._exchange(leaving=self._is_stuck, only_renew=is_backing_off)
         except CoveyError as error:
             if isinstance(error, Timeout) and not is_backing_off:
@@ -221,8 +228,8 @@ class Worker:
             if lease_clock() - self._renewed_at >= LEASE_SECONDS:
                 self._on_lease_overdue(error)
             raise
-        if self._is_cut_off:
-            self._is_cut_off = False
+        if self._is_lease_overdue:
+            self._is_lease_overdue = False
             log.info("working on the queue '%s' again", self._queue)
         if is_backing_off:
             seconds = min(self._backoff_left, RENEW_SECONDS)
@@ -230,37 +237,39 @@ class Worker:
             await asyncio.sleep(seconds)
         else:
             self._backoff.reset()
-            await self._changed.until(self._has_news, RENEW_SECONDS)
+            await self._changed.until(self._is_exchange_due, RENEW_SECONDS)
 
-    def _check_slots(self) -> None:
+    def _update_is_stuck(self) -> None:
         """Update `_is_stuck`: whether cancelled handlers that do not end have held all slots for `STUCK_SECONDS`."""
-        if self._running or self._busy_slots < self._concurrency:
-            self._usable_at = lease_clock()
+        has_free_slot = self._busy_slots < self._concurrency
+        if self._running or has_free_slot:  # `_running` excludes the cancelled jobs.
+            self._last_usable_at = lease_clock()
             self._is_stuck = False
-        elif not self._is_stuck and lease_clock() - self._usable_at >= STUCK_SECONDS:
+        elif not self._is_stuck and lease_clock() - self._last_usable_at >= STUCK_SECONDS:
             self._is_stuck = True
             log.warning("cancelled handlers hold all slots for the queue '%s'; restart this worker", self._queue)
 
     def _on_lease_overdue(self, error: CoveyError) -> None:
         """Warn once that the lease could not be renewed in time. If access is denied, also cancel the running jobs."""
-        if not self._is_cut_off:
-            self._is_cut_off = True
+        if not self._is_lease_overdue:
+            self._is_lease_overdue = True
             log.warning("cannot renew the lease for the queue '%s', retrying: %s", self._queue, error)
-        if isinstance(error, Denied):  # Without its grant, the worker would never be told which jobs it has lost.
+        # Only a successful exchange lists the lost jobs. A worker that is denied gets no list, so it assumes all lost.
+        if isinstance(error, Denied):
             for claim in list(self._running):
-                self._lose(claim)
+                self._drop_lost_job(claim)
 
-    def _has_news(self) -> bool:
+    def _is_exchange_due(self) -> bool:
         """Return whether an exchange is worthwhile now, to take a job or to report an outcome."""
-        can_take = self._may_have_jobs and self._free_slots() > 0
+        can_take = self._queue_may_have_jobs and self._free_slots() > 0
         return can_take or bool(self._unreported)
 
     async def _wait_for_jobs(self) -> None:
         """Once the queue seems empty, make one long poll for a ready job. If there is one, prompt an exchange."""
-        await self._changed.until(lambda: not self._may_have_jobs)
+        await self._changed.until(lambda: not self._queue_may_have_jobs)
         methods = call_queue(self._bus, timeout=MAX_WAIT_SECONDS + CALL_TIMEOUT_SECONDS)
         if await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS):
-            self._may_have_jobs = True
+            self._queue_may_have_jobs = True
             self._changed.notify()
 
     async def _exchange(self, leaving: bool = False, only_renew: bool = False) -> None:
@@ -269,6 +278,7 @@ class Worker:
         With `only_renew`, report no outcomes and take no jobs. `leaving` tells the dispatcher not to count this worker.
         """
         outcomes = {} if only_renew else self._select_outcomes()
+        # A finished job whose outcome must wait for a later exchange is listed as running, so that it stays claimed.
         postponed = [claim for claim in self._unreported if claim not in outcomes]
         take = 0 if only_renew else max(self._free_slots() - len(postponed), 0)
         self._sequence += 1
@@ -282,24 +292,25 @@ class Worker:
             take=take,
             leaving=leaving,
         )
-        response = await starting_component(self._bus, call)
+        response = await start_component_if_missing(self._bus, call)
         self._renewed_at = sent_at
         for claim in outcomes:
             del self._unreported[claim]
         for claim in response.lost:
-            self._lose(claim)
+            self._drop_lost_job(claim)
         if take:
-            self._may_have_jobs = len(response.jobs) == take
+            self._queue_may_have_jobs = len(response.jobs) == take
         elapsed = lease_clock() - sent_at
         for assignment in response.jobs:
             # After a late response or a suspension of this process, another worker may have done the job already.
-            is_current = elapsed < _guaranteed_seconds(assignment)
-            if is_current and self._drain_deadline is None:
-                self._begin(assignment)
+            is_still_claimed = elapsed < _guaranteed_seconds(assignment)
+            is_draining = self._drain_deadline is not None
+            if is_still_claimed and not is_draining:
+                self._start_job(assignment)
         self._changed.notify()
 
     def _select_outcomes(self) -> dict[Claim, Outcome]:
-        """Return the oldest unreported outcomes that fit into one exchange."""
+        """Return the oldest unreported outcomes, up to and including the one that reaches `MAX_OUTCOME_BYTES`."""
         selected = {}
         size = 0
         for claim, outcome in self._unreported.items():
@@ -311,7 +322,7 @@ class Worker:
 
     # --- jobs -----------------------------------------------------------------------------------------------
 
-    def _begin(self, assignment: Assignment) -> None:
+    def _start_job(self, assignment: Assignment) -> None:
         claim = Claim(assignment.id, assignment.claim)
         headers = FrozenHeaders(assignment.headers)
         job = RunningJob(self._queue, assignment.id, assignment.attempt, assignment.attempts, headers)
@@ -344,7 +355,8 @@ class Worker:
         self._unreported[claim] = failure_outcome(claim, attempt.job, error)
         self._changed.notify()
 
-    def _lose(self, claim: Claim) -> None:
+    def _drop_lost_job(self, claim: Claim) -> None:
+        """Cancel a job that is no longer assigned to this worker, and discard any outcome of it."""
         log.warning("lost the job %s of '%s': it was removed, or its lease or timeout ran out", claim.id, self._queue)
         self._unreported.pop(claim, None)
         if attempt := self._running.pop(claim, None):
