@@ -91,6 +91,7 @@ def _validate_service(text: str) -> str:
 
 
 def _validate_queue(text: str) -> str:
+    """Return `text` if it is a queue name, a prefix followed by `*`, or `*` alone. Otherwise raise an error."""
     try:
         if text != "*":
             msgspec.convert(text.removesuffix("*"), queue.QueueName)

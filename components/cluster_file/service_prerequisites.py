@@ -92,11 +92,14 @@ async def plan_prerequisites_after_hold(bus: Client, due: Collection[NodeChange]
         names = {change.name for change in changes}
         matching = [node for node in nodes if matches(selector, node.labels)]
         unready = {node.name: node.id for node in matching if not labels[node.name].is_ready_for(name, selector)}
-        if any(name in labels[node].awaited for node in unready):
+        has_unmet_prerequisites = any(name in labels[node].awaited for node in unready)
+        if has_unmet_prerequisites:  # The stored prerequisites are about to be overwritten, so carry them over.
             names.update(values[key]["declarations"])
         elif not any(unready.keys() & change.nodes for change in changes):
-            unready = {}  # Their hosts are already as declared.
-        prerequisites = Prerequisites(secrets.token_hex(8), sorted(unready.values()), sorted(names), defined)
+            unready = {}  # No due change concerns these nodes, so they need not wait.
+        prerequisites = Prerequisites(
+            id=secrets.token_hex(8), nodes=sorted(unready.values()), declarations=sorted(names), defined=defined
+        )
         writes[key] = msgspec.to_builtins(prerequisites)
     return writes
 

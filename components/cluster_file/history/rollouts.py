@@ -31,7 +31,7 @@ async def plan_endings(bus: Client, history: SettingsHistory, file: ClusterFile,
     changed = {change.name for change in plan.changes if change.section == SECTION}
     if not changed:
         return
-    # Each step of a running rollout makes the apply start over, so these reads must take little time.
+    # Read concurrently to keep planning short: if a running rollout advances before the commit, the apply starts over.
     is_supported, (endings, revision), summaries, status = await asyncio.gather(
         has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name),
         read_endings(bus),
@@ -41,8 +41,8 @@ async def plan_endings(bus: Client, history: SettingsHistory, file: ClusterFile,
     if is_supported:
         plan.compare[ENDINGS_KEY] = revision
         plan.put[ENDINGS_KEY] = msgspec.to_builtins(endings.after_apply(summaries, status, changed, file.is_rollback))
-    elif revision:
-        # Otherwise the status of a later rollout would be attributed to the versions whose endings were not recorded.
+    elif revision:  # The key exists.
+        # If it stayed, the versions whose endings go unrecorded now would show the status of a later rollout.
         plan.delete.append(ENDINGS_KEY)
 
 

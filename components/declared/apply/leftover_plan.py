@@ -48,11 +48,14 @@ async def plan_leftovers(
     """
     if file.is_repeated:
         if not file.undefine:
-            return
+            return  # The stored leftovers stay for another repetition.
+        # A repeated rollback changes no declaration, but its removals must be committed. They are identified by the
+        # revision of `GUARD_KEY`, so rewrite that key to give later removals another revision.
         plan.must_commit = True
-        plan.put[GUARD_KEY] = {}  # The key's new revision distinguishes these removals from later ones.
+        plan.put[GUARD_KEY] = {}
+    # A `release` row is about a resource that is no longer declared. An `unknown` row may be, too.
     names = {row.name for row in plan.node_changes if row.action in ("release", "unknown")} & before.keys()
-    # A claimed resource must stay. Its claim ends with this apply, and so could not protect it from a repetition.
+    # A claimed resource must stay. Its claim ends with this apply, so as a leftover it could be removed later.
     names.difference_update(claimed)
     if file.rollback_to is not None and names and not file.undefine:
         packed = pack_declarations({name: before[name] for name in names})

@@ -123,9 +123,10 @@ class NodePreview:
         The node is sent only declarations that are stored already, and none of the caller's new ones.
         """
         old = _concerning(node, self._replaced)
+        # Work out from the declarations alone, as for an offline node, which of them are released.
         expected = self._offline_rows(node, old, _concerning(node, self._after))
         released = {row.name: old[row.name] for row in expected if row.action == "release"}
-        rows = await self._ask(node, number, is_online, released, {})
+        rows = await self._ask(node, number, is_online, old=released, new={})
         # Clear the fields that would reveal the host's contents to this caller.
         return [replace(row, warnings=UNSET, stays=UNSET, overwritten=UNSET) for row in rows]
 
@@ -298,8 +299,8 @@ class NodePreview:
         """Warn about each adopted resource that the rollback would restore only with `--undefine`."""
         for row in rows:
             # A removal in a rollback restores the original. The first node stands for all nodes of the row.
-            is_given_back = (row.cls, row.key, row.nodes[0]) in self._file.undefine
-            if row.removal == "restore" and row.is_adopted and not is_given_back:
+            is_removal_confirmed = (row.cls, row.key, row.nodes[0]) in self._file.undefine
+            if row.removal == "restore" and row.is_adopted and not is_removal_confirmed:
                 self.warnings.append(
                     f"{row.cls} {row.key} stays as it is; with --undefine, covey gives back what it has found"
                 )

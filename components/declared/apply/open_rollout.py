@@ -48,12 +48,12 @@ class OpenRollout(NamedTuple):
         return {name for name, change in self.changes.items() if change.parked or change.owner in owners}
 
     def list_replacements(self, removal: Removal) -> set[str]:
-        """Return the unfinished declarations that may replace the resource of a removal."""
+        """Return the unfinished companions of a removal, any of which may take the place of the removed resource."""
         own = self.changes.get(removal.tombstone_name)
         if own is None:
             return set()
         companions = own.companions
-        if not companions:  # A large apply records none, and most of its changes may have finished since.
+        if not companions:  # A large apply records no companions, so assume all changes of the same owner.
             companions = tuple(name for name, change in self.changes.items() if change.owner == own.owner)
         return {name for name in companions if name in self.unfinished}
 
@@ -68,9 +68,10 @@ class OpenRollout(NamedTuple):
         for name in self.list_stopped() & declared.keys():
             declaration = declared[name]
             change = self.changes[name]
+            # `received` has the versions that some nodes have instead of `previous`.
             versions = [change.previous, *(each.declaration for each in change.received)]
             earlier = bind_selectors({str(index): each for index, each in enumerate(versions) if each}, labels)
-            for node in declaration.nodes or labels:
+            for node in declaration.nodes or labels:  # No `nodes` means all nodes, which are the keys of `labels`.
                 resources = declared_resources({name: declaration}, classes, node).keys()
                 added = resources - declared_resources(earlier, classes, node).keys()
                 found.update((cls, key, node) for cls, key in added)

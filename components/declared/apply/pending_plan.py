@@ -3,6 +3,9 @@
 A confirmation holds for the settings with which it was given. So a pending removal is *in question* if an apply changes
 the settings after its replacement has failed, or if a rollback goes to before it. The plan then lists its resource as
 released, and cancels the removal unless the user confirms it again.
+
+*Released* means no longer declared. The *replacements* of a removal are the unfinished declarations of the apply that
+has confirmed it, since they may take the place of its resource.
 """
 
 from __future__ import annotations
@@ -72,11 +75,11 @@ class PendingRemovals:
         cancelled = []
         rows: list[NodeChange] = []
         for item in removals.after.items:
-            if item.tombstone_name not in earlier:
+            if item.tombstone_name not in earlier:  # This apply has added the removal.
                 kept.append(item)
                 continue
             reason = self._find_reason(item, changed, stopped)
-            if reason is None:
+            if reason is None:  # The removal is not in question.
                 kept.append(item)
                 rows += self._list_continuing(item)
                 continue
@@ -85,7 +88,7 @@ class PendingRemovals:
             is_confirmed = all((*item.resource, node) in confirmed for node in self._node_names(item))
             if decision.outcome == "leave" or not is_confirmed:
                 cancelled.append(item)
-            elif decision.outcome == "restore":
+            elif decision.outcome == "restore":  # The nodes are to restore the original instead of deleting.
                 kept.append(replace(item, restores=True, last_values={}))
             else:
                 kept.append(item)
@@ -103,22 +106,36 @@ class PendingRemovals:
         Return None if the removal is not in question, and so simply continues. `changed` names the declarations that
         this apply changes, and `stopped` the changes that a failure has stopped.
         """
-        if self._is_after_rollback(item) and not item.restores:
+        # `restores` marks a removal that a rollback has confirmed.
+        if self._rolls_back_past(item) and not item.restores:
             return Reason.ROLLED_BACK
         if not changed or not self.file.may_change(item.owner):
             return None
         replacements = self.rollout.list_replacements(item)
-        # If a replacement is dropped, any changed declaration may take its place.
-        successors = changed & replacements if replacements <= self.after.keys() else changed & self.after.keys()
-        if any(self.after[name].selector and not self.after[name].named_nodes for name in successors):
-            return Reason.SLIP  # A successor's selector matches no node, which is probably a typo.
-        # Otherwise the removal is in question only if a failure has stopped it, and this apply retries a replacement.
-        retried = replacements & changed if self.file.is_rollback else replacements.difference(self.left_alone)
-        if not retried or item.tombstone_name not in stopped:
-            return None
-        return Reason.ROLLED_BACK if self.file.is_rollback or item.restores else Reason.DROPPED
+        if self._has_unmatched_successor(replacements, changed):
+            return Reason.SLIP  # The selector probably has a typo.
+        if self._retries_any(replacements, changed) and item.tombstone_name in stopped:
+            return Reason.ROLLED_BACK if self.file.is_rollback or item.restores else Reason.DROPPED
+        return None
 
-    def _is_after_rollback(self, item: Removal) -> bool:
+    def _has_unmatched_successor(self, replacements: set[str], changed: set[str]) -> bool:
+        """Return whether a successor of the `replacements` has a selector that matches no node.
+
+        The *successors* are the replacements that this apply changes. If the apply drops a replacement, any changed
+        declaration may take its place, so all changed declarations count.
+        """
+        keeps_all_replacements = replacements <= self.after.keys()
+        successors = changed & replacements if keeps_all_replacements else changed & self.after.keys()
+        # `named_nodes` has the nodes to which the selector was resolved.
+        return any(self.after[name].selector and not self.after[name].named_nodes for name in successors)
+
+    def _retries_any(self, names: set[str], changed: set[str]) -> bool:
+        """Return whether this apply retries any of these declarations. A rollback retries only the `changed` ones."""
+        if self.file.is_rollback:
+            return bool(names & changed)
+        return bool(names.difference(self.left_alone))
+
+    def _rolls_back_past(self, item: Removal) -> bool:
         """Return whether this apply is a rollback to a version from before the removal was confirmed."""
         return self.file.rollback_to is not None and item.is_after(self.file.rollback_to, self.file.owner)
 
@@ -138,7 +155,7 @@ class PendingRemovals:
         """
         has_work = self.plan.changes or self.plan.unfinished.get(SECTION) or self.file.is_rollback
         may_resume = has_work and item.name in self.rollout.unfinished and self.file.may_change(item.owner)
-        if may_resume or self._is_after_rollback(item):
+        if may_resume or self._rolls_back_past(item):
             note = f"pending from an earlier apply; `covey resource keep {item.cls} {item.key}` prevents it"
             row = NodeChange(SECTION, item.name, self._node_names(item), item.cls, item.key, "undefine", note)
             yield row if _is_reversible(item) else replace(row, is_irreversible=True)

@@ -22,7 +22,7 @@ async def find_last_undeclared(
 ) -> dict[str, int]:
     """Return, for each declaration that a rollback replaces, the last version that had none of its resources.
 
-    Without such a version after the rollback's target, it is the target. For an apply, the result is empty.
+    The search goes back only to the rollback's target, which is the default. Return {} if `file` is no rollback.
     """
     if file.rollback_to is None:
         return {}
@@ -41,7 +41,10 @@ async def find_last_undeclared(
 
 
 def _list_undeclared(parts: Mapping[str, str], sought: Mapping[str, Declaration], classes: Classes) -> list[str]:
-    """Name the `sought` declarations whose resources a stored version lacks, under any name and on any node."""
+    """Return the names of the `sought` declarations whose resources a version of the settings does not declare.
+
+    `parts` has the chunks of that stored version, by index. A declaration under any name and for any node counts.
+    """
     entries = decode_content(parts[index] for index in sorted(parts, key=int)).get(SECTION, {})
     if entries is None:
         return []  # The section could not be read when the version was recorded.
@@ -57,7 +60,10 @@ def _list_undeclared(parts: Mapping[str, str], sought: Mapping[str, Declaration]
 
 
 def _has_same_key(declaration: Declaration, other: Declaration | None, classes: Classes) -> bool:
-    """Compare the keys as they are written, which is much faster than finding their normal forms."""
+    """Return whether two declarations have literally the same class, key attributes and per-node values.
+
+    This is a fast first test. After False, the keys may still be equal once they are normalised.
+    """
     if other is None or (other.cls, other.per_node) != (declaration.cls, declaration.per_node):
         return False
     attributes = {name for description in classes.get(declaration.cls, ()) for name in description.key}

@@ -82,7 +82,7 @@ class RemovalDecisions:
         for cls, key, node in confirmed:
             row = releases.get((cls, key, node))
             if row is None:
-                self._require_any_origin_allowed(cls, key, node)
+                self._check_removal_without_row(cls, key, node)
             elif row.removal == "refuse":
                 raise Refused(f"cannot undefine resources/{row.name} on {node}: {row.note}", "nothing was changed")
             elif row.removal == "leave":
@@ -90,7 +90,7 @@ class RemovalDecisions:
             allowed.append((cls, key, node))
         return allowed
 
-    def _require_any_origin_allowed(self, cls: str, key: str, node: str) -> None:
+    def _check_removal_without_row(self, cls: str, key: str, node: str) -> None:
         """Check a confirmed removal for which the node has sent no row, so that the resource's origin is unknown.
 
         Raise ChangedMeanwhile if the table leaves a resource of unknown origin in place. Also raise it if the apply has
@@ -102,11 +102,13 @@ class RemovalDecisions:
             raise ChangedMeanwhile(message, "run the command again")
 
     def _is_failed_adoption(self, row: DeclaredChange, node: str) -> bool:
-        """Return whether the resource was on the host already, and only a failed rollout has declared it."""
+        """For a resource that its node reports as adopted, return whether only a failed rollout has declared it."""
         if row.is_failed:  # The failed change has called `define`, which may have created the resource.
             return False
-        if self.is_file(row.cls) and row.has_original is not False:
-            return False  # What covey has written may be the cause of the failure, so the controller decides.
+        # The original is saved before covey's first write. Nodes before 0.7.0 leave `has_original` unset.
+        may_have_written_file = self.is_file(row.cls) and row.has_original is not False
+        if may_have_written_file:
+            return False  # The written file may be the cause of the failure, so its controller decides on the removal.
         return (row.cls, row.key, node) in self.failed_additions
 
     def _origin(self, row: DeclaredChange) -> Origin:

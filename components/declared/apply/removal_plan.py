@@ -111,7 +111,7 @@ async def plan_removals(
     definitions = [entry.value for entry in await read_prefix(bus, NODES_PREFIX)] + actor_definitions(actors)
     planner = _RemovalPlanner(file, plan, before, after, classes, definitions)
     kept = planner.drop_obsolete(stored, rows)
-    kept = await _take_back(variants, file, plan, kept, unfinished)
+    kept = await _cancel_for_rollback(variants, file, plan, kept, unfinished)
     added = []
     if may_add:
         settings = (await read_stored(bus, CONTROLLERS_PREFIX)).revisions
@@ -137,7 +137,7 @@ async def plan_removals(
     return RemovalUpdate(stored, result)
 
 
-async def _take_back(
+async def _cancel_for_rollback(
     variants: ClassVariants, file: ClusterFile, plan: Plan, pending: Removals, unfinished: Collection[str]
 ) -> Removals:
     """If `file` is a rollback, cancel the unfinished removals that were confirmed after its target version.
@@ -167,6 +167,7 @@ async def note_cancelled(variants: ClassVariants, plan: Plan, removals: Collecti
 
 
 def _list_cancelled(removals: Collection[Removal]) -> list[CancelledRemoval]:
+    """Return one `CancelledRemoval` for each resource of these removals, sorted by class and key."""
     names = {item.resource: item.name for item in removals}
     return [CancelledRemoval(name, cls, key) for (cls, key), name in sorted(names.items())]
 
@@ -216,12 +217,12 @@ class _RemovalPlanner:
         # Warn only if the resource still exists. A removal stays stored until the end of the node's turn in the
         # rollout, so the node may have carried it out already. The plan then has a `define` row.
         missing = {(row.cls, row.key, node) for row in rows if row.action == "define" for node in row.nodes}
-        spared = [
+        still_existing = [
             item
             for item in cancelled
             if any((*item.resource, self._node_names[node]) not in missing for node in item.nodes)
         ]
-        for each in _list_cancelled(spared):
+        for each in _list_cancelled(still_existing):
             self._plan.warnings.append(f"{each.cls} {each.key} is declared again, which cancels its pending removal")
         return kept
 

@@ -8,6 +8,8 @@ Planning it takes these steps, each of which has a module of its own:
 4. Ask each node what it would do.
 5. Add the confirmed removals that the removal table allows, and the cancelled ones.
 6. Add the rollout.
+
+`../README.md` defines *actor*, `slips.py` defines *slip* and *claim*, and `leftover_plan.py` defines *leftovers*.
 """
 
 from __future__ import annotations
@@ -48,12 +50,12 @@ from .parsing import as_declarations, parse_section, problem_at
 from .pending_plan import PendingRemovals
 from .redeclarations import find_last_undeclared
 from .removal_decisions import RemovalDecisions
-from .removal_plan import plan_removals
+from .removal_plan import RemovalUpdate, plan_removals
 from .review import Review, as_written
 from .rollout_plan import plan_rollout
 from .scope_checks import describe_ignored_nodes
 from .selector_plan import bind_to_appliers, warn_of_unmatched
-from .slips import explain_slips, find_renames, find_unmatched, plan_claims, warn_of_slips
+from .slips import Claims, explain_slips, find_renames, find_unmatched, plan_claims, warn_of_slips
 from .validation import needs_admin
 
 if TYPE_CHECKING:
@@ -97,6 +99,31 @@ class _Unfinished(NamedTuple):
         """Return those that a file is responsible for, given the names that are `declared` after it is applied."""
         covered = self.names - self.omitted
         return covered if file.prune else covered.intersection(declared)
+
+
+class _Compared(NamedTuple):
+    """The declarations before and after an apply. In `old` and `new`, selectors are resolved to node names."""
+
+    old: dict[str, Declaration]
+    new: dict[str, Declaration]
+    enforced: dict[str, Declaration]
+    """The stored declarations with their stored actors, from which the rollout starts."""
+    changed: set[str]
+    left_alone: set[str]
+    """The names that the apply must not retry."""
+    unfinished: _Unfinished
+    claims: Claims
+    slips: dict[str, str]
+
+
+class _Previewed(NamedTuple):
+    """The nodes' preview of an apply, and the facts behind it that the removals also need."""
+
+    rows: list[NodeChange]
+    warnings: list[str]
+    decisions: RemovalDecisions
+    rollout: OpenRollout
+    online: Collection[int]
 
 
 class DeclarationSection(SectionPlanner):
@@ -151,70 +178,119 @@ class DeclarationSection(SectionPlanner):
         return plan
 
     async def _plan_work(self, file: ClusterFile, plan: Plan, review: Review, reviewed: _Reviewed) -> None:
-        """Add the nodes' changes, the removals and the rollout to a valid plan: steps 4 to 6 of the module's list.
+        """Add the nodes' changes, the removals and the rollout to a valid plan: steps 4 to 6 of the module's list."""
+        file, compared = await self._compare_declarations(file, plan, review, reviewed)
+        previewed = await self._ask_nodes(file, plan, review, reviewed, compared)
+        file, removals, pending_rows = await self._plan_removals(file, plan, review, reviewed, compared, previewed)
 
-        `../README.md` defines *actor*, `slips.py` defines *slip* and *claim*, and `leftover_plan.py` defines
-        *leftovers*.
+        plan.warnings += previewed.warnings
+        _add_rows(plan, previewed.rows, file.role)
+        plan.effects = declared_effects(compared.old, compared.new, plan.node_changes, file.undefine)
+        warn_of_slips(plan, compared.slips)
+
+        needs_rollout = plan.changes or plan.cancelled_removals or file.undefine
+        if needs_rollout:
+            await plan_leftovers(self._bus, file, plan, compared.old, compared.claims)
+            plan_actors(plan, reviewed.stored_actors, reviewed.actors)
+            await plan_rollout(
+                self._bus,
+                self._variants,
+                file,
+                plan,
+                compared.enforced,
+                reviewed.wanted,
+                removals,
+                reviewed.actors,
+                compared.left_alone,
+            )
+        plan.node_changes += pending_rows
+
+    async def _compare_declarations(
+        self, file: ClusterFile, plan: Plan, review: Review, reviewed: _Reviewed
+    ) -> tuple[ClusterFile, _Compared]:
+        """Compare the declarations before and after the apply. Add the claims and the names to retry to `plan`.
+
+        Return the file, which is adjusted if it repeats a rollback, and the comparison.
         """
         before, after, listed, wanted, nodes, labels, stored_actors, actors = reviewed
         new = bind_selectors(wanted, labels)
         # `old` gets the same actors as `new`, so a class whose scope has changed releases no resource.
         old = assign_to_actors(as_declarations(before), actors)
-        enforced = assign_to_actors(as_declarations(before), stored_actors)  # The rollout starts from these.
+        enforced = assign_to_actors(as_declarations(before), stored_actors)
         left_alone = await self._find_left_alone(file, plan, before.keys() | after.keys())
         unfinished = await self._find_unfinished(file, left_alone)
         if not file.is_rollback:
             # If the apply changes nothing, `applied` retries these: the unfinished declarations that the file covers,
             # and those whose class has changed its scope.
             plan.unfinished[SECTION] = sorted(unfinished.covered_by(file, after) | _find_rescoped(old, enforced, after))
+        # A replaced selector counts only for the nodes that have applied its declaration.
         old = await bind_to_appliers(self._bus, plan, bind_selectors(old, labels), new, nodes)
+        # A repeated rollback is planned as if it dropped its leftovers once more.
         file, leftovers = await resume_rollback(self._bus, file, plan)
         old |= leftovers
         await review.add_classes(self._variants, {each.cls for each in leftovers.values()})
-        names = {*(change.name for change in plan.changes), *leftovers}
+        changed = {*(change.name for change in plan.changes), *leftovers}
         renames = find_renames(old, new, review.classes)
         claims = await plan_claims(self._bus, file, plan, listed, after, renames)
         slips = explain_slips(find_unmatched(old, new, review.classes, nodes), claims)
-        online = list_online(self._variants.table, actors, file.classes)
+        return file, _Compared(old, new, enforced, changed, left_alone, unfinished, claims, slips)
 
-        # Step 4: ask the nodes.
-        may_check = file.role >= plan.role  # The nodes read the secret files, so that needs the role of the changes.
-        rollout = await OpenRollout.read(self._bus, unfinished.names)
-        replaced = {name: old[name] for name in names & old.keys()}
-        failed_additions = rollout.find_failed_additions(replaced, review.classes, labels)
+    async def _ask_nodes(
+        self, file: ClusterFile, plan: Plan, review: Review, reviewed: _Reviewed, compared: _Compared
+    ) -> _Previewed:
+        """Step 4: ask each node what it would do, and decide which undeclared resources `--undefine` may remove."""
+        old, new, changed = compared.old, compared.new, compared.changed
+        online = list_online(self._variants.table, reviewed.actors, file.classes)
+        # A check on the nodes reads their secret files, so the caller needs the role that the changes require.
+        may_check = file.role >= plan.role
+
+        rollout = await OpenRollout.read(self._bus, compared.unfinished.names)
+        replaced = {name: old[name] for name in changed & old.keys()}
+        failed_additions = rollout.find_failed_additions(replaced, review.classes, reviewed.labels)
         last_undeclared = await find_last_undeclared(self._bus, file, replaced, review.classes)
-        decisions = RemovalDecisions(file, review.classes, slips, failed_additions, last_undeclared)
-        preview = NodePreview(self._bus, self._contents, file, self._directory, old, new, names, decisions, may_check)
-        rows = [row for row in await preview.run(nodes, actors, online) if row.name not in unfinished.unrelated]
-        # Step 5: plan the new removals, and review the pending ones.
+        decisions = RemovalDecisions(file, review.classes, compared.slips, failed_additions, last_undeclared)
+
+        preview = NodePreview(self._bus, self._contents, file, self._directory, old, new, changed, decisions, may_check)
+        all_rows = await preview.run(reviewed.nodes, reviewed.actors, online)
+        rows = [row for row in all_rows if row.name not in compared.unfinished.unrelated]
+        return _Previewed(rows, preview.warnings, decisions, rollout, online)
+
+    async def _plan_removals(
+        self,
+        file: ClusterFile,
+        plan: Plan,
+        review: Review,
+        reviewed: _Reviewed,
+        compared: _Compared,
+        previewed: _Previewed,
+    ) -> tuple[ClusterFile, RemovalUpdate, list[NodeChange]]:
+        """Step 5: plan the new removals, and review those that are pending from earlier applies.
+
+        Return the file with only the new and allowed removals in `undefine`, the pending removals before and after the
+        apply, and the plan's rows about the earlier removals.
+        """
         stored, revision = await read_removals(self._bus)
-        pending = PendingRemovals(file, plan, stored, revision, rollout, new, left_alone, nodes)
-        file = replace(file, undefine=decisions.list_allowed(pending.list_newly_confirmed(rows), rows))
+        pending = PendingRemovals(
+            file, plan, stored, revision, previewed.rollout, compared.new, compared.left_alone, reviewed.nodes
+        )
+        confirmed = pending.list_newly_confirmed(previewed.rows)
+        file = replace(file, undefine=previewed.decisions.list_allowed(confirmed, previewed.rows))
         removals = await plan_removals(
             self._bus,
             self._variants,
             file,
             plan,
-            old,
-            new,
+            compared.old,
+            compared.new,
             review.classes,
-            online,
-            unfinished.names,
-            actors,
-            rows,
-            last_undeclared,
+            previewed.online,
+            compared.unfinished.names,
+            reviewed.actors,
+            previewed.rows,
+            previewed.decisions.last_undeclared,
         )
         removals, pending_rows = await pending.review(self._bus, self._variants, removals)
-        plan.warnings += preview.warnings
-        _add_rows(plan, rows, file.role)
-        plan.effects = declared_effects(old, new, plan.node_changes, file.undefine)
-        warn_of_slips(plan, slips)
-        # Step 6: plan the rollout.
-        if plan.changes or plan.cancelled_removals or file.undefine:
-            await plan_leftovers(self._bus, file, plan, old, claims)
-            plan_actors(plan, stored_actors, actors)
-            await plan_rollout(self._bus, self._variants, file, plan, enforced, wanted, removals, actors, left_alone)
-        plan.node_changes += pending_rows
+        return file, removals, pending_rows
 
     async def _read_nodes(self) -> tuple[dict[str, int], LabelsByNode]:
         """Return the numbers and the labels of the defined nodes, both by name."""

@@ -2,6 +2,9 @@
 
 One is a selector that matches no node. The other is a declaration that a second owner has *claimed*, by listing it
 unchanged in its own file, as when an entry is moving between two teams.
+
+To *release* a resource is to stop declaring it. The declarations here have their selectors resolved, so `named_nodes`
+has the matching nodes.
 """
 
 from __future__ import annotations
@@ -46,6 +49,7 @@ def find_unmatched(
 
     A *successor* is a declaration in `after` with the same name, or for the same resource.
     """
+    # Treat each unmatched declaration as if it concerned all nodes, to find the resources that it would have there.
     unmatched = {name: bind_to(each, nodes) for name, each in after.items() if each.selector and not each.named_nodes}
     if not unmatched:
         return set()
@@ -80,7 +84,7 @@ def find_renames(
 
 
 def list_resources(declaration: Declaration, classes: Classes) -> set[Resource]:
-    """Return the resources that the common values of a declaration name, or those of any node."""
+    """Return the class and key of a declaration's resources. Its `per_node` values may give nodes different keys."""
     versions = [declaration, *map(declaration.for_node, declaration.per_node)]
     descriptions = classes.get(declaration.cls, ())
     keys = [declared_key(description, each.values) for description in descriptions for each in versions]
@@ -97,34 +101,49 @@ async def plan_claims(
 ) -> Claims:
     """Add the updated claims to the plan. Return the claims of other owners on the declarations that it changes.
 
-    `listed` names the declarations in the file, and `remaining` all that exist after the apply. The file's owner claims
-    each listed declaration that belongs to somebody else. A claim follows a rename. It ends when the declaration is
-    deleted, or when the claimant applies, with `--prune`, a file that omits the declaration.
+    `listed` names the declarations in the file, and `remaining` all that exist after the apply. `renames` has the
+    former names of each renamed declaration. A claim follows a rename, and ends when the declaration is deleted.
     """
     stored = await read_stored(bus, CLAIMS_KEY)
     before: Claims = stored.values.get("", {})  # The key is the whole prefix, which leaves "".
     # A claim prevents a removal, so it takes the same role as changing the entry.
-    out_of_reach = set(plan.admin_entries) if file.role < Role.ADMIN else set()
+    forbidden_paths = set(plan.admin_entries) if file.role < Role.ADMIN else set()
     after = {}
     for name in remaining:
-        path = entry_path(SECTION, name)
         claimants = {owner for each in (name, *renames.get(name, ())) for owner in before.get(each, ())}
-        if file.owner and not file.is_rollback and path not in out_of_reach:
-            if name in listed:
-                claimants.add(file.owner)
-            elif file.prune:
-                claimants.discard(file.owner)
-        if name in listed:
-            claimants -= {file.assign_owner(path, file.owners.get(path))}
+        _update_claimants(claimants, file, entry_path(SECTION, name), forbidden_paths, is_listed=name in listed)
         if claimants:
             after[name] = sorted(claimants)
     if file.owners or before:
-        plan.rely_on(stored, "")
-    has_new_claim = any(file.owner in after[name] and after[name] != before.get(name) for name in after)
+        plan.rely_on(stored, "")  # The apply is planned again if the claims change before its commit.
+    await _plan_storing_claims(bus, plan, file.owner, before, after)
+    others = {change.name: set(before.get(change.name, ())) - {file.owner} for change in plan.changes}
+    return {name: sorted(owners) for name, owners in others.items() if owners}
+
+
+def _update_claimants(
+    claimants: set[str], file: ClusterFile, path: str, forbidden_paths: Collection[str], *, is_listed: bool
+) -> None:
+    """Update, in place, the owners that claim the declaration at `path`.
+
+    The file's owner claims a declaration by listing it, and withdraws the claim by omitting it with `--prune`. Neither
+    happens in a rollback, or for the `forbidden_paths`, which the caller's role may not change.
+    """
+    if file.owner and not file.is_rollback and path not in forbidden_paths:
+        if is_listed:
+            claimants.add(file.owner)
+        elif file.prune:
+            claimants.discard(file.owner)
+    if is_listed:
+        owner_after_apply = file.assign_owner(path, file.owners.get(path))
+        claimants -= {owner_after_apply}  # An owner needs no claim on its own declaration.
+
+
+async def _plan_storing_claims(bus: Client, plan: Plan, owner: str | None, before: Claims, after: Claims) -> None:
+    """Make the plan store changed claims. If `owner` adds a claim while a node is older than 0.7.0, only warn."""
+    has_new_claim = any(owner in after[name] and after[name] != before.get(name) for name in after)
     if has_new_claim and not await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name):
         plan.warnings.append("until all nodes are upgraded, an owner's --undefine also removes what this file lists")
     elif after != before:
         plan.put[CLAIMS_KEY] = after
         plan.must_commit = True
-    others = {change.name: set(before.get(change.name, ())) - {file.owner} for change in plan.changes}
-    return {name: sorted(owners) for name, owners in others.items() if owners}

@@ -54,14 +54,18 @@ class Endings(msgspec.Struct, frozen=True):
         """Return the ending or the present state of each version for which that is known."""
         return {
             version: self.states.get(str(version)) or self._present_state(version, names, status)
-            for version, names in self._list_known(summaries).items()
+            for version, names in self._changed_names_by_version(summaries).items()
         }
 
     def after_apply(
         self, summaries: Sequence[VersionSummary], status: RolloutStatus, changed: Collection[str], is_rollback: bool
     ) -> Endings:
-        """Return the endings to store with an apply that has `changed` some declarations."""
-        known = self._list_known(summaries)
+        """Return the endings to store with an apply. `changed` names the declarations that the apply changes.
+
+        A stored ending stays. A version whose unfinished declarations the apply leaves alone gets no ending yet. A
+        version that the apply interrupts is "replaced" or "rolled_back". A finished or failed one keeps its state.
+        """
+        known = self._changed_names_by_version(summaries)
         states = {}
         for version, names in known.items():
             state = self._present_state(version, names, status)
@@ -74,7 +78,7 @@ class Endings(msgspec.Struct, frozen=True):
                 states[str(version)] = "rolled_back" if is_rollback else "replaced"
             else:
                 states[str(version)] = state
-        return Endings(min(known, default=0), states, self.skipped)
+        return Endings(since=min(known, default=0), states=states, skipped=self.skipped)
 
     def _present_state(self, version: int, names: set[str], status: RolloutStatus) -> str:
         """Derive the state of a version from the rollout's status. `names` are the version's changed declarations."""
@@ -82,7 +86,7 @@ class Endings(msgspec.Struct, frozen=True):
             return status.state
         return "skipped" if str(version) in self.skipped or status.find_skipped_removals(names) else "complete"
 
-    def _list_known(self, summaries: Sequence[VersionSummary]) -> dict[int, set[str]]:
+    def _changed_names_by_version(self, summaries: Sequence[VersionSummary]) -> dict[int, set[str]]:
         """Map each version from `since` on to the names of its changed declarations, omitting versions without any.
 
         If no endings have been stored yet, return only the newest such version.

@@ -72,6 +72,7 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         """
         if owner not in (None, self.owner):
             return False
+        # `follows` is the version just before the confirming apply, so equality also means "after".
         return self.follows is None or self.follows >= version
 
     def needs_admin_to_cancel(self, descriptions: Collection[ClassDescription]) -> bool:

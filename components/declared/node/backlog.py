@@ -36,7 +36,7 @@ def find_backlog(basis: BacklogBasis, workload: Workload) -> Backlog:
     if not basis.revision or not basis.service_owners:
         return Backlog()
     unapplied = {name for name in workload.entries if _is_unapplied(workload, name)}
-    names = sorted(unapplied.union(basis.withheld))
+    names = sorted(unapplied.union(basis.withheld))  # The node does not enforce the newest version of a withheld one.
     owners = workload.assignment.owners
     services = {}
     for service, owner in basis.service_owners.items():
@@ -53,8 +53,10 @@ def _is_unapplied(workload: Workload, name: str) -> bool:
     entry = workload.entries[name]
     if entry.declaration.tombstone:
         return False  # A removal may wait for a check of the running service.
-    if not isinstance(workload.record_of(name).state, Settled | Passed):
+    has_unfinished_change = not isinstance(workload.record_of(name).state, Settled | Passed)
+    if has_unfinished_change:
         return True
+    # A declaration that waits for another one is judged by the progress (`standing`) of that other one.
     standing = entry.wait.standing if entry.wait else entry.standing
     # An *unknown* resource may be inside the service, like a role in a database that is stopped here.
     return standing in ("busy", "failed")

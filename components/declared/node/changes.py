@@ -97,7 +97,8 @@ class PlannedChange:
         be lost. In both cases, a retry keeps the copy from the first try.
         """
         if self._declared.is_guarded(self.entry):
-            return not isinstance(record.undo, Restore)
+            has_copy_from_first_try = isinstance(record.undo, Restore)
+            return not has_copy_from_first_try
         is_retry = isinstance(record.state, Changing) and record.state.change.version == self.entry.version
         return self._may_hold_data and not is_retry
 
@@ -106,19 +107,21 @@ class PlannedChange:
         """Whether the resource may contain data that covey could not recreate from a declaration."""
         if self.assessment.state == "missing":
             return False
-        # A file has `matched_digests` only with `drift: report`, which lets it keep edits that were made by hand.
-        return self._declared.restores_deleted or bool(self._declared.record_of(self.entry).matched_digests)
+        if self._declared.restores_deleted:  # This is any restorable class but `File`.
+            return True
+        # A file may have manual edits only with `drift: report`, and only then does its record have `matched_digests`.
+        return bool(self._declared.record_of(self.entry).matched_digests)
 
     @property
-    def _keeps_deleted(self) -> bool:
+    def _deletes_restorable_data(self) -> bool:
         """Whether this removal deletes a resource that a later declaration can bring back from its copy."""
-        return self._may_hold_data and self._removal.outcome == "delete"
+        return self._may_hold_data and self._removal_decision.outcome == "delete"
 
     def note_saved(self, point: SavePoint) -> None:
         """Note that the controller has saved a copy."""
         record = self._declared.keep_record(self.entry)
         if point == "removal":
-            record.copy_digests = record.matched_digests if self._keeps_deleted else ()
+            record.copy_digests = record.matched_digests if self._deletes_restorable_data else ()
         else:
             record.is_original_saved = True
             record.removed_digest = ""  # The new copy replaces the original that was kept from an earlier removal.
@@ -139,6 +142,7 @@ class PlannedChange:
     @property
     def _has_existed(self) -> bool:
         """Whether the host has had the resource while it was declared, so that defining it is a repair."""
+        # A restart clears `was_seen`. `adopted_digest` is stored, and is set once an adopted resource has been found.
         return self.entry.was_seen or bool(self._declared.record_of(self.entry).adopted_digest)
 
     def _decide(self, reason: Reason, origin: Origin) -> Decision:
@@ -146,28 +150,29 @@ class PlannedChange:
         return decide(reason, origin, ability)
 
     @property
-    def _removal(self) -> Decision:
+    def _removal_decision(self) -> Decision:
         """The removal table's decision for this change, which must be a removal: delete, restore or leave."""
         tombstone = self.entry.declaration.tombstone
         assert tombstone is not None
         record = self._declared.record_of(self.entry)
         if has_missed_release(record.managed_since, tombstone.last_undeclared):
             return MISSED_RELEASE
-        reason = Reason.ROLLED_BACK if tombstone.restores else Reason.DROPPED
+        is_marked_as_rollback = tombstone.restores
+        reason = Reason.ROLLED_BACK if is_marked_as_rollback else Reason.DROPPED
         return self._decide(reason, record.origin)
 
     @property
     def _restores_original(self) -> bool:
         """Whether this is the removal by a rollback, which gives the resource back as covey has found it."""
         tombstone = self.entry.declaration.tombstone
-        if tombstone is None or self._removal is MISSED_RELEASE:
+        if tombstone is None or self._removal_decision is MISSED_RELEASE:
             return False
         return tombstone.restores and self._declared.is_restorable
 
     @property
     def _removes_something(self) -> bool:
         """Whether this is a removal that may alter the host. One of a missing resource only runs its actions."""
-        if self.assessment.action != "undefine" or self._removal is MISSED_RELEASE:
+        if self.assessment.action != "undefine" or self._removal_decision is MISSED_RELEASE:
             return False
         return self.assessment.state != "missing" or self._restores_original
 
@@ -199,8 +204,10 @@ class PlannedChange:
         `can_set_back` selects the values that are no secrets, and that the user could set again by hand.
         """
         assert self._declared.description is not None
-        if record.is_created or record.is_new or self.entry.applied:  # Once it is applied, a difference is drift.
+        if record.is_created or record.is_new:
             return
+        if self.entry.applied:
+            return  # This change corrects drift, so the present values are not the original ones.
         actual = observation.attributes(self.entry.id) or {}
         for name in self.assessment.attributes:
             if can_set_back(self._declared.description, name, actual):
@@ -292,8 +299,8 @@ class PlannedChange:
             return request
         if self.assessment.state == "missing":
             return None
-        if self._removal.outcome != "delete":
-            self.note_staying(self._removal.explanation)
+        if self._removal_decision.outcome != "delete":
+            self.note_staying(self._removal_decision.explanation)
             return None
         return ChangeRequest("undefine", declaration.cls, self.entry.id, role=declaration.tombstone.role)
 

@@ -145,19 +145,23 @@ class Convergence:
         return work
 
     def _delay_undos(self, now: float, cls: str, work: Work) -> None:
-        """Take the undos out of a class's work that must follow those of another class."""
-        depends = self.workload.depends
+        """Postpone the undos of `cls` that must wait for an undo in another class.
+
+        They are taken out of `work`, and the class is planned again later. The undo `Undefine` deletes a resource that
+        the failed change has created. The undo `Restore` brings back a resource that the change has removed.
+        """
+        dependencies_of = self.workload.depends
         delays_deletions = False
         delays_all = False
-        for other, undo in self._list_pending_undos():
+        for other, other_undo in self._list_pending_undos():
             if other == cls:
                 continue
-            # The other undo may still need a new resource, as a systemd unit can only be stopped while its file exists.
-            # Two deletions wait for each other only by `depends`, which has no cycles.
-            if not isinstance(undo, Undefine) or cls in depends.get(other, ()):
+            # Deletions come last, since other undos may need the resource: stopping a systemd unit needs its file.
+            # Between two deletions, the dependent class goes first. Dependencies have no cycles, so one can proceed.
+            if not isinstance(other_undo, Undefine) or cls in dependencies_of.get(other, ()):
                 delays_deletions = True
             # A dependency is restored first. For example, a group must exist before an account can return to it.
-            if isinstance(undo, Restore) and other in depends.get(cls, ()):
+            if isinstance(other_undo, Restore) and other in dependencies_of.get(cls, ()):
                 delays_all = True
         records = self.workload.classes[cls].records
         if delays_all:

@@ -290,7 +290,8 @@ class DeclaredClass:
         """
         if not self.is_restorable or entry.declaration.drift != "report":
             return False
-        return self.record_of(entry).copy_digests[-1:] == (entry.declaration.digest,)
+        digests_before_deletion = self.record_of(entry).copy_digests  # The newest is last.
+        return digests_before_deletion[-1:] == (entry.declaration.digest,)
 
     def has_copy_for(self, entry: Entry) -> bool:
         """Return whether the entry's resource should be restored from the copy that covey saved before deleting it.
@@ -303,7 +304,9 @@ class DeclaredClass:
             return False
         if not self.restores_deleted and not self.keeps_edits(entry):
             return False
-        return bool(record.removed) or not record.matched_digests  # Otherwise it has existed since the deletion.
+        # A finished removal clears `matched_digests`, and they fill again when the resource matches a declaration.
+        has_existed_again = not record.removed and bool(record.matched_digests)
+        return not has_existed_again
 
     def values_to_give_back(self, entry: Entry) -> dict[str, Any]:
         """Return the earlier values of the attributes that a rollback has dropped, until they have been set.

@@ -144,8 +144,9 @@ def _choose_process_tag(resource_id: str, observation: Observation, node: Node) 
 
     When failover must kill the service, it finds the action's processes by this tag.
     """
-    for resource in observation.managed:
-        found = observation.find(resource.key)  # The service may write the key in another form than the action.
+    for resource in observation.managed:  # These are the resources of the failover services.
+        # Compare ids (`found[0]`), because the service and the action may spell the same key differently.
+        found = observation.find(resource.key)
         if found and found[0] == resource_id:
             return service_tag(Path(node.state, GUARD_DIRECTORY), resource.service)
     return ""

@@ -82,13 +82,13 @@ class _Planner:
                 record.handle(self._now, ResourceChanged())
             if not entry.declaration.tombstone:
                 self._note_attributes(entry, record)
-                self._note_version(entry)
+                self._note_restorable_match(entry)
                 self._note_secrets(entry)
         elif assessment.state == "different" and assessment.obstacle == DRIFT_IS_REPORTED:
-            self._note_version(entry)
+            self._note_restorable_match(entry)
         return standing, reason
 
-    def _note_version(self, entry: Entry) -> None:
+    def _note_restorable_match(self, entry: Entry) -> None:
         """Record that a restorable resource now matches its declaration.
 
         If covey deletes the resource later, declaring the same values again restores it from a saved copy.
@@ -97,8 +97,9 @@ class _Planner:
             return
         record = self._declared.keep_record(entry)
         record.note_match(entry.declaration.digest)
-        if self._declared.restores_deleted or entry.declaration.drift == "report":
-            record.note_version(entry.declaration.digest)
+        may_hold_undeclared_data = self._declared.restores_deleted or entry.declaration.drift == "report"
+        if may_hold_undeclared_data:
+            record.add_matched_digest(entry.declaration.digest)
         else:  # This is a file that can be recreated from its declaration alone, so it needs no copy.
             record.matched_digests = ()
             record.copy_digests = ()

@@ -143,7 +143,7 @@ class NodePreview:
         return replace_fields(observation, attributes=lambda each: found.get(each, observation.attributes(each)))
 
     def _is_enforced(self, entry: Entry) -> bool:
-        """Return whether this node enforces some values for the resource of a planned declaration."""
+        """Return whether the resource of a planned `entry` is already declared here, and is not being removed."""
         running = self._workload.classes.get(entry.declaration.cls)
         present = running.entry_of(entry.id) if running else None
         return present is not None and not present.declaration.tombstone
@@ -201,7 +201,8 @@ def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChan
     row = replace(row, warnings=_warnings_of(preview) or UNSET)
     if row.action != "release":
         return row
-    # Unless this node has had an original saved, the controller's is that of an earlier declaration.
+    # The controller's answer comes from the *original*, the state that it saved before covey's first change. If the
+    # node's record has no original, that state was saved for an earlier declaration.
     is_earlier_creation = preview.is_created and not row.has_original
     if preview.is_created is not None and not is_earlier_creation:
         origin = Origin.CREATED if preview.is_created else Origin.ADOPTED
@@ -210,7 +211,10 @@ def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChan
 
 
 def _with_ability(row: DeclaredChange, ability: Ability) -> DeclaredChange:
-    """Return a `release` row with its class's ability. A planning node of 0.6.0 or older reads only the `note`."""
+    """Return a `release` row with the `ability` of its class to delete and restore resources.
+
+    If the class cannot delete, the `note` says so too, because a planning node of 0.6.0 or older ignores `ability`.
+    """
     return replace(row, ability=ability.value, note=NOT_REMOVABLE if ability is Ability.NONE else row.note)
 
 

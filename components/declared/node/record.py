@@ -172,11 +172,12 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         """
         self.removed_digest = ""  # The resource exists, so no removal is left to take back.
         if self.origin is Origin.CREATED:
-            self.is_created = True  # A crash may have lost the result of `define`.
-        elif not self.is_new:
+            # `origin` also infers a creation from an unfinished `define`, whose result a crash may have lost.
+            self.is_created = True
+        elif not self.is_new:  # No unfinished change has defined the resource, so the host already had it.
             self.adopted_digest = digest
 
-    def note_version(self, digest: str) -> None:
+    def add_matched_digest(self, digest: str) -> None:
         """Make `digest`, which identifies the declared values now in place, the newest of the `matched_digests`.
 
         If covey deletes the resource later, a declaration with any of those digests restores the saved copy. A resource
@@ -282,11 +283,15 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         rollback, because that other removal must stem from a later declaration.
         """
         tombstone = declaration.tombstone
-        return self.is_released and (tombstone is None or tombstone.token != self.released_for)
+        if not self.is_released:
+            return False
+        finishes_rollback = tombstone is not None and tombstone.token == self.released_for
+        return not finishes_rollback
 
     @property
     def only_serves_rollback(self) -> bool:
         """Whether the resource is removed or released, and the record stays only for a later rollback."""
+        # Either kind of digest shows that covey has removed the resource, and that its controller still has a copy.
         return isinstance(self.state, Settled) and (self.is_released or bool(self.removed_digest or self.copy_digests))
 
     @property

@@ -7,7 +7,8 @@ Usually a removal that can be undone precedes the changes of its class, and any 
 - A *late* removal follows the changes of the classes that depend on its own, even if it can be undone. A group can only
   go once its members have moved to the new one, so the changes of its own class do not wait for it.
 
-A removal is a declaration with a `tombstone`. Its `group` stands for all removals of its class.
+A removal is a declaration with a `tombstone`. Its `group` stands for all removals of its class, and its `after` names
+the removals that must precede it. `workload.linked` names the declarations whose order matters, predecessors first.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def find_early_removals(workload: Workload, turn_names: Collection[str]) -> set[
 def _find_early_among(workload: Workload, ordered: list[str]) -> set[str]:
     """Return the removals that make way for a creation, together with the removals that must precede them."""
     entries = {name: workload.entries[name] for name in ordered}
-    classes = {entry.declaration.cls for entry in entries.values() if _needs_removals_first(workload, entry)}
+    replacing = {entry.declaration.cls for entry in entries.values() if _needs_removals_first(workload, entry)}
     early = set()
     preceding_names: set[str] = set()
     preceding_groups: set[str] = set()
@@ -43,10 +44,11 @@ def _find_early_among(workload: Workload, ordered: list[str]) -> set[str]:
         declaration = entry.declaration
         if not declaration.tombstone:
             continue
-        if declaration.cls in classes or name in preceding_names or declaration.group in preceding_groups:
+        makes_way = declaration.cls in replacing
+        if makes_way or name in preceding_names or declaration.group in preceding_groups:
             early.add(name)
             preceding_names.update(declaration.after)
-            preceding_groups.update(workload.depends.get(declaration.group, ()))
+            preceding_groups.update(workload.groups_before(declaration.group))
     return early
 
 
@@ -55,9 +57,11 @@ def _needs_removals_first(workload: Workload, entry: Entry) -> bool:
     description = workload.classes[entry.declaration.cls].description
     if description is None or not description.removes_first:
         return False
-    if entry.wait and entry.wait.is_stuck and entry.wait.name not in workload.removals:
-        return False  # The creation could not follow, so the old resource stays for now.
-    return entry.action == "define" and not entry.applied  # A repair replaces nothing.
+    is_stuck_behind_change = entry.wait and entry.wait.is_stuck and entry.wait.name not in workload.removals
+    if is_stuck_behind_change:
+        return False  # The creation could not follow the removals, so the old resource stays for now.
+    # If the declaration was applied before, `define` only recreates a lost resource, and replaces no other.
+    return entry.action == "define" and not entry.applied
 
 
 def find_late_removals(workload: Workload, early: Collection[str]) -> set[str]:
@@ -80,7 +84,7 @@ def find_late_removals(workload: Workload, early: Collection[str]) -> set[str]:
             continue
         follows_change = declaration.cls in needed_classes and name not in early
         follows_late_removal = not late.isdisjoint(declaration.after)
-        follows_late_group = not late_groups.isdisjoint(workload.depends.get(declaration.group, ()))
+        follows_late_group = not late_groups.isdisjoint(workload.groups_before(declaration.group))
         if follows_change or follows_late_removal or follows_late_group:
             late.add(name)
             late_groups.add(declaration.group)

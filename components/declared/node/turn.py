@@ -114,9 +114,9 @@ class LocalTurn:
         if self._waiting_since is not None:
             self._waited += now - self._waiting_since
         is_waiting = any(map(self._is_unavailable, self._needed_classes())) or self._has_settling_change()
-        self._waiting_since = now if is_waiting or self._awaits_confirmation() else None
+        self._waiting_since = now if is_waiting or self._has_resource_in_doubt() else None
 
-    def _awaits_confirmation(self) -> bool:
+    def _has_resource_in_doubt(self) -> bool:
         """Return whether a declared resource seems to have vanished, in a class that this turn needs.
 
         The resource counts as gone only after its class's `settle` time, since a backend's listing may lag behind.

@@ -76,8 +76,9 @@ def _is_declared(declared: DeclaredClass, resource_id: str) -> bool:
     name = declared.records[resource_id].name
     if resource_id in declared.names_by_id or source_name(name) in declared.awaited:
         return True
-    if declared.unselected.get(name) == declared.records[resource_id].selector:
-        # The node has only lost a label. If the label returns, a rollback will need the record of the original.
+    has_only_lost_label = declared.unselected.get(name) == declared.records[resource_id].selector
+    if has_only_lost_label:
+        # If the label returns, a rollback will need the record of the original.
         return True
     return name in declared.entries and declared.entries[name].target is None
 
@@ -92,11 +93,12 @@ def _note_release(declared: DeclaredClass, resource_id: str, observation: Observ
     record = declared.records[resource_id]
     is_changed_by_covey = record.is_created or record.is_original_saved
     if not is_changed_by_covey or observation.is_gone(resource_id):
+        # `--undefine` has nothing to do here. Keep the record only if a rollback could restore a removed resource.
         record.released_for = None
         return record.only_serves_rollback
-    if not record.is_released:
+    if record.released_for is None:
         record.released_for = declared.finishing_token
-    return record.is_released and record.released_for == declared.finishing_token
+    return record.released_for is not None and record.released_for == declared.finishing_token
 
 
 def _convert_units(now: float, description: ClassDescription, record: Record) -> None:

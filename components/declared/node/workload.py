@@ -94,6 +94,10 @@ class Workload:
             self.depends[group] = (*self.depends.get(group, ()), removal_group(cls))
         self._sort()
 
+    def groups_before(self, group: str) -> tuple[str, ...]:
+        """Return the groups that must directly precede a group. See `learn_dependencies`."""
+        return self.depends.get(group, ())
+
     def _sort(self) -> None:
         """Compute `removals`, `ordered` and `linked`. The removals come first in the order."""
         declarations = {name: entry.declaration for name, entry in self.entries.items()}

@@ -147,7 +147,11 @@ class TurnRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """Identifies the runs of the changes' failover services on this node when the turn began. It is empty if none ran
     there, in which case the node skips their actions and checks."""
     is_further: bool = False
-    """Whether the node has passed a turn before, and has this one to check a service that has started there since."""
+    """Whether the node has passed a turn before.
+
+    A further turn checks a service that has started there since, or applies changes that new labels have selected.
+    For an actor, it is the second turn, which carries out the `deferred_removals`.
+    """
     kept: tuple[str, ...] = ()
     """The changes that the node has finished in that earlier turn. They stay, whatever becomes of this one."""
     labels: dict[str, str] | None = None
@@ -320,7 +324,7 @@ class Rollout:
         take theirs, and the actor removes in its second. The result is empty for a real node, and in that second turn.
         """
         record = self.progress.turns.get(node.id)
-        if not node.is_actor or (record and record.is_further):
+        if not node.is_actor or (record and record.is_further):  # `is_further` marks the second turn.
             return frozenset()
         pending = self.pending(node)
         tombstones = {name: tombstone for name in pending if (tombstone := self.wanted[name].tombstone)}
@@ -328,10 +332,12 @@ class Rollout:
             return frozenset()  # The actor has only removals, so its single turn waits for the other nodes.
         if self.changes.keys() <= {*self.parked, *self._changes_for(node)}:
             return frozenset()  # No other node has a turn.
-        movable = {name for name, tombstone in tombstones.items() if not tombstone.makes_way}
-        if any(tombstones[name].is_reversible for name in movable):
-            return frozenset()  # A reversible removal belongs in the first turn, and may need the others before it.
-        return self.unproved & movable
+        # A removal that `makes_way` must precede a creation, so it cannot be postponed.
+        postponable = {name for name, tombstone in tombstones.items() if not tombstone.makes_way}
+        if any(tombstones[name].is_reversible for name in postponable):
+            # A reversible removal belongs in the first turn, and the irreversible ones may have to precede it.
+            return frozenset()
+        return self.unproved & postponable
 
     def _may_withhold(self, removal: str, node: Node) -> bool:
         """Return whether a removal may still be kept from a node until its other changes are done.

@@ -270,13 +270,13 @@ class _Step:
         pace = self._pace()
         nodes_trying = Counter(name for node in active for name in self.rollout.pending(node) & untried)
         removals = set(filter(self.rollout.is_removal, self.rollout.changes))
-        working = [node for node in (*active, *unfinished) if not self._has_deferred(node)]
+        working = [node for node in (*active, *unfinished) if not self._needs_removal_turn(node)]
         # What one node removes may be what another is about to take over, so the other changes are tried first.
         goes_before_removals = self._needing_online(untried - removals, working) if removals else []
         for node in unfinished:
             if not node.is_online or len(active) >= pace.max_active:
                 continue
-            only_removes = self.rollout.pending(node) <= removals or self._has_deferred(node)
+            only_removes = self.rollout.pending(node) <= removals or self._needs_removal_turn(node)
             # A node that only removes waits for those nodes, unless all of them are waiting for it as their checker.
             if only_removes and not all(self._waits_for_checker(other, node) for other in goes_before_removals):
                 continue
@@ -293,7 +293,7 @@ class _Step:
             active.append(node)
             nodes_trying.update(own_untried)
 
-    def _has_deferred(self, node: Node) -> bool:
+    def _needs_removal_turn(self, node: Node) -> bool:
         """Return whether an actor has passed its first turn, and needs a second for the removals that it postponed."""
         return self._has_passed(node) and not self.unproved.isdisjoint(self.rollout.deferred_removals(node))
 
@@ -301,13 +301,16 @@ class _Step:
         """Return whether `node` is an actor whose removals must wait until real nodes remove dependent resources.
 
         If B was declared `after` A, then B is removed first. So the predecessors of a removal are its dependants.
+        `working` has the nodes with a turn running or to come, except actors that have only their second turn left.
         """
         if not node.is_actor:
             return False
         dependants = self._list_predecessors(filter(self.rollout.is_removal, self.rollout.pending(node)))
         real_nodes = [each for each in self._needing_online(dependants, working) if not each.is_actor]
-        # After a class has changed its scope, a real node may wait for this actor. Waiting for it would deadlock.
-        return any(node not in working or not self._waits_for_actor(each, [node]) for each in real_nodes)
+        if node not in working:  # No real node waits for an actor's second turn.
+            return bool(real_nodes)
+        # After a class has changed its scope, a real node may wait for this actor. Skip that node to avoid a deadlock.
+        return any(not self._waits_for_actor(each, [node]) for each in real_nodes)
 
     def _waits_for_actor(self, node: Node, unfinished: Iterable[Node]) -> bool:
         """Return whether a real node has a change that comes `after` one that an actor has yet to apply.
@@ -383,7 +386,7 @@ class _Step:
             served -= {node.id for node in self._checkers(name) if not self._is_active(node)}
         untried = self._untried()
         for node in filter(self._has_passed, self.nodes):
-            if not untried.isdisjoint(self.rollout.newly_selected(node)) or self._has_deferred(node):
+            if not untried.isdisjoint(self.rollout.newly_selected(node)) or self._needs_removal_turn(node):
                 served.discard(node.id)
         return [node for node in self.nodes if node.id not in served and self.rollout.pending(node)]
 

@@ -16,6 +16,7 @@ from ..model.removals import Removal
 async def read_endings(bus: Client) -> tuple[Endings, int]:
     """Return the endings and the revision of their key, which is 0 if there is no such key."""
     stored = await read_stored(bus, ENDINGS_KEY)
+    # `stored` has each key without the prefix that was read, which leaves "" here.
     return msgspec.convert(stored.values.get("", {}), Endings), stored.revisions.get("", 0)
 
 

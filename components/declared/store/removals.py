@@ -73,7 +73,7 @@ async def give_up_removal(
         return item.key == key or names_resource(key, resource_id(node, item.values), item.values)
 
     def is_given_up(item: Removal, node: int) -> bool:
-        """Return whether the user means this removal. Raises Denied if so, unless the user may cancel it."""
+        """Return whether the user has asked to cancel this removal. Raise Denied if the role is too low for that."""
         if not is_meant(item, node):
             return False
         if not may_cancel(item):
