@@ -60,7 +60,8 @@ def encode_envelope(envelope: Envelope) -> bytes:
         fields = encode(envelope)
     except (UnicodeEncodeError, OverflowError):
         fields = _encode_or_explain(envelope)  # This raises the error as a CoveyError.
-    # Empty `headers`, the last byte, are left out. Releases up to 0.6.0 recognise `sync` and `hello?` by their bytes.
+    # Releases up to 0.6.0 recognise the messages `sync` and `hello?` by their exact bytes, which lack the last field,
+    # `headers`. So omit that field if it is empty: drop its one byte, and replace the array's 3-byte length marker.
     frame = _VERSION + fields if envelope.headers else _START_WITHOUT_HEADERS + fields[3:-1]
     if len(frame) > MAX_ENVELOPE_BYTES:
         raise TooLarge(
@@ -86,11 +87,14 @@ def decode_envelope(frame: bytes) -> Envelope:
 
 
 def is_valid_envelope(envelope: Envelope) -> bool:
-    """Whether the counts and ids in an envelope are consistent."""
+    """Whether the counts and ids in an envelope are consistent.
+
+    `ids` and `request_ids` are empty or have one entry per item. `headers` and `causes` may also have one for all.
+    """
     count, ids, kind = envelope.count, envelope.ids, envelope.kind
     if envelope.headers and len(envelope.headers) not in (1, count):
         return False
-    if envelope.abouts or envelope.which:
+    if envelope.abouts or envelope.which:  # Only a mixed batch has these fields.
         return _is_valid_mixed_batch(envelope)
     if kind is _CONTROL:
         # A control message carries numbers in `ids`. The longest is an acknowledgement, with five totals.

@@ -312,7 +312,8 @@ class NodeConfig(Settings, ConditionalDefaults):
     @staticmethod
     def suggest_default(path: tuple[str | int, ...]) -> str:
         """Return a hint to add a `cluster` section if that would give the missing key at `path` a default, or ""."""
-        if _get_nested(with_cluster_defaults({"cluster": {}}), *map(str, path)) is None:
+        cluster_defaults = with_cluster_defaults({"cluster": {}})
+        if _get_nested(cluster_defaults, *map(str, path)) is None:
             return ""
         return "add a 'cluster:' section (name, servers, secret)"
 

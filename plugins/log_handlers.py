@@ -48,7 +48,8 @@ def set_node_level(level: str) -> None:
     number = logging.getLevelNamesMapping()[level.upper()]
     for name in ("", *OWN_LOGGERS):
         if override := _overrides.get(name):
-            _overrides[name] = override[0], number
+            operators_level, _ = override  # The second item is the level to restore when the override ends.
+            _overrides[name] = operators_level, number
         else:
             _set_level(logging.getLogger(name), number)
 

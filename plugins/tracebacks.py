@@ -105,10 +105,10 @@ def format_failure(step: str, error: BaseException, root: PluginRoot) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     location = locate_exception(error, root)
-    return f"{step}: {format_error(error)}{_format_fix(error)}" + (f" ({location})" if location else "")
+    return f"{step}: {format_error(error)}{_format_hint(error)}" + (f" ({location})" if location else "")
 
 
-def _format_fix(error: BaseException) -> str:
+def _format_hint(error: BaseException) -> str:
     """Return the hint of an InvalidFile's first finding, in parentheses, or "" if there is no such hint.
 
     The first line of the error's message does not include this hint.

@@ -57,7 +57,7 @@ class Replay:
         self._count = sum(block.count for blocks in stores for block in blocks)
         self._node = node
         self._routine_since = routine_since
-        self._failed = failed
+        self._failed_calls = failed
         self._clock_offset = time.time() - time.monotonic()
 
     def __len__(self) -> int:
@@ -79,7 +79,7 @@ class Replay:
         """Whether an item is kept longer than routine traffic: a user's message, a fault or a fault's request."""
         if not is_routine_traffic(record.topic, record.cause):
             return True
-        return is_fault(record) or (record.source, record.id) in self._failed
+        return is_fault(record) or (record.source, record.id) in self._failed_calls
 
 
 class Recorder:
@@ -159,6 +159,7 @@ class Recorder:
         self._sort_into_stores()
         now = time.monotonic()
         limit = min(limit, now - self._started_at)
+        # A fault is in both of these stores, so it is available until both have evicted it.
         faults_since = min(self._faults.evicted_until, self._routine.evicted_until)
         return RecordedPeriods(
             users=min(now - self._users.evicted_until, limit),
@@ -188,10 +189,12 @@ def _is_routine_batch(envelope: Envelope, source: str) -> bool:
     causes = envelope.causes or ("",)
     for index in range(max(len(causes), len(envelope.which))):
         try:
+            # Only a mixed batch has `abouts`. Each of its items has a variant: (kind, topic, cluster, timeout).
             topic = envelope.item_variant(index)[1] if envelope.abouts else envelope.topic
         except IndexError:
             return False
-        if not is_routine_traffic(topic, causes[index % len(causes)] or caller):
+        cause = causes[index % len(causes)]  # There is one trace id for all items, or one for each.
+        if not is_routine_traffic(topic, cause or caller):
             return False
     return True
 

@@ -190,6 +190,7 @@ def _has_valid_headers(envelope: Envelope) -> bool:
 
     The check is needed because messages that the broker rejects are captured too.
     """
+    # There must be one mapping of headers for all items, or one for each item.
     if not envelope.headers or len(envelope.headers) not in (1, envelope.count):
         return False
     try:

@@ -129,7 +129,8 @@ class Matcher:
         if envelope_matches is ...:
             if len(self._match_cache) >= MAX_CACHED_MATCHES:
                 self._match_cache.clear()
-            texts = (key[0].name.lower(), *key[1:])
+            texts = (key[0].name.lower(), *key[1:])  # The first field is the Kind, and the others are text.
+            # The filter returns None if its result depends on a field that is not given here.
             envelope_matches = self._match_cache[key] = self.filter(dict(zip(MESSAGE_FIELDS, texts, strict=True)))
         return envelope_matches
 
@@ -154,7 +155,7 @@ class Matcher:
         """Return the message with only the items that pass the filter and the sampling, or None if no item does.
 
         With the option `pairs`, the tap shows only calls and their responses. A request without an id is one-way, and
-        is then left out.
+        is then left out. The option `sample` N keeps one trace in N.
         """
         if self._matches_everything:
             self.matched += message.count
@@ -178,7 +179,7 @@ class Matcher:
                 if self.options.sample > 1 and is_sampled_out(record, self.options.sample, self.matched):
                     self.sampled_out += 1
                     continue
-                if pairs:
+                if pairs:  # Remember the call, so that its response is shown too. The dict is an ordered set.
                     self._awaited[record.source, record.id] = None
                 records.append(record)
         while len(self._awaited) > MAX_AWAITED_REQUESTS:

@@ -68,6 +68,7 @@ def _identify_call(caller: str, record: Record) -> _Call:
 
     A one-way request has no id that its sender chose, so its topic and cause identify it instead.
     """
-    if 0 < record.id < FIRST_RECEIPT_ID:
+    is_callers_id = 0 < record.id < FIRST_RECEIPT_ID  # 0 means no id, and the higher ids are chosen by brokers.
+    if is_callers_id:
         return caller, record.id
     return caller, record.topic, record.cause

@@ -150,7 +150,10 @@ class Backlog:
 
     def _enqueue_if_released(self, message: Waiting) -> None:
         """Add a message to its flow, unless `event_order` holds it back behind messages that must arrive first."""
-        if not self._queue_key(message).has_events or self.event_order.add(message):
+        is_released = True
+        if self._queue_key(message).has_events:  # `event_order` tracks only the messages in flows of events.
+            is_released = self.event_order.add(message)
+        if is_released:
             self._enqueue(message)
 
     def _enqueue(self, message: Waiting) -> None:

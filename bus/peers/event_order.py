@@ -40,7 +40,7 @@ class EventOrder:
         """Append a message to its sequences, and return whether it is released."""
         for sequence in _sequences_of(message):
             members = self._members.setdefault(sequence, OrderedDict())
-            if members and self._is_observed(sequence, message):
+            if members and self._must_keep_order(sequence, message):
                 self._blocked.setdefault(message, set()).add(sequence)
             members[message] = None
         return message not in self._blocked
@@ -62,12 +62,14 @@ class EventOrder:
                     released.append(first)
         return released
 
-    def _is_observed(self, sequence: _Sequence, message: Waiting) -> bool:
-        """Whether the peer can tell if a message overtakes others of this sequence."""
+    def _must_keep_order(self, sequence: _Sequence, message: Waiting) -> bool:
+        """Whether a message must wait for the earlier ones of a sequence, because the peer would notice a swap."""
         if message.envelope.kind is not Kind.EVENT or sequence.is_publisher:
             return True
-        # The subscription for which an event was sent may have ended since, but the peer still retains the topic.
-        return sequence.name == message.envelope.topic or (0, sequence.name) in self.subscriptions
+        pattern = sequence.name
+        if pattern == message.envelope.topic:
+            return True  # The peer retains the last event of a topic, even if its subscription has ended meanwhile.
+        return (0, pattern) in self.subscriptions  # A subscription is (node, pattern), and node 0 is this node.
 
 
 def _sequences_of(message: Waiting) -> list[_Sequence]:

@@ -53,13 +53,14 @@ class Waiting:
 
     @property
     def caller(self) -> str:
-        """The address of the client that has made the calls to which this message's requests or responses belong.
+        """The address of the calling client: the source of a request, or the destination of a response.
 
         It is "" if any item is not part of a call, such as an event or a one-way request.
         """
         envelope = self.envelope
         if not envelope.ids or self.flow.has_events:
             return ""
+        # A one-way request has the id 0, or an id that a broker chose. Those begin at `FIRST_RECEIPT_ID`.
         if min(envelope.ids) <= 0 or max(envelope.ids) >= FIRST_RECEIPT_ID:
             return ""
         return envelope.source if envelope.kind is Kind.REQUEST else envelope.destination

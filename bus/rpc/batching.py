@@ -91,11 +91,11 @@ class Batch:
 
     def added_headers_size(self, headers: dict[str, str], size: int) -> int:
         """Return the bytes by which the envelope grows for one more item, whose headers have `size` bytes."""
-        if self.item_headers:
+        if self.item_headers:  # Each item already has its own copy of its headers.
             return size
-        if headers == self.headers:
+        if headers == self.headers:  # All items share one copy, and the new item can share it too.
             return 0
-        # The earlier items no longer share one copy.
+        # The sharing ends, so each earlier item needs its own copy. One of those copies is already counted.
         return size + (len(self.items) - 1) * len(codec.encode(self.headers))
 
     def add(
@@ -424,6 +424,7 @@ class Outbox:
 
 
 def _retained_size(envelope: Envelope, item: bytes) -> int:
+    """Return the approximate memory that a retained event takes: its body and its headers."""
     return len(item) + decoded_size(envelope.headers)
 
 

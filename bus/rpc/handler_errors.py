@@ -62,7 +62,8 @@ def error_for_caller(envelope: Envelope, error: CoveyError, relays_errors: bool)
         return error
     if relays_errors:
         if isinstance(error, Overloaded) and not error.may_have_run:
-            error.hint = PARTIAL_EFFECT_HINT  # The hint of a refusal invites a retry.
+            # The original hint suggests a retry, which would repeat the work that the handler has already done.
+            error.hint = PARTIAL_EFFECT_HINT
     elif isinstance(error, NOT_EXECUTED_ERRORS):
         return _upstream_error(envelope, error)
     elif isinstance(error, Timeout):

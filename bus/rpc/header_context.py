@@ -78,6 +78,7 @@ class _ExplicitBlock(HeaderBlock):
     __slots__ = ()
 
     def _set_variables(self) -> tuple[Token[Any], ...]:
+        """Add the block's headers to those for requests and those for events. Return the tokens that undo this."""
         for_requests = current_headers.get() | self._headers
         check_headers(for_requests)
         return current_headers.set(for_requests), explicit_headers.set(explicit_headers.get() | self._headers)

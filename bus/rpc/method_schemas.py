@@ -21,6 +21,7 @@ def describe_arguments(arguments_type: type[msgspec.Struct]) -> dict[str, Any]:
     except TypeError:  # msgspec cannot write a default such as a path or a sentinel.
         fields = map(_describable_field, msgspec.structs.fields(arguments_type))
         schema = _make_schema(msgspec.defstruct(arguments_type.__name__, list(fields), kw_only=True))
+    # msgspec puts the struct itself in `$defs`. That entry is needed only if a definition refers to the struct.
     definitions = schema["$defs"]
     name = schema["$ref"].removeprefix("#/$defs/")
     arguments = {key: value for key, value in definitions[name].items() if key in ("properties", "required")}

@@ -81,7 +81,8 @@ def select_middleware(middleware: Iterable[Middleware], direction: Direction) ->
         if not (hasattr(each, "outgoing") or hasattr(each, "incoming")):
             raise UsageError(f"{each!r} is not middleware", "subclass covey.Middleware")
         method = getattr(each, direction, default)
-        if getattr(method, "__func__", method) is not default:
+        is_overridden = getattr(method, "__func__", method) is not default
+        if is_overridden:
             selected.append(each)
     return tuple(selected)
 
@@ -140,8 +141,9 @@ class Wrapping:
             if explicit_headers.get() is not explicit_before:  # The middleware has entered `covey.headers`.
                 self.message.headers.update(explicit_headers.get().items() - explicit_before.items())
             check_headers(self.message.headers)
-        except (Exception, asyncio.CancelledError) as error:  # Nothing is awaited here, so this is no cancellation.
-            failure = self._blame(middleware, error, may_have_run=False)
+        except (Exception, asyncio.CancelledError) as error:
+            # Nothing is awaited here, so a CancelledError is the middleware's failure, not a cancellation of the task.
+            failure = self._to_middleware_error(middleware, error, may_have_run=False)
         else:
             return
         raise failure
@@ -160,12 +162,13 @@ class Wrapping:
             if raised is error:
                 return error
             may_have_run = error.may_have_run if isinstance(error, CoveyError) else True
-            failure = self._blame(middleware, raised, may_have_run)
-            if error is None or isinstance(error, Exception):  # A cancellation or an exit must go on.
+            failure = self._to_middleware_error(middleware, raised, may_have_run)
+            # The middleware's failure replaces an ordinary error, but never a cancellation or a SystemExit.
+            if error is None or isinstance(error, Exception):
                 return failure
         return error
 
-    def _blame(self, middleware: Middleware, error: BaseException, may_have_run: bool) -> CoveyError:
+    def _to_middleware_error(self, middleware: Middleware, error: BaseException, may_have_run: bool) -> CoveyError:
         """Convert a middleware's exception into a CoveyError that names the middleware.
 
         A CoveyError that the middleware raised itself keeps its class. Anything else becomes an InternalError.
@@ -173,7 +176,7 @@ class Wrapping:
         # A node wraps its middleware in a filter. Name the middleware, not the filter.
         name = type(getattr(middleware, "__wrapped__", middleware)).__name__
         topic = self.message.topic
-        if isinstance(error, CoveyError) and not self._is_of_other_call(error):
+        if isinstance(error, CoveyError) and not self._is_from_nested_call(error):
             failure = error
             if "middleware" not in error.details:
                 failure.hint = "; ".join(filter(None, (error.hint, f"raised by the middleware {name}")))
@@ -191,11 +194,12 @@ class Wrapping:
         return failure
 
     @staticmethod
-    def _is_of_other_call(error: CoveyError) -> bool:
+    def _is_from_nested_call(error: CoveyError) -> bool:
         """Whether an error comes from a bus call that the middleware made itself.
 
         Passed on unchanged, such an error would look like a rejection of the message that the middleware wraps.
         """
+        # A failed call sets `failed_call`. So does a middleware's failure, but that also has the detail "middleware".
         return bool(error.failed_call) and "middleware" not in error.details
 
 

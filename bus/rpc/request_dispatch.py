@@ -196,14 +196,16 @@ class RequestDispatcher:
         """Queue a request that the concurrency `limit` keeps from starting, or else refuse it with Overloaded."""
         if not self._waiting.add(limit, waiting):
             self._refuse(waiting.envelope, waiting.position, _overloaded_error(waiting.envelope, limit))
-        elif not self._running_count:  # This batch alone exceeds the limit, and no handler's end would start it.
+        elif not self._running_count:
+            # Queued requests normally start when a handler ends, but none is running. That happens if one batch has
+            # more requests than the limit.
             self._loop.call_soon(self._start_waiting)
 
     def _start_waiting(self) -> None:
         """Start as many waiting requests as the limits allow."""
         while waiting := self._waiting.take_next(self._running_count):
             envelope = waiting.envelope
-            if envelope.budget > 0:
+            if envelope.budget > 0:  # The request has a timeout. Deduct the time spent in the queue.
                 remaining = waiting.since + envelope.budget - self._loop.time()
                 if remaining <= 0:
                     self._refuse(envelope, waiting.position, Timeout(f"'{envelope.topic}' timed out before it started"))
@@ -226,7 +228,8 @@ class RequestDispatcher:
         """
         execution = executions.get(running.future)
         job = execution.thread_job if execution else None
-        if job is None or job.cancel():
+        is_interrupted = job is None or job.cancel()  # `cancel` returns False once the thread has started the job.
+        if is_interrupted:
             self._log_if_lost(running.envelope, running.position, "the service has stopped")
 
     # --- running handlers -----------------------------------------------------------------------------------
@@ -245,7 +248,11 @@ class RequestDispatcher:
         make_request: Callable[[int, str], Request] | None,
         arguments: Any,
     ) -> None:
-        """Enter the service's middleware and run the handler for one request. If entering fails, refuse the request."""
+        """Enter the service's middleware and run the handler for one request. If entering fails, refuse the request.
+
+        `position` is the request's index in the envelope. For a batch handler, it is a list of that one index, and
+        `arguments` is a `Requests` with that one request.
+        """
         index = position if isinstance(position, int) else position[0]
         current_cause.set(envelope.cause(index))
         message = Message(
@@ -468,7 +475,10 @@ def _overloaded_error(envelope: Envelope, limit: int) -> Overloaded:
 
 
 def _is_call(source: str, call_id: int, request: _Running | Waiting) -> bool:
-    """Whether `request` is the call `call_id` of the client `source`. A run of a batch handler never matches."""
+    """Whether `request` is the call `call_id` of the client `source`.
+
+    The requests of a batch handler, whose `position` is a list of indexes, never match.
+    """
     envelope = request.envelope
     if not envelope.ids or not isinstance(request.position, int):
         return False
@@ -480,7 +490,7 @@ def _headers_to_inherit(envelope: Envelope, position: Position) -> dict[str, str
 
     A batch handler acts for several requests, so it inherits headers only if all those requests have the same ones.
     """
-    if len(envelope.headers) == 1:
+    if len(envelope.headers) == 1:  # All requests in the envelope share these headers.
         return envelope.headers[0]
     if isinstance(position, int):
         return envelope.headers[position]

@@ -161,7 +161,9 @@ def _bound_keywords(function: Callable[..., Any]) -> set[str]:
 def unbound_parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
     """Return a function's parameters, except those that `functools.partial` has already bound."""
     bound = _bound_keywords(function)
-    if isinstance(function, partial):  # update_wrapper would hide the bound positional arguments.
+    if isinstance(function, partial):
+        # After `functools.update_wrapper`, a partial reports the whole signature of its function. A new partial
+        # reports the signature without the bound positional arguments.
         function = partial(function.func, *function.args)
     parameters = read_parameters(function)
     return [parameter for name, parameter in parameters.items() if name not in bound]
@@ -198,7 +200,8 @@ def _choose_request_passing(parameters: list[inspect.Parameter], takes_any_keywo
         return None
     if request.kind is not request.KEYWORD_ONLY:
         return "by position" if request is parameters[0] else "by name"
-    # Handlers for releases up to 0.6.0 may rely on the default, or on a caller's argument of this name.
+    # Releases up to 0.6.0 did not pass the Request to a keyword-only `request`. A handler still worked if the parameter
+    # had a default, or if `**keywords` let callers supply it. Such handlers keep that behaviour.
     if request.default is not request.empty or takes_any_keyword:
         return None
     return "by name"

@@ -407,9 +407,11 @@ class Subscription:
             with Wrapping(self.middleware, "incoming", message):
                 return msgspec.structs.replace(event, missed=missed, headers=FrozenHeaders(message.headers))
         except CoveyError as error:
-            level = logging.INFO if self._discarded else logging.WARNING  # A publisher must not fill the log.
+            # Only the first discarded event is a warning, so that a publisher cannot fill the log.
+            level = logging.INFO if self._discarded else logging.WARNING
             log.log(level, "dropped an event of %s: %s", event.topic, error)
             self._discarded += 1
+            # The next event of this source and topic reports the loss in its `missed`.
             _add_bounded(self._undelivered, key, missed + 1)
             return None
 

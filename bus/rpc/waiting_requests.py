@@ -25,7 +25,7 @@ Position = int | Sequence[int]
 
 
 def count_requests(position: Position) -> int:
-    """Return the number of requests at a position."""
+    """Return the number of requests at a position: one index in an envelope, or a list of indexes."""
     return 1 if isinstance(position, int) else len(position)
 
 

@@ -42,7 +42,7 @@ class WrappedHandler:
 
     def on_task_done(self, task: asyncio.Future[Any]) -> None:
         """Clean up if the task that was to await the result of `run` was cancelled before its first step."""
-        if self._unawaited is None:
+        if self._unawaited is None:  # No result of the handler is left waiting for its task to start.
             return
         if isinstance(self._unawaited, Coroutine):
             self._unawaited.close()
@@ -51,7 +51,8 @@ class WrappedHandler:
         self._wrapping.leave(asyncio.CancelledError())
 
     async def _await_and_leave(self, awaitable: Awaitable[Any]) -> Any:
-        self._unawaited = None
+        """Await a handler's result, and then exit the middleware with that result or the exception."""
+        self._unawaited = None  # The task has started, so `on_task_done` has nothing to clean up.
         try:
             result = await awaitable
         except BaseException as error:

@@ -18,10 +18,11 @@ async def fetch_grant(bus: Client, request: Request) -> Grant:
     at once. Raises NoService while that node has not joined.
     """
     grant: Grant | None = NO_GRANT
-    if request.uid >= 0:
-        with suppress(NoVerb):  # The caller's node lacks `BusCapability.GRANTS`.
+    if request.uid >= 0:  # An unknown user has the uid -1.
+        with suppress(NoVerb):  # An older node, without `BusCapability.GRANTS`, grants nothing.
             broker = call_broker(bus, node=request.node or None)
             grant = await broker.grant_of(uid=request.uid, source=request.source)
-    if grant is None:  # Unlike Denied, this error lets the holder of a lease retry while its node rejoins.
+    if grant is None:
+        # A lease's holder must keep retrying while its node rejoins. It retries after NoService, but not after Denied.
         raise NoService("the caller's node does not know the cluster's applications yet", UNKNOWN_GRANTS_HINT)
     return grant

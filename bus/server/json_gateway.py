@@ -167,6 +167,7 @@ class JsonClient:
 
 def _reply_prefix(frames: list[Any]) -> list[bytes]:
     """Return the leading frames that a reply must repeat, or an empty list if this is not a REQ socket's message."""
+    # A REQ socket sends an empty frame before the body. With ZMQ_REQ_CORRELATE, a request id precedes that frame.
     if len(frames) > 1 and not frames[0]:
         return frames[:1]
     return frames[:2] if len(frames) > 2 and not frames[1] and len(frames[0]) <= MAX_NAME_LENGTH else []

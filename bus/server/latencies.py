@@ -105,7 +105,7 @@ class Latencies:
 
     def _recent_buckets(self, histogram: Histogram) -> dict[int, int]:
         """Return the counts that a histogram has gained in the previous and the current period, by bucket."""
-        for baselines in self._baselines:
+        for baselines in self._baselines:  # The previous period comes first, so the older baseline is used.
             if histogram in baselines:
                 return Counter(histogram.buckets) - Counter(baselines[histogram])
         return {}
@@ -114,20 +114,22 @@ class Latencies:
         """Return and cache a topic's histogram. If there are too many topics, return the shared histogram `OTHER`."""
         name = without_user_label(topic)
         if not self._names.admit(name):
-            return self._open_histogram(route, OTHER)
-        histogram = self._open_histogram(route, name)
+            return self._ensure_histogram(route, OTHER)
+        histogram = self._ensure_histogram(route, name)
         self._cache[route][topic] = histogram
         return histogram
 
-    def _open_histogram(self, route: Route, topic: str) -> Histogram:
+    def _ensure_histogram(self, route: Route, topic: str) -> Histogram:
         """Return a topic's histogram, creating it if necessary. Save its baseline at its first use in this period."""
         if topic not in self._topics:
             self._topics[topic] = {}
-            # A topic's use is noticed only on a cache miss. A busy topic that stayed cached would seem idle.
+            # New topics make `_names` evict the least recently used ones, but it learns of a use only on a cache miss.
+            # Clear the cache, so that the busy topics report a use again and are not evicted first.
             self._clear_cache()
         histogram = self._topics[topic].setdefault(route, Histogram())
-        if histogram not in self._baselines[-1]:
-            self._baselines[-1][histogram] = dict(histogram.buckets)
+        current_baselines = self._baselines[-1]
+        if histogram not in current_baselines:
+            current_baselines[histogram] = dict(histogram.buckets)
         return histogram
 
     def _forget(self, topic: str) -> None:

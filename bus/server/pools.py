@@ -556,7 +556,8 @@ class Pools:
         """
         outputs = self._fill_slots(pool, pool.local_queue, pool.workers, now)
         nodes = pool.available_nodes
-        if self._is_surveying(now) or any(not node.is_unresponsive for node in nodes):
+        awaits_capacities = self._is_surveying(now)
+        if awaits_capacities or any(not node.is_unresponsive for node in nodes):
             return outputs
         return outputs + self._fill_slots(pool, pool.balanced_queue, [*pool.workers, *nodes], now)
 

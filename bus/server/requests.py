@@ -472,6 +472,7 @@ class Exchange:
         provider = self.services.get(service)
         if provider is None:
             return False
+        # A shared service can have several local workers, of which `provider` is only one.
         return not provider.is_unresponsive or self.pools.has_responsive_workers(service)
 
     def _send_to_number(
@@ -760,7 +761,7 @@ class Exchange:
 
     def record_lost_sends(self, count: int, role: int, topic: str, reason: str) -> None:
         """Count dropped one-way requests, and report them if a user sent them. Components tolerate such losses."""
-        self.counters["notes_dropped"] += count
+        self.counters["notes_dropped"] += count  # The counters call a one-way request a note.
         if count and role != COMPONENT:
             self.on_lost_sends(count, topic, reason)
 
@@ -866,12 +867,14 @@ def _split_destination(envelope: Envelope) -> tuple[str, str]:
 
 
 def _was_lost_send(response: Envelope, error: ErrorBody) -> bool:
-    """Whether an error response stands for a lost one-way request. The caller has checked the error's code.
+    """Whether an error response, whose code is one of `UNFINISHED_CODES`, stands for a lost one-way request.
 
     A worker of a shared service answers a one-way request under an id that the broker chose. Other services answer
     without an id, and their error counts only if the handler is known not to have run.
     """
-    return response.is_one_way if response.ids else error.may_have_run is False
+    if response.ids:
+        return response.is_one_way  # True if the broker chose the id.
+    return error.may_have_run is False
 
 
 def _have_same_endpoints(entries: Iterable[Pending | None], first: Pending) -> bool:

@@ -212,7 +212,8 @@ class RetainedEvents:
 
     def outlives_broker(self, key: Key) -> bool:
         """Whether an event should survive a broker restart: it is retained, not superseded, and not a component's."""
-        return key in self.events and key not in self._superseded and not self._is_reserved_topic(key[2])
+        _, _, topic = key  # The topics of components are reserved.
+        return key in self.events and key not in self._superseded and not self._is_reserved_topic(topic)
 
     def oldest_first(self, keys: Iterable[Key]) -> list[Key]:
         """Sort events by the time of their publication."""
@@ -226,10 +227,10 @@ class RetainedEvents:
         candidates = []
         for key in keys:
             event = self.events[key]
-            is_component = event.envelope.role is Role.COMPONENT or self._is_reserved_topic(key[2])
-            candidates.append(
-                Candidate(key, event.size, event.envelope.uid, is_component, key not in self._disconnected)
-            )
+            _, _, topic = key
+            is_component = event.envelope.role is Role.COMPONENT or self._is_reserved_topic(topic)
+            is_connected = key not in self._disconnected
+            candidates.append(Candidate(key, event.size, event.envelope.uid, is_component, is_connected))
         return select_within(candidates, max_events, max_bytes)
 
     def check_invariants(self) -> None:
@@ -246,6 +247,7 @@ class RetainedEvents:
     def _mark_unsaved(self, key: Key) -> None:
         """Note that an event's change must be saved to disk. Other nodes' and components' events are never saved."""
         node, _, topic = key
+        # Node 0 is this node, and the topics of components are reserved.
         if not node and key not in self.unsaved and not self._is_reserved_topic(topic):
             self.unsaved.add(key)
 
@@ -268,7 +270,7 @@ class RetainedEvents:
         """Log a rate-limited warning if the evicted event was published on this node, which is node 0 in a key."""
         node, source, topic = key
         now = time.monotonic()
-        # New subscribers get the events of another node from that node, so they lose nothing with a copy here.
+        # Evicting another node's event loses nothing, because new subscribers get that event from its own node.
         if not node and now - self._warned_at > EVICTION_WARNING_SECONDS:
             self._warned_at = now
             log.warning("too many retained events: new subscribers lose old ones, such as %r of %s", topic, source)

@@ -115,7 +115,7 @@ class RetainedFiles:
 
         Return False if a new snapshot is needed instead: the journal is full, or may end in an incomplete record.
         """
-        if self._journal_bytes is None:
+        if self._journal_bytes is None:  # This broker has not written the whole journal, so its end is unknown.
             return False
         changed = self._retained.unsaved
         added = set(filter(self._can_save, changed))

@@ -482,12 +482,15 @@ class Router:
 
     def next_event_envelope(self, name: str, topic: str, cause: str = "") -> Envelope:
         """Return the envelope of the next event that the broker publishes under `name`."""
+        # Events are numbered per name and topic. `run` is the time at which that numbering began, in microseconds.
+        # Reinserting the entry moves it to the end, so that the least recently used entry is evicted.
         run, last = self._sequences.pop((name, topic), (int(time.time() * 1e6), 0))
         self._sequences[name, topic] = run, last + 1
         if len(self._sequences) > MAX_OWN_TOPICS:
             del self._sequences[next(iter(self._sequences))]
         self.counters["events"] += 1
-        source, causes = f"{name}@{self.node.number}", (cause,) if cause else ()
+        source = f"{name}@{self.node.number}"
+        causes = (cause,) if cause else ()
         at = self.fanout.tallies.stamp()
         return Envelope(EVENT, source=source, topic=topic, sequence=last + 1, causes=causes, run=run, at=at)
 

@@ -29,6 +29,7 @@ def withdraw_requests(exchange: Exchange, links: Links, caller: LocalClient, ids
         envelope = links.cancel(pending.target.key, pending.source, number)
         if envelope is None:
             continue
+        # The link has given back a whole message, which can be a batch of several cancelled calls.
         for withdrawn in envelope.ids:
             exchange.withdraw((envelope.source, withdrawn))
             exchange.pools.handle_withdrawal((envelope.source, withdrawn))
@@ -45,8 +46,10 @@ def withdraw_response(
     Return the Cancelled error that replaces the response, or [] if nothing was withdrawn.
     """
     for peer in peers:
-        if not caller.endswith(peer.suffix):
+        is_callers_node = caller.endswith(peer.suffix)
+        if not is_callers_node:
             continue
+        # The response waits either in the broker, for room in the link's window, or on the link itself.
         held = exchange.held_responses.withdraw(peer, caller, number)
         if envelope := held or inbound.cancel(peer.connection.key, caller, number):
             error = Cancelled("the caller cancelled the request while its response was being sent")

@@ -59,7 +59,7 @@ class CountedNames(Generic[Name]):
         return self._now - self._last_uses[name].at >= IDLE_SECONDS
 
     def _is_unused(self, name: Name) -> bool:
-        """Whether a name is out of use: no local client provides it now, and either one used to or the name is idle."""
+        """Whether a name is out of use: its local provider has gone, or the name has no local provider and is idle."""
         if self._is_provided(name):
             return False
         return self._last_uses[name].was_provided or self._is_idle(name)

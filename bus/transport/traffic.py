@@ -112,7 +112,8 @@ class Traffic:
             key = (network, "other")
         if key not in self._counts:
             self._counts[key] = [0, 0, 0, 0]
-            # A service's use is noticed only on a cache miss. A busy service that stayed cached would seem idle.
+            # New services make `_names` evict the least recently used ones, but it learns of a use only on a cache
+            # miss. Clear the cache, so that the busy services report a use again and are not evicted first.
             self._counts_by_host.clear()
         counts = self._counts[key]
         self._counts_by_host[host, service] = counts

@@ -16,7 +16,7 @@ COMPONENTS = ("bus", "controllers", "dcm", "failover", "groups", "liveness", "re
 """The addresses of covey's own processes that work in the background."""
 
 # Heartbeats, replication and renewals are routine whoever has caused them.
-_UPKEEP = {
+_ALWAYS_ROUTINE_METHODS = {
     "bus": ("cancel", "counters", "tap", "tap_names", "tapped", "vouch"),
     "dcm": ("ping",),
     "groups": ("message.beat",),
@@ -25,7 +25,7 @@ _UPKEEP = {
 }
 
 # These methods only read. They are routine in a trace that a component has begun.
-_CHECKS = {
+_READ_METHODS = {
     "backups": ("report",),
     "bus": ("echo", "latencies", "links", "traffic"),
     "controller": ("discover", "next_page", "ping", "read", "revision"),
@@ -68,7 +68,7 @@ _LONG_POLLS = frozenset(
 
 _ANY_CAUSE = ("",)
 _POLL_CAUSES = (POLL_PREFIX,)
-_OWN_CAUSES = (POLL_PREFIX, *(f"{component}@" for component in COMPONENTS))
+_POLL_OR_COMPONENT_CAUSES = (POLL_PREFIX, *(f"{component}@" for component in COMPONENTS))
 
 
 def is_long_poll(topic: str) -> bool:
@@ -86,7 +86,7 @@ def is_expected_error(topic: str, code: str | None) -> bool:
 def is_routine_topic(topic: str, *, by_component: bool) -> bool:
     """Whether a topic is routine, given whether one of covey's components has begun the trace."""
     causes = routine_causes(topic)
-    return causes == _ANY_CAUSE or (by_component and causes == _OWN_CAUSES)
+    return causes == _ANY_CAUSE or (by_component and causes == _POLL_OR_COMPONENT_CAUSES)
 
 
 def is_routine_traffic(topic: str, cause: str) -> bool:
@@ -96,12 +96,16 @@ def is_routine_traffic(topic: str, cause: str) -> bool:
 
 @lru_cache(maxsize=512)
 def routine_causes(topic: str) -> tuple[str, ...]:
-    """Return the prefixes of trace ids (causes) that make a message of this topic routine. "" matches every id."""
+    """Return the prefixes of trace ids (causes) that make a message of this topic routine. "" matches every id.
+
+    Any message is routine as part of a repeated status request (a poll). The listed read methods are also routine if a
+    component has begun the trace. Long polls, heartbeats, replication and renewals are always routine.
+    """
     service, _, method = topic.partition(".")
-    if service not in _CHECKS and service not in _UPKEEP:
+    if service not in _READ_METHODS and service not in _ALWAYS_ROUTINE_METHODS:
         return _POLL_CAUSES
-    if service == "controller":
+    if service == "controller":  # The topic is `controller.NAME.METHOD`.
         method = method.rpartition(".")[2]
-    if is_long_poll(topic) or method in _UPKEEP.get(service, ()):
+    if is_long_poll(topic) or method in _ALWAYS_ROUTINE_METHODS.get(service, ()):
         return _ANY_CAUSE
-    return _OWN_CAUSES if method in _CHECKS.get(service, ()) else _POLL_CAUSES
+    return _POLL_OR_COMPONENT_CAUSES if method in _READ_METHODS.get(service, ()) else _POLL_CAUSES
