@@ -36,16 +36,20 @@ def tagging_commands(tag: str) -> Iterator[None]:
 def tag_command(
     command: Sequence[str], env: Mapping[str, str], directory: str | Path
 ) -> tuple[Sequence[str], Mapping[str, str]]:
-    """Return the command line and the environment that run a command with the current tag."""
+    """Return the command line and the environment that run a command with the current tag.
+
+    The command is wrapped in the *keeper*, `tag_keeper.py`, whose first argument is the cgroup to enter, or "".
+    """
     tag = _current_tag.get()
     if not tag:
         return command, env
     if not _is_runnable(os.fspath(command[0]), env, directory):
-        return command, env  # The keeper would turn the failure to start into an exit code.
-    parent = delegated_cgroup()
-    if parent is None:
+        # Left unwrapped, the command fails to start with an exception. Under the keeper it would give an exit code.
+        return command, env
+    daemon_cgroup = delegated_cgroup()
+    if daemon_cgroup is None:
         return [*_KEEPER_COMMAND, "", *command], {**env, TAG_VARIABLE: tag}
-    return [*_KEEPER_COMMAND, str(parent / tag), *command], env
+    return [*_KEEPER_COMMAND, str(daemon_cgroup / tag), *command], env
 
 
 def find_by_tag_variable(tag: str) -> set[int]:
@@ -63,6 +67,7 @@ def find_by_tag_variable(tag: str) -> set[int]:
 
 
 def _is_runnable(program: str, env: Mapping[str, str], directory: str | Path) -> bool:
+    """Return whether an executable `program` is found with this environment and working directory."""
     if "/" in program:
         program = str(Path(directory, program).absolute())
     return shutil.which(program, path=env.get("PATH", os.defpath)) is not None

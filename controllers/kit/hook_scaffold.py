@@ -38,4 +38,5 @@ def plan_package(parent: Path, kind: str, name: str, files: Mapping[str, str]) -
     texts = {
         directory / Template(path).substitute(values): Template(text).substitute(values) for path, text in files.items()
     }
-    return Plan(directory, texts, f'{name} = "{package}"')
+    entry_point = f'{name} = "{package}"'
+    return Plan(directory, texts, entry_point)

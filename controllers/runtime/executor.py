@@ -373,7 +373,8 @@ async def first_result(*awaitables: Awaitable[str]) -> str:
 def _variables_of(context: Context) -> Iterator[None]:
     """Set a context's variables on this thread for the duration of the block.
 
-    Unlike `Context.run`, this keeps the variables that a single-threaded controller sets for its later calls.
+    A single-threaded controller may set other variables in the block, and read them in a later call. They stay set on
+    the thread, whereas `Context.run` would confine them to `context`.
     """
     tokens = [variable.set(value) for variable, value in context.items()]
     try:

@@ -12,13 +12,14 @@ ABSENT = {"Type": "absent"}
 
 
 def is_absence(cls: str, values: Mapping[str, Any]) -> bool:
-    """Return whether some values declare that a path must not exist."""
+    """Return whether a declaration is a `File` with `Type: absent`, which means that its path must not exist."""
     return cls == FILE_CLASS and values.get("Type") == ABSENT["Type"]
 
 
 def find_forbidden_overrides(cls: str, overrides: Mapping[str, Any]) -> dict[str, str]:
-    """Return an error message for each attribute in `overrides`, a node's `per_node` values, that must be common.
+    """Return an error message for each attribute in `overrides` that must be the same on all nodes.
 
+    `overrides` has one node's `per_node` values.
     The class's validator cannot check this, because it gets the common and the per-node values already merged.
     """
     if cls == FILE_CLASS and "Syntax" in overrides:

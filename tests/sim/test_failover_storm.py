@@ -65,7 +65,7 @@ class Host:
     def thaw(self, seconds: float) -> None:
         """The checks that were in flight have timed out."""
         self.is_frozen = False
-        self.runner.stood_still(seconds)
+        self.runner.discount_standstill(seconds)
         for at, effect in list(self.effects):
             if isinstance(effect, Step) and effect.operation == "monitor":
                 self.effects.remove((at, effect))

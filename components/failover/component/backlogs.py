@@ -29,7 +29,8 @@ def move_obstacle(situation: Situation, node: str) -> str:
     if situation.held or situation.holder in ("", node) or situation.unfit(node):
         return ""
     if situation.backlog(node) is None or situation.backlog(situation.holder) is None:
-        return _describe(situation, node)
+        # The two backlogs cannot be compared, so the move is safe only if that of `node` is known to be empty.
+        return _describe_backlog(situation, node)
     return describe_loss(situation, node)
 
 
@@ -52,23 +53,27 @@ def describe_loss(situation: Situation, node: str) -> str:
 def explain_backlog(situation: Situation, node: str) -> Iterator[str]:
     """Yield a sentence if other nodes are preferred to this one because of its backlog."""
     if situation.is_behind(node):
-        yield f"{_describe(situation, node)}, so other nodes are preferred; see `covey cluster drift`."
+        yield f"{_describe_backlog(situation, node)}, so other nodes are preferred; see `covey cluster drift`."
 
 
 def explain_forced_start(situation: Situation) -> Iterator[str]:
     """Yield advice on forcing a start, if no node may run the service but one lacks only its declarations."""
     nodes = [node for node in situation.allowed_nodes() if _lacks_only_declarations(situation, node)]
-    if nodes and not situation.ranking:
+    if nodes and not situation.ranking:  # The ranking lists the nodes that can run the service.
         command = f"covey failover move {situation.name} --to {nodes[0]} --force"
         yield f"If {nodes[0]} can serve as it is, an admin can start it there with `{command}`."
 
 
 def _lacks_only_declarations(situation: Situation, node: str) -> bool:
     """Return whether unapplied declarations are the only reason why a node cannot run the service."""
-    return situation.is_catching_up(node) and not exempting(situation, node).unfit(node)
+    if not situation.is_catching_up(node):
+        return False
+    other_reason = exempting(situation, node).unfit(node)
+    return not other_reason
 
 
-def _describe(situation: Situation, node: str) -> str:
+def _describe_backlog(situation: Situation, node: str) -> str:
+    """Name the first declaration in a node's backlog, or say that the backlog is unknown. Return "" if it is empty."""
     backlog = situation.backlog(node)
     if backlog is None:
         return f"{node} has yet to compare its declared resources"

@@ -119,7 +119,7 @@ def shortage(replication: Replication) -> str:
     return "; ".join(texts)
 
 
-def awaited(replication: Replication) -> str:
+def describe_wait(replication: Replication) -> str:
     """Return what a service that no node can run is waiting for."""
     if replication.roster is None:
         return "no node can run it"

@@ -51,7 +51,8 @@ class Summary(NamedTuple):
 def is_owner_lost(situation: Situation) -> bool:
     """Return whether the service's node has vanished, and a takeover needs more than the expiry of its lease.
 
-    That is so if the node can be fenced, or if a pause may have left the service running there (`unguarded`).
+    A node that can be fenced must be fenced first. If the service is `unguarded`, a pause may have told the node to
+    keep it running even after the lease has expired.
     """
     state = situation.state
     is_gone = state.active and state.owner not in situation.members
@@ -165,20 +166,25 @@ def _summarize_unconfirmed_stop(situation: Situation, cause: str) -> Summary:
 
 
 def summarize_without_candidate(situation: Situation) -> Summary:
-    """Summarize a service that no node can run now: "waiting" if reports are still due, and otherwise "stopped"."""
+    """Summarize a service that no node can run now: "waiting" if reports are still due, and otherwise "stopped".
+
+    `situation.members` has the nodes' reports. `situation.awaited` has the online nodes that are worth waiting for.
+    """
     if note := describe_no_match(situation):
         return Summary("stopped", reason=note)
     definition = situation.definition
     reasons = [f"{node}: {situation.unfit(node)}" for node in situation.allowed_nodes(situation.members)][:5]
     candidates = set(filter(situation.allows, situation.awaited))
     silent = sorted(candidates - situation.members.keys() - situation.standby)
-    # The component starts with the first service, so these nodes may only be slow to report a new one.
+    # A node starts its failover component only once a service is defined, so its report on a new service may be late.
+    # The fingerprints differ until a node has taken the service with its present list of resources.
     if silent and situation.state.fingerprint != definition.fingerprint:
         return Summary("waiting", reason="; ".join([f"it has not been probed on {', '.join(silent)} yet", *reasons]))
+    # A restore of the registry begins a new `generation`. Replication ignores the reports of any other generation.
     outdated = sorted(node for node, each in situation.members.items() if each.generation != situation.generation)
     if outdated and situation.replication:
         return Summary("waiting", reason=f"there is no current report from {', '.join(outdated)} yet")
-    cause = copies.awaited(situation.replication) if situation.replication else "no node can run it"
+    cause = copies.describe_wait(situation.replication) if situation.replication else "no node can run it"
     return Summary("stopped", reason="; ".join([cause, *reasons]))
 
 

@@ -12,4 +12,5 @@ async def delete_keys_of_former_nodes(bus: covey.Connection, prefix: str) -> Non
     names = {entry.value["name"] for entry in await bus.registry.ls("/nodes/")}
     for entry in entries:
         if entry.key.removeprefix(prefix) not in names:
+            # `entry.guard` is the condition that the key has not changed since it was read.
             await bus.registry.txn([entry.guard], [{"op": "delete", "key": entry.key}])

@@ -3,6 +3,8 @@
 A *pause* here is a time in which the host does not run, as when a virtual machine is suspended. The *view* is the list
 of the cluster's live members. A node that is silent for too long is removed from the view, and must rejoin before it
 can renew a lease. The *owner* is the node that runs the service.
+
+`state.paused` has another meaning: covey has been told to leave the service as it is.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from ...interfaces.failover import Definition, FailoverCapability
 from ..model.fencing import Target
 from ..model.placement import Situation
 
-RENEWED_SHARE = 0.75
+SHARE_LEFT_AT_RENEWAL = 0.75
 """The share of the time from a renewal to the guard's deadline that is left when the next renewal is due."""
 
 REJOIN_SECONDS = 20.0
@@ -39,7 +41,7 @@ def explain_longest_pause(situation: Situation, owner: Target) -> Iterator[str]:
     if status is None or status.phase != "running":
         return
     if situation.state.paused or situation.held:
-        return
+        return  # covey does not manage the service at present.
     limit = min(_limits(situation, owner))
     if limit.seconds:
         length = f"of up to about {max(1, int(limit.seconds))} s"
@@ -50,25 +52,27 @@ def explain_longest_pause(situation: Situation, owner: Target) -> Iterator[str]:
 
 def _limits(situation: Situation, owner: Target) -> Iterator[Limit]:
     """Yield each limit on the length of a pause. 0 seconds means that the node must not drop out of the view."""
-    terms = _terms(situation)
-    yield Limit(_longest_pause_within(_time_to_deadline(terms)), "its `lease`")
+    definition = _definition_in_force(situation)
+    yield Limit(_longest_pause_within(_seconds_until_stop(definition)), "its `lease`")
     member = situation.members[owner.node]
     if not member.has(FailoverCapability.REJOIN_IN_PLACE):
         yield Limit(0.0, f"the older release on {owner.node}")
     for service in owner.owned:
         if not service.state.paused:
             yield from _host_limits(service, has_watchdog=member.has_watchdog)
-    if owner.levels and not owner.refusal:
+    may_be_fenced_by_device = bool(owner.levels) and not owner.refusal
+    if may_be_fenced_by_device:
         yield from _device_limits(owner)
 
 
 def _host_limits(service: Situation, *, has_watchdog: bool) -> Iterator[Limit]:
     """Yield the pauses after which this service gets its host reset or fenced, which ends all services there."""
-    terms = _terms(service)
+    definition = _definition_in_force(service)
     if has_watchdog:
-        yield Limit(terms.stop_timeout, f"the watchdog, which follows the `stop_timeout` of {service.name}")
+        yield Limit(definition.stop_timeout, f"the watchdog, which follows the `stop_timeout` of {service.name}")
     if service.can_fence(service.state.owner):
-        seconds = _longest_pause_within(_time_to_deadline(terms) + terms.margin)
+        seconds_until_expiry = _seconds_until_stop(definition) + definition.margin
+        seconds = _longest_pause_within(seconds_until_expiry)
         yield Limit(seconds, f"the `lease` of {service.name}, after which the node is fenced")
 
 
@@ -80,20 +84,24 @@ def _device_limits(owner: Target) -> Iterator[Limit]:
     names = owner.levels[0].devices
     delays = [(after, name) for name in names if (after := owner.devices[name].after) is not None]
     if len(delays) == len(names):
-        seconds, name = max(delays)
-        spare = seconds - REJOIN_SECONDS  # `after` counts from the removal.
-        yield Limit(UNNOTICED_SECONDS + spare if spare > 0 else 0.0, f"`after` of the fence device {name}")
+        longest_delay, name = max(delays)
+        # The delay begins when the node drops out of the view, and the node must have rejoined by its end.
+        # If the delay is too short for a rejoin, the node must not drop out at all, which a limit of 0 stands for.
+        spare_seconds = longest_delay - REJOIN_SECONDS
+        seconds = UNNOTICED_SECONDS + spare_seconds if spare_seconds > 0 else 0.0
+        yield Limit(seconds, f"`after` of the fence device {name}")
 
 
-def _terms(service: Situation) -> Definition:
-    """Return the definition with the lease and the stop time under which the owner has taken the lock."""
+def _definition_in_force(service: Situation) -> Definition:
+    """Return the definition, but with the `lease` and `stop_timeout` that applied when the owner took the lock."""
     lease, stop_timeout = service.state.terms or service.definition.terms
     return replace(service.definition, lease=lease, stop_timeout=stop_timeout)
 
 
-def _time_to_deadline(terms: Definition) -> float:
+def _seconds_until_stop(definition: Definition) -> float:
     """Return the seconds from a renewal of the lease that is due, but missed, until the service begins to stop."""
-    return RENEWED_SHARE * (terms.ttl - terms.margin)
+    # The stop begins `margin` seconds before the lease expires.
+    return SHARE_LEFT_AT_RENEWAL * (definition.ttl - definition.margin)
 
 
 def _longest_pause_within(seconds: float) -> float:
@@ -101,5 +109,6 @@ def _longest_pause_within(seconds: float) -> float:
 
     After a short pause, the node only has to renew. After a longer one, it first needs time to rejoin.
     """
-    without_rejoin = min(seconds / 2, UNNOTICED_SECONDS)
-    return max(without_rejoin, seconds - REJOIN_SECONDS)
+    without_rejoin = min(seconds / 2, UNNOTICED_SECONDS)  # At least half of the time is left for the renewal.
+    with_rejoin = seconds - REJOIN_SECONDS
+    return max(without_rejoin, with_rejoin)

@@ -239,11 +239,12 @@ class ServiceMachine:
         """
         state = situation.state
         is_planned = state.unguarded or situation.stop_reason or situation.held
+        # If the guard has only followed an order to stop, `self.cause` says why this node gave that order.
         cause = self.cause.text if status.stop_cause == ORDERED else status.stop_cause
         failure = cause or f"{self._me} was restarted"
         ended = state.ended("" if is_planned else failure)
         if situation.stop_reason or situation.definition.failback:
-            return ended
+            return ended  # No `target` is needed: the service is to run nowhere, or on its preferred node.
         if state.unguarded:
             # The service has stopped during a pause, as for a reboot of this host, and is to start here again.
             return replace(ended, target=state.target or self._me)

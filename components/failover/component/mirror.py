@@ -145,7 +145,10 @@ class Mirror:
             changed()
 
     def _holder(self, name: str) -> str:
-        """Return who has a service's lock, or "". Failover stores its node's name as the lock's value."""
+        """Return the name of the node that has a service's lock, or "" if the lock is free.
+
+        Failover stores that name as the lock's value. So a lock without a name was taken by "another program".
+        """
         if name not in self.holders:
             return ""
         value = self.holders[name].value

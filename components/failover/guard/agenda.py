@@ -64,10 +64,11 @@ class Agenda:
         self._probes.insert(0, ref)
 
     def schedule_round(self, now: float, *, has_missing: bool) -> None:
-        """Set the time of the next round, which comes sooner if a resource is missing."""
+        """Set the time of the next round of probes, which comes sooner if a resource is missing."""
         self.next_round_at = now + (MISSING_PROBE_SECONDS if has_missing else STANDBY_PROBE_SECONDS)
 
     def begin_round_if_due(self, now: float, resources: Iterable[ResourceRef], *, has_missing: bool) -> None:
+        """Queue a probe of each resource, if the next round is due and no step is in progress or queued."""
         if self.is_idle and now >= self.next_round_at:
             self._probes = list(resources)
             self.schedule_round(now, has_missing=has_missing)
@@ -76,12 +77,12 @@ class Agenda:
 
     @property
     def pending_start(self) -> Step | None:
-        """The start action in progress."""
+        """The step in progress if it starts a resource, and otherwise None."""
         is_start = self.pending is not None and self.pending.operation == "start"
         return self.pending if is_start else None
 
     def start_deadline(self, definition: Definition) -> float | None:
-        """Return when the start in progress has used up the service's `start_timeout`."""
+        """Return when the service's start times out, or None if it is not starting or has no `start_timeout`."""
         if self._start_began_at is None or definition.start_timeout is None:
             return None
         return self._start_began_at + definition.start_timeout
@@ -93,7 +94,7 @@ class Agenda:
             return None
         return self.pending
 
-    def stood_still(self, seconds: float) -> None:
+    def discount_standstill(self, seconds: float) -> None:
         """Extend the `start_timeout` of the start in progress, because the host was frozen for the last `seconds`."""
         if self._start_began_at is not None:
             self._start_began_at += seconds

@@ -35,7 +35,10 @@ RETRY_DELAY_SECONDS = (30.0, 300.0)
 
 
 class Lapse:
-    """The time for which something has not worked. Its *gaps* add up until it has worked for `TOLERANCE_SECONDS`."""
+    """The total time for which something has not worked.
+
+    A *gap* is one period in which it does not work. Gaps add up until it has worked for `TOLERANCE_SECONDS`.
+    """
 
     def __init__(self) -> None:
         self._earlier_seconds = 0.0
@@ -103,9 +106,10 @@ class Check:
         self._spans_standstill = False
         return [self.pending]
 
-    def stood_still(self, seconds: float) -> None:
+    def discount_standstill(self, seconds: float) -> None:
         """Note that the host has not run for the last `seconds`, which therefore do not count against the resource."""
-        self._spans_standstill = True
+        self._spans_standstill = True  # For `discard_if_spoiled`.
+        # Moving each starting point forward takes the standstill out of the time that has elapsed since then.
         self._began_at += seconds
         self._failed_at += seconds
         self._failing.skip(seconds)
@@ -116,7 +120,8 @@ class Check:
 
         The freeze alone may have made the read time out. Return whether the read was discarded.
         """
-        if outcome == "running" or not self._spans_standstill:
+        has_succeeded = outcome == "running"
+        if has_succeeded or not self._spans_standstill:
             return False
         self.pending = None
         self.due_at = now + RECHECK_SECONDS

@@ -41,7 +41,7 @@ class Outage:
         """Restart the outage's clock, so that the next attempt to start the service gets its full time."""
         self._began_at = now
 
-    def stood_still(self, seconds: float) -> None:
+    def discount_standstill(self, seconds: float) -> None:
         """Do not count the last `seconds`, in which the host was frozen, as part of the outage."""
         if self._began_at is not None:
             self._began_at += seconds
@@ -54,7 +54,7 @@ class Outage:
         seconds = _tolerated_seconds(definition, serves)
         if not self.has_lasted(now, seconds):
             return ""
-        if serves:
+        if serves:  # Only additions are left to start.
             return f"an addition has been starting for more than {seconds:g} s"
         return f"it has not served for more than {seconds:g} s"
 
@@ -66,7 +66,10 @@ class Outage:
 
 
 def _tolerated_seconds(definition: Definition, serves: bool) -> float:
-    """Return how long a start may take before it counts as stalled."""
+    """Return how long a start may take before it counts as stalled.
+
+    A replicated service gets less time while it does not serve. See `Outage` for the meaning of `serves`.
+    """
     if definition.replicated and not serves:
         return STALLED_PRIMARY_SECONDS
     return STALLED_START_SECONDS

@@ -19,8 +19,8 @@ class Excuses:
         self._interrupted: list[Step] = []
         self._excused: set[tuple[Operation, ResourceRef]] = set()
 
-    def stood_still(self, pending: Iterable[Step]) -> None:
-        """Note the steps that were in progress during a standstill."""
+    def note_interrupted(self, pending: Iterable[Step]) -> None:
+        """Note the steps that were in progress while the host was frozen, so that `grant` can excuse their failures."""
         self._interrupted = list(pending)
 
     def grant(self, step: Step, outcome: Outcome) -> bool:

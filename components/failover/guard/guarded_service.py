@@ -144,7 +144,7 @@ class GuardedService:
         self._ran_at = now
         if seconds > STANDSTILL_SECONDS:
             log.warning("%s: the guard has not run for %.1f s", self._name, seconds)
-            self.runner.stood_still(seconds)
+            self.runner.discount_standstill(seconds)
 
     def _prepare_or_release_worker(self) -> None:
         is_stopped = self.runner.phase == "stopped"

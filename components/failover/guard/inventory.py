@@ -54,9 +54,11 @@ class Inventory:
 
     @property
     def has_failed_resource(self) -> bool:
+        """Whether any resource is in doubt, and so needs a stop."""
         return "failed" in self._known.values()
 
     def _is_absent(self, ref: ResourceRef) -> bool:
+        """Return whether a resource is known to be stopped or missing."""
         return self._known.get(ref) in ABSENT
 
     # --- changes ----------------------------------------------------------------------------------------------
@@ -97,7 +99,7 @@ class Inventory:
         self._known[ref] = "running"
 
     def record_stop(self, *, except_for: Collection[ResourceRef | None]) -> None:
-        """Note that the resources that needed a stop have stopped."""
+        """Record each resource that needed a stop ("failed") as stopped, apart from those in `except_for`."""
         for ref, outcome in self._known.items():
             if outcome == "failed" and ref not in except_for:
                 self._known[ref] = "stopped"

@@ -51,10 +51,10 @@ class Monitoring:
         if step.operation == "monitor" and not check.problem:
             self.passed.add(step.ref)
 
-    def stood_still(self, seconds: float) -> None:
+    def discount_standstill(self, seconds: float) -> None:
         """Tell each check that the host was frozen for the last `seconds`."""
         for check in self._checks:
-            check.stood_still(seconds)
+            check.discount_standstill(seconds)
 
     def health_problem(self, now: float) -> str:
         """Describe the first check that has failed or is overdue, or return ""."""
@@ -107,4 +107,4 @@ class Monitoring:
     def abandon_requirements(self) -> None:
         """Ignore the evaluations in progress, because a kill of the service may hit their commands."""
         for check in self._requirements.values():
-            check.pending = None
+            check.pending = None  # A result counts only if its step is still `pending`.

@@ -141,10 +141,11 @@ class Runner:
         """
         if self._stop is not None:
             self._stop.repeat(step)
-        elif self._agenda.finish(step):
+        elif self._agenda.finish(step):  # False if the step's result is no longer awaited.
             if step.operation == "probe":
                 self._agenda.repeat_probe(step.ref)
             elif self.order.mode != "leave":
+                # The step is a start. `keep` spares only running resources, so the half-started one is stopped.
                 self._begin_recovery(now, step.ref, problem, keep=self.definition.resources)
 
     def _record_probe(self, now: float, ref: ResourceRef, outcome: Outcome, problem: str) -> None:
@@ -161,19 +162,20 @@ class Runner:
         elif outcome == "missing" and is_addition:
             self._addition_failure.record(now, ref, problem)
 
-    def stood_still(self, seconds: float) -> None:
+    def discount_standstill(self, seconds: float) -> None:
         """Extend the time limits of steps and checks, because the host was frozen for the last `seconds`.
 
+        A step in progress may time out all the same, so it is noted as interrupted, which excuses one failure.
         The deadlines in `self.order` are not extended: they come from the lease, which expires regardless.
         """
         if self._stop is not None:
-            self._stop.stood_still(seconds)
-            self._excuses.stood_still(self._stop.pending)
+            self._stop.discount_standstill(seconds)
+            self._excuses.note_interrupted(self._stop.pending)
         elif self._agenda.pending is not None:
-            self._excuses.stood_still([self._agenda.pending])
-        self._monitoring.stood_still(seconds)
-        self._outage.stood_still(seconds)
-        self._agenda.stood_still(seconds)
+            self._excuses.note_interrupted([self._agenda.pending])
+        self._monitoring.discount_standstill(seconds)
+        self._outage.discount_standstill(seconds)
+        self._agenda.discount_standstill(seconds)
 
     def crashed(self, now: float, ref: ResourceRef, count: int) -> None:
         """Count crashes after which systemd has restarted a unit. The unit is left alone while restarts remain."""
@@ -397,7 +399,8 @@ class Runner:
     def _forget_obsolete_failures(self) -> None:
         """Forget the failures of resources that the service no longer has.
 
-        Also forget the failure of an *addition*, a newly appended resource, once that resource has worked.
+        Also forget the failure of an *addition*, a newly appended resource, once it is no longer in `self.additions`:
+        it has worked by then, or has been removed.
         """
         self.failures.retain(self.definition.resources + self.definition.checks)
         failed_addition = self._addition_failure.ref

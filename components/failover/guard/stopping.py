@@ -156,7 +156,7 @@ class StopSequence:
             if progress.pending is step:
                 progress.pending = None
 
-    def stood_still(self, seconds: float) -> None:
+    def discount_standstill(self, seconds: float) -> None:
         """Extend the resources' time limits by the `seconds` of a frozen host. The lease's deadlines stay fixed."""
         if self._give_up_at is not None:
             self._give_up_at += seconds

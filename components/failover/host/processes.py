@@ -114,15 +114,15 @@ async def _queue_stop_jobs(units: Collection[str]) -> None:
 
 
 def _find_tree(root: psutil.Process) -> set[int]:
-    return set(filter(_is_victim, _with_descendants({root.pid}))) if root.is_running() else set()
+    return set(filter(_is_alive_and_not_keeper, _with_descendants({root.pid}))) if root.is_running() else set()
 
 
 def _find_tagged(tag: str) -> set[int]:
     """Return the ids of the live processes with this tag in their environment, and of their descendants.
 
-    Keepers are left out, since they are not to be killed.
+    Keepers, covey's own processes that adopt a service's orphans, are left out.
     """
-    return set(filter(_is_victim, _with_descendants(find_by_tag_variable(tag))))
+    return set(filter(_is_alive_and_not_keeper, _with_descendants(find_by_tag_variable(tag))))
 
 
 def _find_busy(mount_point: str, worker: int) -> set[int]:
@@ -130,7 +130,7 @@ def _find_busy(mount_point: str, worker: int) -> set[int]:
     users = find_mount_users(mount_point) - {1, os.getpid()}
     if worker:
         users -= _with_descendants({worker})
-    return {pid for pid in users if _is_victim(pid) and not _is_covey(pid)}
+    return {pid for pid in users if _is_alive_and_not_keeper(pid) and not _is_covey(pid)}
 
 
 def _is_covey(pid: int) -> bool:
@@ -161,13 +161,14 @@ async def kill_processes(
         remaining = find() | {process.pid for process in alive}
         elapsed = time.monotonic() - began_at
         if not must_exit and elapsed >= BRIEF_EXIT_TIMEOUT_SECONDS:
+            # A process that has got SIGKILL never runs again, which is enough for this caller.
             remaining = {pid for pid in remaining if not covey.is_process_killed(pid)}
         if not remaining:
             return remaining
         alive |= _suspend_all(find)
         victims.update(alive)
         if alive and not _send_signal(alive, signal.SIGKILL):
-            return remaining
+            return remaining  # This user may signal none of them, so another round would not help.
         return remaining if elapsed >= EXIT_TIMEOUT_SECONDS else None
 
     while True:
@@ -217,7 +218,7 @@ def find_processes(cgroups: Collection[Path], keeper: int, worker: int) -> set[i
         members = _read_pids(cgroup, "**/cgroup.procs")
         if os.getpid() not in members:  # A service must not be able to name the guard's own unit.
             found |= members
-    return set(filter(_is_victim, _with_descendants(found - spared, spared)))
+    return set(filter(_is_alive_and_not_keeper, _with_descendants(found - spared, spared)))
 
 
 def find_sessions(daemons: set[int], earlier: set[int]) -> dict[psutil.Process, int]:
@@ -250,7 +251,7 @@ def _with_descendants(pids: set[int], spared: Collection[int] = ()) -> set[int]:
     return found
 
 
-def _is_victim(pid: int) -> bool:
+def _is_alive_and_not_keeper(pid: int) -> bool:
     try:
         return _is_alive(psutil.Process(pid)) and _name(pid) != KEEPER_NAME.encode()
     except (psutil.NoSuchProcess, OSError):

@@ -37,7 +37,8 @@ def _list_cgroups() -> list[Path]:
 
 
 def _read_count(cgroup: Path) -> int:
-    # Where both files exist, the second includes all descendants, such as other units that are at their own limits.
+    """Return the number of refused forks that a cgroup has counted, or 0 if it cannot be read."""
+    # Prefer the local count. If both files exist, `pids.events` includes descendant cgroups, such as unrelated units.
     for name in ("pids.events.local", "pids.events"):
         with suppress(OSError):
             return int((cgroup / name).read_text().split()[1])  # The text is "max COUNT".

@@ -125,7 +125,8 @@ class FenceMachine:
         self.me = me
         self._online: dict[str, str] = {}
         self._rejoined_at: dict[str, float] = {}
-        self._first_rejoins: dict[str, tuple[int, float]] = {}  # By service: a claim's token, and when its node did.
+        self._first_rejoins: dict[str, tuple[int, float]] = {}
+        """By service: the token of its owner's claim, and when the owner first rejoined under that claim."""
         self._removed_at: dict[str, float] = {}
         self._failures: dict[tuple[str, Attempt], tuple[float, str]] = {}
 

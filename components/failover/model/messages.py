@@ -312,10 +312,10 @@ class Order(msgspec.Struct, frozen=True):
         return self.mode == "run" and self.is_before_deadline(now)
 
     def reason_to_stop(self, now: float) -> str:
-        """Return why this order does not let a running service go on, or ""."""
-        if self.mode == "leave":
+        """Return why a running service must stop under this order, or "" if it may go on."""
+        if self.mode == "leave":  # The service is to be left as it is, even after the deadline.
             return ""
-        if not self.is_before_deadline(now):
+        if not self.is_before_deadline(now):  # Renewals of the lease would have postponed the deadline.
             return NO_RENEWAL
         return ORDERED if self.mode == "stop" else ""
 

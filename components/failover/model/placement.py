@@ -178,11 +178,10 @@ class Situation(ServiceRecords):
         return replication.rank(sorted(nodes, key=self._demotion), target)
 
     def _demotion(self, node: str) -> tuple[bool, bool]:
-        """Return a sort key with two reasons to rank a node lower.
-
-        The first is that the node has not yet met the service's requirements for long enough. The second is a backlog.
-        """
-        return bool(self.hold_down(node)), self.is_behind(node) and self._ranks_by_backlog
+        """Return a sort key with two reasons to rank a node lower, the weightier one first."""
+        must_meet_requirements_longer = bool(self.hold_down(node))
+        is_demoted_for_backlog = self.is_behind(node) and self._ranks_by_backlog
+        return must_meet_requirements_longer, is_demoted_for_backlog
 
     @cached_property
     def _ranks_by_backlog(self) -> bool:
@@ -192,7 +191,7 @@ class Situation(ServiceRecords):
         return self._may_rank_by(FailoverCapability.BACKLOGS)
 
     def _may_rank_by(self, capability: FailoverVersion) -> bool:
-        """Return whether all nodes that report have a capability that affects the ranking.
+        """Return whether the ranking may use a capability, which requires that every reporting node has it.
 
         A node without it would rank the nodes differently, and two nodes could then wait for each other.
         """
@@ -209,11 +208,11 @@ class Situation(ServiceRecords):
         return None if will_report else []
 
     def lost_by_move(self, node: str) -> list[str]:
-        """Return the declarations that the owner has applied and `node` has not. An unknown backlog gives none."""
-        on_owner = self.backlog(self.state.owner)
-        if on_owner is None:
+        """Return the declarations that the owner has applied and `node` has not. Return [] if that is unknown."""
+        owner_backlog = self.backlog(self.state.owner)
+        if owner_backlog is None:
             return []
-        return [name for name in self.backlog(node) or () if name not in on_owner]
+        return [name for name in self.backlog(node) or () if name not in owner_backlog]
 
     def is_behind(self, node: str) -> bool:
         """Return whether a healthy service should not move to a node, because its backlog is unknown or not empty.
@@ -222,9 +221,10 @@ class Situation(ServiceRecords):
         """
         state = self.state
         if state.is_owned_by(node) or state.is_exempt(node):
-            return False
+            return False  # The service is there already, or a move there is to ignore the backlog.
         if node == state.target and not self.definition.failback:
-            return False  # The service returns to where it ran before a shutdown or a reboot.
+            # After a shutdown or a reboot, `target` is the node that ran the service, which gets it back regardless.
+            return False
         return self.backlog(node) != []  # None, an unknown backlog, counts too.
 
     def hold_down(self, node: str) -> float:

@@ -115,17 +115,19 @@ class Worker:
         self._send(result)
 
     async def _perform_and_check_forks(self, request: Perform, cancel: asyncio.Event) -> Result:
-        """Perform a step. Fail a read in which a script finds nothing active while a task limit refuses a fork.
+        """Perform a step. If a script reads a resource as inactive while a fork is refused, report a failure instead.
 
-        A shell goes on with the empty output of a command that it could not start, and a script may hide the error.
-        The refusal may also have hit another process. So only reads are doubted, since the guard repeats those.
+        A shell goes on with the empty output of a command that it could not start, so the script may have overlooked an
+        active resource. But the refused fork may have been another process's, and the result correct. Therefore this
+        applies only to reads (the operations in `INACTIVE_OUTCOMES`), which the guard repeats.
         """
         runs_script = request.source is not None and request.source["controller"] in SCRIPT_CONTROLLERS
         if not runs_script or request.operation not in INACTIVE_OUTCOMES:
             return await self._perform(request, cancel)
         refused_before = count_refused_forks()
         result = await self._perform(request, cancel)
-        if result.outcome in INACTIVE_OUTCOMES[request.operation] and count_refused_forks() > refused_before:
+        seems_inactive = result.outcome in INACTIVE_OUTCOMES[request.operation]
+        if seems_inactive and count_refused_forks() > refused_before:
             return Result(request.number, "failed", "a task limit (TasksMax) was reached while its script ran")
         return result
 

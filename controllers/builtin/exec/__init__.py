@@ -331,13 +331,13 @@ class Exec(Controller):
             pause *= 2
         self._verify(program, resource, wanted)
 
-    def _forget_settled(self, name: str, began_at: float) -> None:
-        """Stop waiting for those changes of the class `name` that the discovery begun at `began_at` should show.
+    def _forget_settled(self, name: str, discovery_began_at: float) -> None:
+        """Stop waiting for each change of the class `name` whose `settle` time had ended when a discovery began.
 
-        A change may take up to the class's `settle` time to appear in a discovery.
+        A change may take that long to become visible. `_awaited` has the end of that time for each changed resource.
         """
         for (class_name, key), settled_at in self._awaited.copy().items():
-            if class_name == name and settled_at <= began_at:
+            if class_name == name and settled_at <= discovery_began_at:
                 self._awaited.pop((class_name, key), None)
 
     def _is_awaited(self, resource: Resource) -> bool:

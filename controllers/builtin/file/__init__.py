@@ -72,8 +72,8 @@ class _Entry:
     reported: dict[str, Any] | None = None
     is_left_absent: bool = False
     """Whether a former declaration has removed the path. It stays listed, so that this can be taken back."""
-    is_managed: bool | None = None
-    """What the path's history says of its content, or None if this run has not noted that yet."""
+    has_had_declared_content: bool | None = None
+    """A copy of the stored `History.is_managed`, or None until this run of the controller has recorded that field."""
 
     @property
     def differs(self) -> bool:
@@ -187,15 +187,15 @@ class File(Controller, Restorable, Previewable):
     def _preview_removal(self, spec: Spec, proposal: Proposal) -> Preview:
         """Predict the removal of a path: its warnings, any reason why the path stays, and whether covey created it."""
         with self._lock:
-            leaving = self._entries.keys() - {each.key["Path"] for each in proposal.declared}
-        stays = ""
+            removed_paths = self._entries.keys() - {each.key["Path"] for each in proposal.declared}
+        reason_to_stay = ""
         with suppress(Failed, OSError), locate(spec.path, self._state) as location:
-            stays = self._changer.find_objection(spec.path, location.read(), spec.kind == "absent", leaving)
-        history = self._store.history(spec.path)
-        # An `original` of "" means that covey has created the path. `release` is set once covey has given the path up.
-        is_created = history.original == "" and not history.release
+            reason_to_stay = self._changer.find_objection(
+                spec.path, location.read(), is_declared_absent=spec.kind == "absent", leaving=removed_paths
+            )
+        is_created = self._store.history(spec.path).is_created_by_covey
         warnings = list(find_removal_warnings(spec.path, self._changer.environment()))
-        return Preview(warnings=warnings, stays=stays, is_created=is_created)
+        return Preview(warnings=warnings, stays=reason_to_stay, is_created=is_created)
 
     def _preview_attributes(self, spec: Spec) -> dict[str, Any] | None:
         rendering = None
@@ -312,7 +312,10 @@ class File(Controller, Restorable, Previewable):
     def _was_found_as_declared(self, path: str, entry: _Entry) -> bool:
         """Return whether a path has had its declared content without covey ever changing it."""
         history = self._store.history(path)
-        return bool(entry.is_managed) and history.original is None and not history.release
+        if not entry.has_had_declared_content:
+            return False
+        # covey records an `original` when it first writes a path. Giving a path up counts as a change too.
+        return history.original is None and not history.is_given_up
 
     def _write(self, spec: Spec, data: bytes | None, reported_id: str) -> None:
         """Make a path match, unless that breaks the `Validate` of another file. The caller has the change lock."""
@@ -447,10 +450,10 @@ class File(Controller, Restorable, Previewable):
         body = entry.spec.body
         if body and entry.reported.get(body) != entry.spec.values[body]:
             return  # The content is still somebody else's, or has been edited.
-        if entry.is_managed is not bool(body):
+        if entry.has_had_declared_content is not bool(body):
             with suppress(OSError):  # On a full disk, the file then counts as not managed, and is kept.
                 self._store.update_history(path, is_managed=bool(body))
-                entry.is_managed = bool(body)
+                entry.has_had_declared_content = bool(body)
 
     def _record_declaration(self, path: str, is_declared: bool) -> None:
         def read() -> Snapshot | None:

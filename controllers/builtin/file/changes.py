@@ -145,14 +145,13 @@ class Changer:
     def find_objection(
         self, path: str, found: Snapshot | None, is_declared_absent: bool, leaving: Collection[str]
     ) -> str:
-        """Return why `release` would decline to delete a path, or "" if it has no objection.
+        """Return why `self.release()` would decline to delete a path, or "" if it has no objection.
 
         `found` is the path's present state. `leaving` has the other paths that are being removed, which count as gone.
         """
         history = self._store.history(path)
-        # A leftover is a path that covey has created (`original` is ""), and that a rollback has left undeclared.
-        # It must stay if somebody has rewritten it since.
-        is_leftover = history.is_undeclared and history.original == "" and not history.release
+        # A rollback can leave behind a path that covey has created. That path stays if somebody has rewritten it since.
+        is_leftover = history.is_undeclared and history.is_created_by_covey
         if is_leftover and found and found.kind != "directory" and self._identify(path, found) not in history.written:
             return f"{path} is no longer declared, and has a content that covey has not written"
         try:

@@ -39,10 +39,11 @@ def _find_truth_tests(tree: nodes.Template) -> Iterator[nodes.Node]:
             case nodes.If(test=test) | nodes.CondExpr(test=test) | nodes.For(test=test) | nodes.Not(node=test) if test:
                 yield from _split_condition(test)
             case nodes.Filter(name="selectattr" | "rejectattr", args=[nodes.Const() as path]):
-                yield _as_lookup(path)
+                yield _as_lookup(path)  # With one argument, these filters test whether the attribute is true.
 
 
 def _split_condition(condition: nodes.Node) -> Iterator[nodes.Node]:
+    """Yield the operands that `and` and `or` join in a condition, or else the whole condition."""
     if isinstance(condition, nodes.And | nodes.Or):
         yield from _split_condition(condition.left)
         yield from _split_condition(condition.right)
@@ -74,9 +75,9 @@ def _as_lookup(path: nodes.Const) -> nodes.Node:
 
 
 def _label_of(expression: nodes.Node | None) -> str | None:
-    """Return the name of the label that an expression reads, if it does."""
+    """Return "rack" for an expression such as `node.labels.rack`, or None if the expression reads no label."""
     if isinstance(expression, nodes.Filter) and expression.name in ("default", "d"):
-        return _label_of(expression.node)
+        return _label_of(expression.node)  # The `x` of `x | default(...)`.
     container, label = _split_lookup(expression)
     _, attribute = _split_lookup(container)
     return label if attribute == "labels" else None

@@ -294,8 +294,10 @@ def _find_label_warnings(job: Job) -> list[str]:
 
     Skip the check if a user's variable has a key `labels`. Its values need not be text, so a warning could be wrong.
     """
-    variables = {name: value for name, value in job.context.items() if name not in ("node", "nodes")}
-    if "labels" not in job.source or '"labels":' in json.dumps(list(variables.values())):
+    user_values = [value for name, value in job.context.items() if name not in ("node", "nodes")]
+    if "labels" not in job.source:
+        return []
+    if '"labels":' in json.dumps(user_values):  # Searching the JSON text finds the key at any depth.
         return []
     return list(_load_sibling("label_tests.py")["find_label_warnings"](_parse(job)))
 

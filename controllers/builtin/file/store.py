@@ -39,21 +39,24 @@ class _Copy(msgspec.Struct):
 
 
 class History(msgspec.Struct):
-    """`written` has the ids of the last contents that covey wrote to a path. The newest copy comes first.
+    """The record of covey's changes to one path.
 
-    `original` is the id of the content that covey has first replaced, or "" if it has created the path. `permissions`
-    are those that it has first replaced. `release` has the ids before and after covey has given the path up, so that
-    the next change finds a new original. A path that `is_undeclared` is not looked after. Format 1 lacks these four,
-    and format 2 those that follow.
+    Format 1 lacks the fields from `original` on, and format 2 those from `is_managed` on.
     """
 
     written: list[str] = []
+    """The ids of the last contents that covey wrote to the path."""
     copies: list[_Copy] = []
+    """The saved contents, newest first."""
     format: Literal[1, 2, 3, 4] = 1
     original: str | None = None
+    """The id of the first content that covey replaced, "" if covey created the path, or None if it did neither."""
     permissions: Snapshot | None = None
+    """The first owner and mode that covey replaced, or None if it has replaced none."""
     release: tuple[str, str] | None = None
+    """Set once covey has given the path up: the content ids before and after. The next change saves a new original."""
     is_undeclared: bool = False
+    """Whether the path has lost its declaration, so that covey does not look after it."""
     is_managed: bool = False
     """Whether the path has had the content that its last declaration gave, even if covey has not written it."""
     is_left_absent: bool = False
@@ -67,13 +70,24 @@ class History(msgspec.Struct):
     """
 
     @property
+    def is_given_up(self) -> bool:
+        """Whether covey has given the path up, so that the next change saves a new original."""
+        return bool(self.release)
+
+    @property
+    def is_created_by_covey(self) -> bool:
+        """Whether covey has created the path (its `original` is ""), and has not given it up since."""
+        return self.original == "" and not self.is_given_up
+
+    @property
     def has_original(self) -> bool:
         """Whether covey has changed the path, and has not given it up since."""
-        return not self.release and (self.original is not None or self.permissions is not None)
+        return not self.is_given_up and (self.original is not None or self.permissions is not None)
 
     @property
     def has_foreign_data(self) -> bool:
         """Whether this history has saved any content or permissions that did not come from covey."""
+        # A copy with the reason "previous" has a content that covey itself wrote.
         return self.permissions is not None or any(copy.reason != "previous" for copy in self.copies)
 
 
@@ -172,7 +186,8 @@ class Store:
         for copy in history.copies:
             if copy.reason == "original":
                 copy.reason = "edited"
-        history.release = ("", "")  # This makes the next change look for a new original.
+        # Mark the path as given up, with no content ids. The first change of such a path saves a new original.
+        history.release = ("", "")
         self._save_history(path, history)
 
     def update_history(self, path: str, **fields: Any) -> None:

@@ -54,7 +54,7 @@ def succeeded(action: str, code: int) -> bool:
 
 
 def reports_stop(action: str, code: int) -> bool:
-    """Whether an agent says that its resource is stopped."""
+    """Return whether the exit code of an agent's action means that the resource is stopped."""
     return code == _STOPPED_CODES.get(action)
 
 

@@ -1,7 +1,7 @@
 """The longest pause that `covey failover why` states."""
 
 import pytest
-from covey.components.failover.component.longest_pause import RENEWED_SHARE, explain_longest_pause
+from covey.components.failover.component.longest_pause import SHARE_LEFT_AT_RENEWAL, explain_longest_pause
 from covey.components.failover.model.fencing import Target
 from covey.components.failover.model.messages import Device, Member, Status
 from covey.components.failover.model.placement import Situation
@@ -42,4 +42,4 @@ def test_the_tightest_limit_is_named(settings, expected):
 
 
 def test_the_estimate_follows_the_renewals_of_a_lock():
-    assert RENEWED_SHARE == 1 - 1 / RENEWALS_PER_TTL
+    assert SHARE_LEFT_AT_RENEWAL == 1 - 1 / RENEWALS_PER_TTL

@@ -423,7 +423,7 @@ def test_each_crash_of_a_required_unit_is_reported_until_they_add_up():
 def test_a_check_that_fails_across_a_standstill_is_repeated_and_the_next_one_counts(failures):
     runner = running(Definition((SERVER,), failures=failures), FOREVER)
     (check,) = runner.advance(2)
-    runner.stood_still(20)
+    runner.discount_standstill(20)
     assert not runner.status(22).failing
     runner.done(22, check, "failed", "it has timed out")
     assert (runner.advance(22), runner.phase) == ([], "running")
@@ -434,14 +434,14 @@ def test_a_check_that_fails_across_a_standstill_is_repeated_and_the_next_one_cou
 def test_a_standstill_is_no_part_of_the_time_for_which_checks_have_failed():
     runner = running(Definition((SERVER,)), FOREVER)
     complete(runner, 2, "failed")
-    runner.stood_still(20)
+    runner.discount_standstill(20)
     assert settle(runner, 23, server="failed").failures == 0
 
 
 def fail_across_standstill(runner, now):
     """Let the next step fail after a standstill of 40 s."""
     (step,) = runner.advance(now)
-    runner.stood_still(40)
+    runner.discount_standstill(40)
     runner.done(now + 40, step, "failed", "it has timed out")
     return step.operation
 
@@ -471,7 +471,7 @@ def test_a_stop_that_fails_across_a_standstill_is_repeated_once_before_the_kill(
 def test_a_standstill_is_no_part_of_the_time_in_which_a_resource_must_stop():
     runner = running(Definition((SERVER,)), FOREVER)
     assert complete(runner, 2, "stopped", "stopped") == ["monitor server", "stop server"]
-    runner.stood_still(200)
+    runner.discount_standstill(200)
     assert complete(runner, 202, "running") == ["verify server"]
     assert complete(runner, 203, "stopped", "") == ["verify server", "sweep"]
 
@@ -484,5 +484,5 @@ def test_a_standstill_does_not_delay_the_kill_at_the_end_of_the_lease():
 
 def test_a_standstill_does_not_move_the_deadline():
     runner = running()
-    runner.stood_still(6)
+    runner.discount_standstill(6)
     assert complete(runner, 6, "stopped") == ["stop server"]
