@@ -273,13 +273,14 @@ class ReloadHandlers:
                     raise InvalidFile(f"{config.file}: components.{plugin.name}: {inspection.problem}", hint)
 
     async def _check_middleware(self, config: Any, changes: _Changes) -> Sequence[Offer]:
-        """Check that each middleware in `config` can be created, and return all that the installed plugins offer.
+        """Check that each middleware in `config` can be created, and return all middleware that plugins offer.
 
-        Raises InvalidFile for an unusable one. The reload then fails, instead of stopping the plugins that would use
-        it.
+        Raises InvalidFile if a middleware in `config` is unusable. The reload then fails, instead of stopping the
+        plugins that would use that middleware.
         """
-        may_differ = "middleware" in changes.settings or changes.affected(HOOKS)
-        if not may_differ:
+        # Middleware is supplied by the plugins of the entry point group `HOOKS`.
+        may_have_changed = "middleware" in changes.settings or changes.affected(HOOKS)
+        if not may_have_changed:
             return self._plugins.middleware_offers
         if not config.middleware:
             try:
@@ -290,7 +291,7 @@ class ReloadHandlers:
         installed = await find_installed_middleware()
         try:
             for name in config.middleware:
-                installed.find(name)
+                installed.find(name)  # Raises if no plugin offers this name.
             await check_creation(config.middleware, is_inline=self._settings.config.isolation == "inline")
         except CoveyError as error:
             # The list can come from a file in conf.d, so the error does not name the node file.
@@ -384,7 +385,7 @@ def _describe_failure(kind: str, name: str, reason: str) -> str:
 
 
 def _changes_middleware(changes: _Changes, names: Sequence[str], offers: Iterable[Offer]) -> bool:
-    """Return whether the node file's list of middleware has changed, or a package that supplies one of `names`."""
+    """Return whether a reload changes the setting `middleware`, or a plugin that supplies a middleware in `names`."""
     suppliers = {offer.plugin.name for offer in offers if offer.name in names}
     return "middleware" in changes.settings or not suppliers.isdisjoint(changes.affected(HOOKS))
 

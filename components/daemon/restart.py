@@ -40,7 +40,7 @@ class RestartHandlers:
         """Raise Refused unless the daemon can restart itself, and the installed covey accepts its node file."""
         config = self._rpc.local_node.settings.config
         if await asyncio.to_thread(_find_unit, config.file) is None:
-            self._require_supervisor()
+            self._require_supervisor()  # Without a systemd unit, only the supervisor can restart the daemon.
         await asyncio.to_thread(_check_node_file, config.file, config.node.state_dir)
 
     @verb(Role.ADMIN)
@@ -92,7 +92,7 @@ def _check_node_file(file: Path | None, state_directory: Path) -> None:
 
 
 def _load_with_installed_release(file: Path) -> Any:
-    """Return a node file's settings as the next daemon will read them, which may be of another release. Blocks."""
+    """Return a node file's settings as read by the installed covey, which may differ from the running one. Blocks."""
     command = [*covey_command(), "config", "show", str(file), "--output", "json"]
     hint = f"run `covey config check {file}` on the node's host"
     try:

@@ -72,35 +72,42 @@ class _OnlyForWork(Middleware):
 
 
 async def attach_middleware(context: ComponentContext, is_work: Callable[[Message], bool]) -> None:
-    """Give a plugin's connection the node's middleware. Raises CoveyError, and the plugin must then not run."""
+    """Give a plugin's connection the node's middleware. If this raises CoveyError, the plugin must not run."""
     names = context.local.settings.get("middleware") or []
     attached = [each.name for each in context.bus.middleware if isinstance(each, _OnlyForWork)]
-    if names == attached:  # The connection outlasts a move to another cluster.
+    # A plugin keeps its connection when the node moves to another cluster, so the middleware may be attached already.
+    if names == attached:
         return
-    created: list[Middleware] = await _load(partial(resolve_middleware, names, Middleware))
+    created: list[Middleware] = await _run_in_thread(partial(resolve_middleware, names, Middleware))
     context.bus.middleware = [_OnlyForWork(name, each, is_work) for name, each in zip(names, created, strict=True)]
 
 
 async def find_installed_middleware() -> InstalledMiddleware:
     """Call the hooks of the plugins that are installed now, without creating any middleware. Raises PluginError."""
-    return await _load(lambda: InstalledMiddleware(PluginManager()))
+    return await _run_in_thread(lambda: InstalledMiddleware(PluginManager()))
 
 
 async def check_creation(names: list[str], is_inline: bool) -> None:
-    """Create and discard each middleware, in a new process unless the node is inline. Raises PluginError or OSError."""
+    """Check that each named middleware can be created. Raises PluginError or OSError.
+
+    The check runs in a new process, or in a thread if the node has `isolation: inline`.
+    """
     try:
         if is_inline:
-            problem = await _load(partial(_try_creating, names))
+            problem = await _run_in_thread(partial(_try_creating, names))
         else:
             problem = await call_in_new_process(_try_creating, names)
-    except PluginError as error:  # It hangs, or has ended the process.
+    except PluginError as error:  # A middleware hangs, or has ended the new process.
         raise PluginError(f"middleware {', '.join(names)}: {error.message}", error.hint) from None
     if problem:
         raise PluginError(*problem)
 
 
 def _try_creating(request: list[str]) -> tuple[str, str] | None:
-    """Create each middleware that `request` names. Return the message and the hint of the first error, or None."""
+    """Create each middleware that `request` names. Return the message and the hint of the first error, or None.
+
+    `call_in_new_process` requires the parameter to be called `request`.
+    """
     try:
         resolve_middleware(request, Middleware)
     except CoveyError as error:
@@ -108,7 +115,7 @@ def _try_creating(request: list[str]) -> tuple[str, str] | None:
     return None
 
 
-async def _load(work: Callable[[], T]) -> T:
+async def _run_in_thread(work: Callable[[], T]) -> T:
     """Run plugin code that may hang, off the event loop."""
     seconds = max(LOAD_TIMEOUT_SECONDS, debugger.min_deadline())
     try:

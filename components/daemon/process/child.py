@@ -282,6 +282,7 @@ async def _run_controllers(context: ComponentContext, plugins: PluginManager, na
     """Run the third-party controller `name` with the node's middleware.
 
     If `name` is "", run the built-in controllers, which get no middleware.
+    `alone` means that this process runs nothing else.
     """
     from ....controllers.runtime.runner import run_controllers
 
@@ -289,10 +290,10 @@ async def _run_controllers(context: ComponentContext, plugins: PluginManager, na
         try:
             await attach_middleware(context, is_controller_work)
         except CoveyError as error:
-            # As after a failed import, the controller's service reports the reason and runs none of its code.
+            # Mark the controller as failed. `run_controllers` then only serves the error, as after a failed import.
             log.error("controller %s: %s", name, error, exc_info=error.__cause__)
             plugins.fail("covey.controllers", name, str(error))
-            context.kept.clear()  # An earlier run may have loaded the controller.
+            context.kept.clear()  # Drop the controller if an earlier run in this process has loaded it.
     await run_controllers(context, plugins, name, alone=alone)
 
 

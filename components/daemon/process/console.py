@@ -68,6 +68,7 @@ class ConsoleLog(logging.Handler):
 
 @contextmanager
 def _excluding_other_processes() -> Iterator[None]:
+    """Lock the console, so that the node's other processes do not write to it during the block."""
     with suppress(OSError):  # Where a pipe cannot be locked, the line is still written.
         fcntl.lockf(descriptor, fcntl.LOCK_EX)
     try:
@@ -77,7 +78,10 @@ def _excluding_other_processes() -> Iterator[None]:
 
 
 def switch_to_json() -> None:
-    """Start the relay and log JSON from now on. Call before the state lock is taken, which the relay would inherit."""
+    """Start the relay and log JSON from now on.
+
+    Call this before locking the state directory, or else the relay would inherit that lock.
+    """
     global descriptor
     if is_json():
         return
@@ -89,7 +93,7 @@ def switch_to_json() -> None:
     if starter == 0:
         os.close(write_end)
         _detach_relay(read_end)
-    with suppress(ChildProcessError):  # Whatever has started the node ignores SIGCHLD, so there is no status.
+    with suppress(ChildProcessError):  # There is no status if the node was started with SIGCHLD ignored.
         _, status = os.waitpid(starter, 0)
         if status:
             raise OSError("cannot start the process that writes standard error as JSON")
@@ -105,7 +109,10 @@ def restore_stderr() -> None:
 
 
 def _detach_relay(pipe: int) -> NoReturn:
-    """Fork the relay and exit, so that init reaps it. It can outlast a restart, and the new daemon does not know it."""
+    """Fork the relay and exit, so that init adopts the relay and later reaps it.
+
+    The daemon cannot be the parent: the relay can outlast a restart, and the new daemon would not know to reap it.
+    """
     code = os.EX_OSERR
     try:
         if os.fork() == 0:
@@ -116,7 +123,10 @@ def _detach_relay(pipe: int) -> NoReturn:
 
 
 def _run_relay(pipe: int) -> NoReturn:
-    """Wrap the lines of a pipe until its last writer has gone, which may be a daemon that outlasts the node."""
+    """Write each line from a pipe to the console as JSON, until all writers have closed the pipe.
+
+    A program that the node has started may still write after the node has exited. So the relay ignores stop signals.
+    """
     try:
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, signal.SIG_IGN)
@@ -128,4 +138,4 @@ def _run_relay(pipe: int) -> NoReturn:
                 if text := line.rstrip():
                     output.emit(logging.LogRecord("stderr", logging.WARNING, "", 0, text, None, None))
     finally:
-        os._exit(0)  # The atexit hooks are the node's.
+        os._exit(0)  # Skip the atexit hooks, which were inherited from the node.

@@ -24,14 +24,17 @@ _AWAITED_SIGNALS = FORWARDED_SIGNALS | {signal.SIGCHLD}
 
 
 def fork_from_init() -> None:
-    """If this is process 1, return only in a new child, and exit with its exit code. Call before starting a thread."""
+    """If this is process 1, fork. Call this before starting any thread.
+
+    The child returns, and runs the node. The parent acts as init, and finally exits with the child's exit code.
+    """
     if os.getpid() != 1:
         return
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If it is ignored, the kernel discards exit statuses.
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED_SIGNALS)
     node = os.fork()
     if node == 0:
-        # In the same process group, the node would get Ctrl-C twice, and a second signal kills it.
+        # In init's process group, the node would get Ctrl-C from both the terminal and init. A second signal kills it.
         os.setsid()
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         if sighup_reloads():  # A request to reload must not end a node that is still starting.
@@ -50,8 +53,8 @@ def _wait_for_node(node: int) -> int:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == node:
             code = os.waitstatus_to_exitcode(status)
-            return code if code >= 0 else 128 - code
-        if pid == 0:
+            return code if code >= 0 else 128 - code  # A negative code is minus the signal's number.
+        if pid == 0:  # No child has exited.
             number = signal.sigwait(_AWAITED_SIGNALS)
             if number in FORWARDED_SIGNALS:
                 os.kill(node, number)

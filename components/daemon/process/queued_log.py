@@ -63,7 +63,7 @@ class QueuedLog(logging.Handler):
                 self._changed.wait_for(lambda: not self._lines, timeout)
 
     def _is_forked(self) -> bool:
-        """Return whether this is a process that a plugin has forked, which lacks the thread."""
+        """Return whether this is a process that a plugin has forked, which lacks the writer thread."""
         return os.getpid() != self._pid
 
     def _enqueue(self, line: bytes) -> None:
@@ -72,6 +72,7 @@ class QueuedLog(logging.Handler):
         self._changed.notify_all()
 
     def _write_lines(self) -> None:
+        """Write the queued lines for ever. Once the queue is under half full, log how many lines were dropped."""
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._lines)

@@ -46,7 +46,7 @@ def lock_state_directory(directory: Path) -> Iterator[None]:
             action = "write to" if os.path.isdir(directory) else "create"  # noqa: PTH112 (Path raises if denied)
             message = f"cannot {action} the state directory {directory}: {error.strerror or error}"
             raise CoveyError(message, _suggest_remedy(directory, error)) from None
-        if lock.holder is not None:
+        if lock.holder is not None:  # The id of another process that has the lock.
             hint = f"stop it first: kill {lock.holder}, or stop its container"
             raise AlreadyRunning(f"process {lock.holder} is already running on {directory}", hint)
         yield
@@ -82,11 +82,11 @@ def repair_directories(layout: Layout) -> int:
 
     The sign of `fsGroup` is a node log that its group can write to. Without that sign, nothing is changed.
     """
-    # A lax umask also makes directories writable by their group, but never the node log. That file is repaired last,
-    # so that the next start repeats an interrupted repair.
+    # A directory could not serve as the sign, since a lax umask makes directories group-writable too.
     marker = layout.node_log
     if not marker.is_file() or not marker.stat().st_mode & stat.S_IWGRP:
         return 0
+    # The marker is repaired last, so that the next start repeats an interrupted repair.
     paths = sorted(_list_own_paths(layout), key=lambda path: path == marker)
     count = 0
     for path in paths:
@@ -99,6 +99,7 @@ def repair_directories(layout: Layout) -> int:
 
 
 def _list_own_paths(layout: Layout) -> Iterator[Path]:
+    """Yield the directories that match `OWN_DIRECTORIES` and their contents, without following links."""
     for pattern in OWN_DIRECTORIES:
         for top in layout.state_dir.glob(pattern):
             if top.is_symlink():

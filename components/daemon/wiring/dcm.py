@@ -190,7 +190,7 @@ async def main(context: DcmContext) -> None:
 
 
 def _create_plugin_list(manager: PluginManager, local_node: LocalNode) -> PluginList:
-    """Return the list of plugins, which follows the node's settings."""
+    """Create the list of plugins, and have it reconfigured whenever the node's plugin settings change."""
     settings = local_node.settings
     plugins = PluginList(manager, settings.sections["controllers"], settings.sections["components"])
     plugins.blocked = settings.blocked
