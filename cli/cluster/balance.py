@@ -89,7 +89,7 @@ async def _run_moves(session: Session, moves: list[MoveOutcome]) -> list[MoveOut
         print_note(f"{move.name}: {move.source} to {move.to}: {move.reason}")
         try:
             await session.dcm().node_send(number=move.number, to=move.to)
-            async with session.allowing_for_stops(move.number):
+            async with session.extending_timeout_for_stops(move.number):
                 await _wait_for_move(session, move)
         except CoveyError as error:
             outcomes[index] = replace(move, state="failed", error=ErrorSummary.from_error(error))

@@ -179,7 +179,7 @@ def undefine(name: str, force: bool, if_safe: bool, yes: bool) -> int:
         hazards = await _find_abandoned_services(session, numbers)
         check_safety(hazards, if_safe)
         await count_down(hazards)
-        async with guarding(session, if_safe, "services", numbers), session.allowing_for_stops(*numbers):
+        async with guarding(session, if_safe, "services", numbers), session.extending_timeout_for_stops(*numbers):
             return await session.dcm().cluster_undefine(which=name, force=force)
 
     return run_query(request, render, timeout=120)
@@ -264,7 +264,7 @@ def offline(if_safe: bool, wait: bool | None) -> int:
     async def request(session: Session) -> list[NodeOutcome]:
         numbers = await _node_numbers(session)
         guard = guarding(session, if_safe, "services", numbers, reports_stops=True)
-        async with guard, session.allowing_for_stops(*numbers):
+        async with guard, session.extending_timeout_for_stops(*numbers):
             results = await session.dcm().cluster_offline()
             session.warnings += [warning for result in results for warning in result.warnings or ()]
             results = [replace(result, warnings=UNSET) for result in results]

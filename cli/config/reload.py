@@ -72,7 +72,7 @@ def command(plan: bool, force: bool, if_safe: bool) -> int:
         await session.bus.wait_for_service("dcm")
         labels = None if plan else await _read_new_labels(session)
         announcing = nullcontext() if labels is None else relabelling(session, if_safe, labels)
-        async with announcing, session.allowing_for_stops(None):
+        async with announcing, session.extending_timeout_for_stops(None):
             result = await session.dcm().reload(plan=plan, **force_argument(force))
         session.warnings += result.warnings or ()
         if plan and result.labels is not msgspec.UNSET:

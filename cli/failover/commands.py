@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
-from ...components.client.operations.hazards import guarding, returning
+from ...components.client.operations.hazards import announcing_pending_fencings, guarding
 from ...components.client.operations.operation import Operation
 from ...errors import LeasesUnavailable, NoQuorum, NoService, NotOnline, NoVerb
 from ..cluster.confirmation import create_change, run_confirmed
@@ -77,7 +77,7 @@ def _run(
 
 def _run_returning(request: Callable[[FailoverMethods], Awaitable[list[Service]]], timeout: float = 10.0) -> int:
     async def announce_and_call(session: Session) -> list[Service]:
-        async with returning(session):
+        async with announcing_pending_fencings(session):
             return await _call(session, request)
 
     return run_query(announce_and_call, _table, timeout=timeout)

@@ -451,7 +451,7 @@ async def _wait_for_move(session: Session, started: MoveSummary) -> MoveSummary:
         last_step = move.steps[-1].description if move.steps else "requested"
         return f"from {move.source} to {move.to}: {last_step}"
 
-    async with session.allowing_for_stops(None):
+    async with session.extending_timeout_for_stops(None):
         moved: MoveProgress = await poll_until(
             session, session.dcm().node_moving, describe, lambda move: move.state == "idle", "the move to finish"
         )

@@ -112,7 +112,7 @@ def restart(name: str, force: bool, if_safe: bool) -> int:
     async def request(session: Session) -> RestartedPlugin:
         import msgspec
 
-        async with _guarding(session, name, if_safe), session.allowing_for_stops(None):
+        async with _guarding(session, name, if_safe), session.extending_timeout_for_stops(None):
             result = await session.dcm().plugin_restart(name=name, **force_argument(force))
         session.warnings += result.warnings or ()
         return msgspec.structs.replace(result, warnings=msgspec.UNSET)
@@ -160,7 +160,7 @@ def block(name: str, reason: str, force: bool, if_safe: bool) -> int:
     """
 
     async def request(session: Session) -> PluginRow:
-        async with _guarding(session, name, if_safe), session.allowing_for_stops(None):
+        async with _guarding(session, name, if_safe), session.extending_timeout_for_stops(None):
             return await session.dcm().plugin_block(name=name, reason=reason, **force_argument(force))
 
     return run_query(request, lambda data: [f"{name} is blocked: {data.reason}"], timeout=RESTART_TIMEOUT_SECONDS)

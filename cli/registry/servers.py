@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
-from ...components.client.operations.hazards import guarding, returning
+from ...components.client.operations.hazards import announcing_pending_fencings, guarding
 from ...components.client.operations.node_numbers import node_number
 from ...components.client.operations.waiting import poll_until
 from ..core.command_types import standalone_command
@@ -78,7 +78,7 @@ def define_server(nodes: tuple[str, ...], wait: bool | None) -> int:
         nodes,
         lambda dcm, number: dcm.registry_define_server(number=number),
         VOTING if should_wait(wait) else None,
-        returning,
+        announcing_pending_fencings,
     )
 
 
@@ -122,7 +122,7 @@ def online(node: str, wait: bool | None) -> int:
         (node,),
         lambda dcm, number: dcm.registry_online(number=number),
         VOTING if should_wait(wait) else None,
-        returning,
+        announcing_pending_fencings,
     )
 
 

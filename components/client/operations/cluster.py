@@ -82,7 +82,7 @@ class Cluster:
         require_booleans(wait=wait, if_safe=if_safe, yes=yes)
         send = await _prepare_file(path, prune=prune, take_over=take_over, undefine=undefine)
         questions: list[Question] = ["deletion"] if prune else []
-        change = SettingsChange(send, questions, deletion_question, yes, _known_version(if_version), if_safe)
+        change = SettingsChange(send, questions, deletion_question, yes, _validate_if_version(if_version), if_safe)
         return await self._carry_out(change, undefine, wait, timeout)
 
     async def rollback(
@@ -103,7 +103,7 @@ class Cluster:
         It also needs `yes` to cancel a pending removal or, without `owner`, to change entries that have one.
         """
         require_booleans(plan=plan, undefine=undefine, wait=wait, if_safe=if_safe, yes=yes)
-        _check_version("version", version)
+        _check_version_type("version", version)
         if version is None and owner is None:
             raise UsageError("a rollback needs a version or an owner", "`covey cluster history` lists the versions")
         if owner is not None and not isinstance(owner, str):
@@ -117,7 +117,7 @@ class Cluster:
             return ""
 
         send = prepare_rollback(version, owner)
-        change = SettingsChange(send, ["change"], describe, yes, _known_version(if_version), if_safe)
+        change = SettingsChange(send, ["change"], describe, yes, _validate_if_version(if_version), if_safe)
         if plan:
             return await self._plan(change, undefine, timeout)
         return await self._carry_out(change, undefine, wait, timeout)
@@ -129,42 +129,47 @@ class Cluster:
         return replace(planned, warnings=operation.logged_warnings)
 
     async def _carry_out(self, change: SettingsChange, undefine: bool, wait: bool, timeout: float | None) -> Applied:
-        """Commit an apply or a rollback. With `undefine`, remove undeclared resources. With `wait`, await the end."""
+        """Commit an apply or a rollback, and return its result.
+
+        With `undefine`, also remove the resources that are no longer declared. With `wait`, wait for the rollout.
+        """
         removing = RemovingChange(change, waits_for_rollout=wait)
         commit = removing.commit if undefine else change.commit
         async with operating(self._bus, timeout, _default_timeout(undefine, wait=wait)) as operation:
             if undefine:
                 planned = await removing.plan(operation)
-                await _accept(operation, change, planned, removal_question(planned))
-            applied = await _commit_if_accepted(operation, change, commit)
-            operation.log_warnings()  # They describe the state before the rollout.
+                await _review_plan(operation, change, planned, removal_question(planned))
+            applied = await _commit_with_review(operation, change, commit)
+            operation.log_warnings()  # Log the commit's warnings now, since the rollout may make them outdated.
             applied = await follow_rollout(operation, applied, wait)
             if undefine and wait:
                 await removing.finish(operation)
         return replace(applied, warnings=operation.logged_warnings)
 
 
-async def _commit_if_accepted(
+async def _commit_with_review(
     operation: Operation, change: SettingsChange, commit: Callable[[Operation], Awaitable[Applied]]
 ) -> Applied:
-    """Commit a change. If the node wants its plan confirmed first, check the plan with `_accept` and commit again."""
+    """Commit a change. If the node returns a plan to confirm instead, review and confirm it, and commit again."""
     try:
         return await commit(operation)
     except Unconfirmed as unconfirmed:
         planned = unconfirmed.planned
-    await _accept(operation, change, planned)
+    await _review_plan(operation, change, planned)
     change.confirm(planned)
     return await commit(operation)
 
 
-async def _accept(operation: Operation, change: SettingsChange, planned: Applied, further_question: str = "") -> None:
+async def _review_plan(
+    operation: Operation, change: SettingsChange, planned: Applied, further_question: str = ""
+) -> None:
     """Raise Refused if a plan is unsafe or needs a confirmation. Otherwise announce its hazards."""
     question, hazards = change.review(planned, further_question)
     if question:
         raise refuse_unconfirmed(question)
     if hazards:
         await operation.announce(hazards)
-        change.confirm(planned)
+        change.confirm(planned)  # Otherwise the commit would stop to have the same hazards announced again.
     operation.warnings.clear()  # The commit repeats the plan's warnings.
 
 
@@ -184,7 +189,7 @@ async def _prepare_file(path: str | os.PathLike[str], *, prune: bool, take_over:
     return await run_detached(prepare, "cluster-file")
 
 
-def _known_version(if_version: Maybe[int] | None) -> int | None:
+def _validate_if_version(if_version: Maybe[int] | None) -> int | None:
     """Return `if_version`, or raise Refused if it is UNSET.
 
     Callers pass a plan's `current_version`, which an older daemon leaves UNSET. Treating that as None would silently
@@ -192,12 +197,15 @@ def _known_version(if_version: Maybe[int] | None) -> int | None:
     """
     if if_version is UNSET:  # The daemon lacks `DcmCapability.CONDITIONAL_APPLY`.
         raise Refused("this node runs an older release without if_version", UPGRADE_HINT)
-    _check_version("if_version", if_version)
+    _check_version_type("if_version", if_version)
     return if_version
 
 
-def _check_version(name: str, version: object) -> None:
-    """Raise UsageError for a wrong type. The daemon's rejection looks like that of a release without the option."""
+def _check_version_type(name: str, version: object) -> None:
+    """Raise UsageError unless the argument `name` is an int or None.
+
+    The daemon would reject it too, but that error would be mistaken for an older release that lacks the argument.
+    """
     if version is not None and type(version) is not int:
         raise UsageError(f"{name} must be an int, not {type(version).__name__}")
 

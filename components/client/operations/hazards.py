@@ -74,8 +74,11 @@ def check_safety(hazards: Sequence[str], if_safe: bool) -> None:
 
 
 @asynccontextmanager
-async def returning(operation: Operation) -> AsyncIterator[None]:
-    """Announce the fencings that a block may release by bringing back a node, a server or a service."""
+async def announcing_pending_fencings(operation: Operation) -> AsyncIterator[None]:
+    """Warn of pending fencings before a block that brings back a node, a registry server or a service.
+
+    A fencing may be waiting for that return, so the block can cause a node to be fenced.
+    """
     import asyncio
 
     from ...interfaces.maintenance import call_maintenance
@@ -95,7 +98,7 @@ async def returning(operation: Operation) -> AsyncIterator[None]:
         if not status.quorate:  # An offline node can still call the others.
             others = [node.number for node in status.nodes if node.number != operation.bus.node.number]
             await asyncio.gather(*map(ask, others[:MAX_NODES_ASKED]))
-        elif await _has_services(operation, timeout) and (problem := await ask(None)):
+        elif await _has_failover_services(operation, timeout) and (problem := await ask(None)):
             raise problem
     except CoveyError as error:  # A node must be able to return to a cluster that does not work.
         operation.report_warning(f"it is unknown whether a fencing waits: {error.message}; see `covey failover ls`")
@@ -105,13 +108,13 @@ async def returning(operation: Operation) -> AsyncIterator[None]:
 
 
 async def _announce_or_refuse(operation: Operation, hazards: list[str], if_safe: bool) -> None:
-    """Announce the hazards, or with `if_safe` raise Refused for any. A countdown does not use up the timeout."""
+    """Announce the hazards. With `if_safe`, raise Refused instead if there are any."""
     check_safety(hazards, if_safe)
     await operation.announce(hazards)
-    operation.restart_timeout(operation.timeout)
+    operation.restart_timeout(operation.timeout)  # On a terminal, the announcement has spent time on a countdown.
 
 
-async def _has_services(operation: Operation, timeout: float) -> bool:
+async def _has_failover_services(operation: Operation, timeout: float) -> bool:
     from ...interfaces.failover import SERVICES
 
     return bool((await operation.registry(timeout=timeout).ls(prefix=SERVICES, limit=1, consistency="stale")).items)
@@ -215,8 +218,8 @@ async def _predict(
 
 async def _predict_without_quorum(operation: Operation) -> list[str]:
     """Return the hazards of stopping the local node while it has no quorum, and so cannot release its locks."""
-    with suppress(CoveyError):  # A node without a copy of the registry cannot tell.
-        if not await _has_services(operation, min(PENDING_TIMEOUT_SECONDS, operation.remaining_seconds / 3)):
+    with suppress(CoveyError):  # Without a local copy of the registry the check fails, so assume that services exist.
+        if not await _has_failover_services(operation, min(PENDING_TIMEOUT_SECONDS, operation.remaining_seconds / 3)):
             return []
     return ["this node has no quorum, so a failover service that runs here may stay down until its lease ends"]
 
@@ -229,7 +232,7 @@ async def _ask_failover(
 
     timeout = min(PREDICT_TIMEOUT_SECONDS, operation.remaining_seconds / 3)
     try:
-        if not await _has_services(operation, timeout):
+        if not await _has_failover_services(operation, timeout):
             return [], []
         for node in (None, *others):  # Failover may be blocked on some nodes.
             with suppress(NoService):

@@ -52,7 +52,7 @@ async def operating(bus: Client, timeout: float | None, default_timeout: float) 
     """Run a block as one operation, and log its warnings at the end."""
     operation = LoggedOperation(bus, timeout, default_timeout)
     try:
-        with several_calls():
+        with marking_errors_may_have_run():
             async with operation.running():
                 yield operation
     finally:
@@ -60,8 +60,11 @@ async def operating(bus: Client, timeout: float | None, default_timeout: float) 
 
 
 @contextmanager
-def several_calls() -> Iterator[None]:
-    """Set `may_have_run` on a block's errors. A call that did not run may follow one that has changed something."""
+def marking_errors_may_have_run() -> Iterator[None]:
+    """Set `may_have_run` on any error from a block that makes several calls.
+
+    Even if the failed call did not run, an earlier call in the block may have changed something.
+    """
     try:
         yield
     except CoveyError as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ....errors import CoveyError, NotFound, NotOnline, NoVerb, from_wire
 from ...interfaces.nodes import NodeDefinition, NodeDetails, NodeState, UndefinedNode
-from .hazards import guarding, returning
+from .hazards import announcing_pending_fencings, guarding
 from .node_numbers import node_number
 from .operation import Operation
 from .waiting import poll_until
@@ -14,13 +14,17 @@ USES_TIMEOUT_SECONDS = 10.0
 
 
 async def bring_online(operation: Operation, node: str | None, *, wait: bool) -> NodeState | NodeDetails:
-    """Let a node join its cluster."""
+    """Let a node join its cluster. With `wait`, return only once the node is online.
+
+    First warn of any pending fencing, which the node's return may allow to proceed.
+    """
     number = await _find_number(operation, node)
-    async with returning(operation):
+    async with announcing_pending_fencings(operation):
         accepted = await operation.dcm().node_online(number=number)
         if not wait:
             return accepted
-        async with operation.allowing_for_stops(number):
+        # The node's components may still be stopping, if it has only just gone offline.
+        async with operation.extending_timeout_for_stops(number):
             return await wait_for_state(operation, accepted, "online")
 
 
@@ -31,7 +35,7 @@ async def take_offline(operation: Operation, node: str | None, *, if_safe: bool,
         accepted = await operation.dcm().node_offline(number=number)
         if not (wait or if_safe):
             return accepted
-        async with operation.allowing_for_stops(number):
+        async with operation.extending_timeout_for_stops(number):
             return await wait_for_state(operation, accepted, "offline")
 
 
@@ -39,7 +43,10 @@ async def undefine_node(operation: Operation, node: str, *, if_safe: bool) -> Un
     """Remove a node from the cluster."""
     number = await node_number(operation, node)
     hazards, warnings = await _read_uses(operation, number)
-    async with guarding(operation, if_safe, "services", [number], hazards), operation.allowing_for_stops(number):
+    async with (
+        guarding(operation, if_safe, "services", [number], hazards),
+        operation.extending_timeout_for_stops(number),
+    ):
         undefined = await operation.dcm().node_undefine(number=number)
     operation.warnings += warnings
     return undefined

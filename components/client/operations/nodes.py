@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ....bus.rpc.client import Client
 from ...interfaces.nodes import NodeDetails, NodeState, UndefinedNode
-from .logged import LoggedOperation, operating, refuse_unconfirmed, require_booleans, several_calls
+from .logged import LoggedOperation, marking_errors_may_have_run, operating, refuse_unconfirmed, require_booleans
 from .node_numbers import node_number
 from .node_states import TIMEOUT_SECONDS, bring_online, take_offline, undefine_node
 from .restart import RESTART_TIMEOUT_SECONDS, Restarted
@@ -49,7 +49,7 @@ class Nodes:
         """
         require_booleans(force=force, if_safe=if_safe)
         operation = LoggedOperation(self._bus, timeout, RESTART_TIMEOUT_SECONDS)
-        with several_calls():
+        with marking_errors_may_have_run():
             number = await node_number(operation, str(node))
             return await restart_by_request(operation, number, force=force and not if_safe)
 

@@ -129,10 +129,10 @@ class Operation(ABC):
             self.timer.reschedule(self.end)
 
     @asynccontextmanager
-    async def allowing_for_stops(self, *nodes: int | None) -> AsyncIterator[None]:
-        """Postpone the default timeout while a component on one of `nodes` extends its stop. None is the local node.
+    async def extending_timeout_for_stops(self, *nodes: int | None) -> AsyncIterator[None]:
+        """Extend the default timeout while a stopping component on one of `nodes` asks for more time.
 
-        An explicit timeout stays as it is.
+        None is the local node. An explicit timeout stays as it is.
         """
         from ..stop_extensions import follow_stop_extensions
 

@@ -25,7 +25,7 @@ def require_carried_out(
 ) -> None:
     """Raise Failed if one of the declarations `names` was rolled back, or if a removal of the apply was skipped."""
     version = applied.current_version or 0
-    removed = list_removed(applied) - _list_declined(applied)
+    removed = list_removed(applied) - _list_expected_skips(applied)
     if undone := _find_rolled_back(version, names, history):
         rollback = next(iter(undone.values()))
         message = f"{rollback.by} has rolled back {format_some(sorted(undone))} in version {rollback.version}"
@@ -33,7 +33,7 @@ def require_carried_out(
     elif rows := rollout.find_skipped_removals(removed):
         message = f"a removal was skipped on {format_some([row.name for row in rows])}: {rows[0].message}"
         hint = "covey no longer manages the resource; remove it by hand if it should go"
-    elif skipped := removed & _list_skipped(version, history):
+    elif skipped := removed & _list_recorded_skips(version, history):
         message = f"the removal of {format_some(sorted(skipped))} was skipped, or given up with `covey resource keep`"
         hint = "see `covey log audit`"
     else:
@@ -41,11 +41,9 @@ def require_carried_out(
     raise Failed(f"the settings were applied, but {message}", hint, rollout=msgspec.to_builtins(rollout))
 
 
-def _list_declined(applied: Applied) -> set[str]:
-    """Return the names of the removals that the plan already expected the controller to decline on every node.
-
-    Outside a rollback, a row says "restore" only if the controller declines to delete the resource.
-    """
+def _list_expected_skips(applied: Applied) -> set[str]:
+    """Return the declarations whose removal the plan already expected every node to skip. Such a skip is no failure."""
+    # In an apply, "restore" means that the controller declines to delete the resource. A rollback restores on purpose.
     if isinstance(applied, RolledBack):
         return set()
     rows = applied.node_changes or ()
@@ -53,7 +51,7 @@ def _list_declined(applied: Applied) -> set[str]:
     return restored - {row.name for row in rows if row.removal == "delete"}
 
 
-def _list_skipped(version: int, history: Sequence[VersionSummary]) -> set[str]:
+def _list_recorded_skips(version: int, history: Sequence[VersionSummary]) -> set[str]:
     """Return the names of the removals that the history records as skipped for a version of the settings.
 
     The rollout's status is not enough, because a node's message there names only the first few.
@@ -64,9 +62,9 @@ def _list_skipped(version: int, history: Sequence[VersionSummary]) -> set[str]:
 def _find_rolled_back(
     version: int, names: Collection[str], history: Sequence[VersionSummary]
 ) -> dict[str, VersionSummary]:
-    """Map each of `names` that a later rollback has reverted to before `version` to the summary of that rollback.
+    """Find the declarations among `names` whose change in `version` was undone by a later rollback.
 
-    The keys have the form `resources/NAME`. A further rollback to `version` itself reinstates a declaration.
+    Return the summary of that rollback for each, under the key `resources/NAME`.
     """
     undone = {}
     for summary in history:
@@ -76,6 +74,6 @@ def _find_rolled_back(
         for name in changed.intersection(names):
             if summary.rollback_to < version:
                 undone[f"resources/{name}"] = summary
-            elif summary.rollback_to == version:
+            elif summary.rollback_to == version:  # This rollback has brought the change back.
                 undone.pop(f"resources/{name}", None)
     return undone

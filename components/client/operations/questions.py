@@ -21,9 +21,10 @@ def deletion_question(planned: Applied) -> str:
 
 def rollback_question(planned: Applied, owner: str | None) -> str:
     """Return the question about a rollback, or "" if it changes no settings."""
+    # Deletions come first, and all of them are named, even beyond the usual limit.
     changes = sorted(planned.changes, key=lambda change: change.action != "delete")
-    count = max(MAX_NAMED_CHANGES, sum(change.action == "delete" for change in changes))
-    question = f"Roll back to {name_source(planned)} ({name_changes(changes, len(changes), count)})?"
+    limit = max(MAX_NAMED_CHANGES, sum(change.action == "delete" for change in changes))
+    question = f"Roll back to {name_source(planned)} ({name_changes(changes, len(changes), limit)})?"
     if kept := [f"{each.cls} {each.key}" for each in planned.cancelled_removals or ()]:
         question = f"This cancels the removal of {format_some(kept)}. {question}"
     if planned.owners and owner is None:

@@ -1,4 +1,9 @@
-"""Removes the resources that an apply or a rollback no longer declares."""
+"""Removes the resources that an apply or a rollback no longer declares.
+
+A *row* is an item of a result's `node_changes`. Its action is "release" if its resource is no longer declared, and
+"undefine" once the resource is to be removed. On a "release" row, a `note` says why the resource must not be removed.
+On an "undefine" row, a `note` marks a removal that is pending from an earlier apply.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +67,7 @@ class RemovingChange:
         except (BadArguments, Unsupported):  # A node without `ResourcesCapability.ROLLOUTS` cannot remember removals.
             self._change.undefine = []
             result = await self._change.commit(operation)
-        if not (self._change.undefine and _stores_removals(result)):
+        if not (self._change.undefine and _has_stored_removals(result)):
             return await self._remove_directly(operation, result)
         left = _resources_of(row for row in result.node_changes or () if row.removal == "leave")
         reason = "it can no longer be removed as planned"
@@ -84,11 +89,14 @@ class RemovingChange:
         _raise_failures(failures, hint)
 
     async def _remove_directly(self, operation: Operation, result: Applied) -> Applied:
-        """Undefine the confirmed resources from this client, if the cluster has not stored the removals itself."""
+        """Undefine the confirmed resources with calls from this client, since the cluster has not stored the removals.
+
+        Raises Failed if any remains. That includes those to be restored, which a client cannot do.
+        """
         removals = resources_to_undefine(result) & self._planned
-        restored = removals & _resources_of(row for row in result.node_changes or () if row.removal == "restore")
-        failures = await _undefine(operation, removals - restored)
-        failures |= dict.fromkeys(restored, "it cannot be restored until all nodes are upgraded")
+        to_restore = removals & _resources_of(row for row in result.node_changes or () if row.removal == "restore")
+        failures = await _undefine(operation, removals - to_restore)
+        failures |= dict.fromkeys(to_restore, "it cannot be restored until all nodes are upgraded")
         failures |= dict.fromkeys(self._planned - removals, "its node did not confirm that it is still there")
         _raise_failures(failures, REMOVE_BY_HAND_HINT)
         return mark_undefined(result, removals)
@@ -103,20 +111,19 @@ def removal_question(planned: Applied) -> str:
         sentences.append(f"Restore {_name_resources(restored)} to what covey has found?")
     if deleted:
         sentences.append(f"Undefine {_name_resources(_resources_of(deleted))}?")
-    if any(row.is_irreversible or not row.removal for row in deleted):  # Up to 0.6.0, a plan does not tell.
+    # A plan from 0.6.0 or older lacks `removal` and `is_irreversible`, so assume that data is lost.
+    if any(row.is_irreversible or not row.removal for row in deleted):
         sentences.append("This destroys their data.")
     if adopted := list(dict.fromkeys(f"{row.cls} {row.key}" for row in deleted if row.is_adopted)):
         sentences.append(f"covey is not known to have created {format_some(adopted, MAX_NAMED_RESOURCES)}.")
     return " ".join(sentences)
 
 
-def _stores_removals(result: Applied) -> bool:
-    """Return whether the apply has stored the confirmed removals, so that the nodes will carry them out.
-
-    A rollback that is repeated with `--undefine` changes no settings, so only its `revision` shows the commit.
-    """
-    if result.changes:
+def _has_stored_removals(result: Applied) -> bool:
+    """Return whether the apply has stored the confirmed removals, so that the nodes will carry them out."""
+    if result.changes:  # Removals are stored together with a change to the declarations.
         return any(each.section == "resources" for each in result.changes)
+    # A rollback that is repeated with --undefine changes no settings. If it wrote a revision, that has the removals.
     return result.revision is not None
 
 
@@ -127,6 +134,7 @@ def _raise_failures(failures: dict[Removal, str], hint: str) -> None:
 
 def require_known_resources(result: Applied) -> None:
     """Raise Refused if the plan cannot identify or cannot remove a resource that `--undefine` would apply to."""
+    # Only a declaration that existed before, and is now changed or deleted, can leave a resource to remove.
     replaced = {change.name for change in result.changes if change.section == "resources" and change.before}
     if isinstance(result, RolledBack) and not result.changes:  # A repeated rollback has only rows, and no changes.
         replaced = {row.name for row in result.node_changes or ()}
@@ -150,19 +158,19 @@ def require_known_resources(result: Applied) -> None:
 def resources_to_undefine(result: Applied) -> set[Removal]:
     """Return the resources that `--undefine` deletes or restores."""
     rows = [row for row in result.node_changes or () if row.action in ("release", "undefine") and not row.note]
-    return _resources_of(row for row in rows if not _is_left(result, row))
+    return _resources_of(row for row in rows if not _stays_in_place(result, row))
 
 
-def _is_left(result: Applied, row: NodeChange) -> bool:
+def _stays_in_place(result: Applied, row: NodeChange) -> bool:
     """Return whether a row's resource stays as it is, even with `--undefine`.
 
     A plan from 0.6.0 or older lacks `row.removal`, so the rules of `removal_table.py` are repeated here for that case.
     """
     if row.removal:
         return row.removal == "leave"
-    if row.cls == UNIT_CLASS:
+    if row.cls == UNIT_CLASS:  # A systemd unit is never removed.
         return True
-    if isinstance(result, RolledBack) and row.is_adopted:
+    if isinstance(result, RolledBack) and row.is_adopted:  # A rollback deletes only what covey has created.
         return row.cls != "File"  # Only files are known to be restorable in those releases.
     return False
 

@@ -17,9 +17,12 @@ OUTAGE_HINT = f"bring back any missing registry server first; force=True {FORCE_
 
 
 async def restart_by_request(operation: Operation, number: int, *, force: bool) -> Restarted:
-    """Restart a node safely. Raises RestartPostponed if its daemon was left running."""
+    """Ask a node's daemon to restart once that is safe, and wait for the node to return.
+
+    Raises RestartPostponed, which `postpone` builds from the cause, if the restart was not begun.
+    """
     details = await operation.dcm().node_show(number=number)
-    # While a daemon starts, its broker does not know the node's number yet.
+    # Address the local node as None. Its number would not work while the new daemon starts and has yet to read it.
     node = None if number == operation.bus.node.number else number
     try:
         await operation.dcm(node=node).restart_check()
@@ -29,7 +32,7 @@ async def restart_by_request(operation: Operation, number: int, *, force: bool) 
     except (ConnectionLost, NoService, ServiceDied, Unreachable) as error:
         message = f"{details.name} does not respond, and may be down or restarting already: {error.message}"
         raise postpone(Refused(message, "see `covey node ls`")) from None
-    except Denied:  # A program may retry what is postponed, and this would never succeed.
+    except Denied:  # RestartPostponed would invite a retry, which cannot cure a missing permission.
         raise
     except CoveyError as error:
         raise postpone(error) from None
@@ -46,7 +49,10 @@ async def restart_by_request(operation: Operation, number: int, *, force: bool) 
 
 
 async def _request_restart(operation: Operation, node: int | None) -> str:
-    """Ask a daemon to restart, and return the id that it had."""
+    """Ask a daemon to restart, and return its id from before the restart. Each run of a daemon has a new id.
+
+    Raises RestartPostponed if the restart has certainly not begun. A lost response counts as success.
+    """
     dcm = call_dcm(operation.bus, node=node, timeout=CALL_TIMEOUT_SECONDS)
     try:
         previous_id = await dcm.daemon_id()
@@ -64,6 +70,7 @@ async def _request_restart(operation: Operation, node: int | None) -> str:
 
 
 async def _wait_for_new_daemon(operation: Operation, node: int | None, previous_id: str) -> None:
+    """Poll until the node responds with another daemon id, which shows that it has restarted."""
     dcm = call_dcm(operation.bus, node=node, timeout=PROBE_TIMEOUT_SECONDS)
     while True:
         try:

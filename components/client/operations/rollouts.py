@@ -39,12 +39,13 @@ async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> 
             await wait_until_converged(operation)
             return applied
         if names := list_own_declarations(applied):
-            may_be_replaced = applied.revision is None or rollout.revision > applied.revision
-            if may_be_replaced or list_removed(applied):
+            # A rollout also succeeds if somebody has rolled this apply back meanwhile, or if a removal was skipped.
+            may_have_later_change = applied.revision is None or rollout.revision > applied.revision
+            if may_have_later_change or list_removed(applied):
                 require_carried_out(applied, names, rollout, await operation.dcm().cluster_history())
         if applied.revision is not None and rollout.revision > applied.revision:
             operation.warnings.append("the declarations were changed again meanwhile, and this is their rollout")
-        if any(row.state == "unsupported" for row in rollout.nodes):
+        if any(row.state == "unsupported" for row in rollout.nodes):  # The rollout does not track these older nodes.
             await wait_until_converged(operation)
         return replace(applied, rollout=rollout)
     if any(change.section == "resources" for change in applied.changes):

@@ -96,14 +96,15 @@ class SettingsChange:
         Raises Refused if the plan has hazards and `if_safe` is set.
         """
         questions = [self.describe(planned), further_question]
-        if "interruption" in self._questions_to_ask() and planned.raises(["interruption"]):
+        must_confirm_interruption = "interruption" in self._questions_to_ask() and planned.raises(["interruption"])
+        if must_confirm_interruption:
             names = dict.fromkeys(effect.service for effect in planned.effects or () if effect.interrupts)
             questions.append(f"Interrupt {', '.join(names)}?")
         hazards = describe_effects(effect for effect in planned.effects or () if effect.is_hazard)
         check_safety(hazards, self.if_safe)
         if any(questions) and not self.yes:
-            return Review(" ".join(filter(None, questions)), [])
-        return Review("", hazards)
+            return Review(question=" ".join(filter(None, questions)), hazards=[])
+        return Review(question="", hazards=hazards)
 
     def confirm(self, planned: Applied) -> None:
         """Make `commit` apply this plan or nothing."""
@@ -158,7 +159,7 @@ def prepare_apply(text: str, file: str, name: str, *, prune: bool, take_over: bo
 
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> Applied:
         arguments = await sources.send(operation)
-        with newer_options(take_over=take_over or None) as options:
+        with newer_options(take_over=take_over or None) as options:  # Sent only if set, since older daemons reject it.
             result = await operation.dcm().cluster_apply(
                 text=text, file=name, plan=plan, prune=prune, **conditions, **arguments, **options
             )
@@ -174,7 +175,7 @@ def prepare_rollback(version: int | None, owner: str | None) -> Send:
 
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> RolledBack:
         nonlocal version
-        with newer_options(owner=owner) as options:
+        with newer_options(owner=owner) as options:  # Sent only if set, since older daemons reject it.
             result = await operation.dcm().cluster_rollback(version=version, plan=plan, **conditions, **options)
         version = result.version  # The call that follows a plan must apply the same version.
         return take_warnings(operation, result)

@@ -16,4 +16,5 @@ def create_turn_lock(bus: Client, ttl: float, node_name: str) -> Lock:
     After acquiring the lock, the caller must release or abandon it. Closing `bus` does neither.
     """
     machine = LockMachine(LOCK_NAME, describe_contender(bus, node_name), ttl, margin=None, lease=None)
+    # A connection releases the locks in its own `active_renewals` when it closes, so this lock gets a separate set.
     return Lock(Renewal(bus, machine, on_renew=None, active_renewals=set()), wait=True)
