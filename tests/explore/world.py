@@ -232,11 +232,14 @@ class World:
         return outcome
 
     async def insist(self, line: str, on: str | None = None, seconds: float = 120.0) -> Outcome:
-        """Repeat a command while the cluster is unavailable."""
+        """Repeat a command while the cluster is unavailable, or while the node's daemon is still starting."""
         deadline = self.now() + seconds
-        while (outcome := await self.covey(line, on)).is_uncertain and self.now() < deadline:  # noqa: ASYNC110
+        while True:
+            outcome = await self.covey(line, on)
+            is_starting = outcome.error.get("code") == "bus.no_service"  # The broker starts before the components.
+            if not (outcome.is_uncertain or is_starting) or self.now() >= deadline:
+                return outcome
             await asyncio.sleep(3)
-        return outcome
 
     # --- background work ---
 
