@@ -192,8 +192,8 @@ async def _prepare_file(path: str | os.PathLike[str], *, prune: bool, take_over:
 def _validate_if_version(if_version: Maybe[int] | None) -> int | None:
     """Return `if_version`, or raise Refused if it is UNSET.
 
-    Callers pass a plan's `current_version`, which an older daemon leaves UNSET. Treating that as None would silently
-    make the change unconditional.
+    Callers pass a plan's `current_version`, which a daemon before 0.4.0 leaves UNSET. Treating that as None would
+    silently make the change unconditional.
     """
     if if_version is UNSET:  # The daemon lacks `DcmCapability.CONDITIONAL_APPLY`.
         raise Refused("this node runs an older release without if_version", UPGRADE_HINT)

@@ -69,6 +69,6 @@ def lock_stopped_node(state_dir: Path) -> Iterator[StoppedNode]:
         if lock.holder is not None:
             raise AlreadyRunning(
                 f"process {lock.holder} is running on {layout.state_dir}",
-                f"stop it first: kill {lock.holder}; nothing was done",
+                f"{lock.stop_hint}; nothing was done",
             )
         yield StoppedNode(layout)

@@ -22,6 +22,11 @@ class StateLock:
         self._fd = -1
         self.holder: int | None = None
 
+    @property
+    def stop_hint(self) -> str:
+        """The advice to stop the holder. It never says `kill 0`, which would signal the user's own processes."""
+        return f"stop it first: kill {self.holder}" if self.holder else "stop it first"
+
     def __enter__(self) -> StateLock:
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
