@@ -24,8 +24,9 @@ from ..store.leftovers import LEFTOVERS_KEY, Leftovers, pack_declarations, read_
 async def resume_rollback(bus: Client, file: ClusterFile, plan: Plan) -> tuple[ClusterFile, dict[str, Declaration]]:
     """Prepare to plan a repeated rollback like its first run. Return the adjusted file and the stored leftovers.
 
-    The file gets the settings version and the entries' owners from before the first run, and the plan requires the same
-    role as that run. If `file` does not repeat the stored rollback, return it unchanged, with no leftovers.
+    `file` describes the user's request, which is an apply or a rollback. If the request is the same rollback that
+    stored the leftovers, the returned copy has the settings version and the entries' owners from before the first run,
+    and `plan` is changed to require at least that run's role. Otherwise return `file` unchanged, with no leftovers.
     """
     if not file.is_repeated:
         return file, {}
@@ -33,8 +34,9 @@ async def resume_rollback(bus: Client, file: ClusterFile, plan: Plan) -> tuple[C
     if leftovers is None or (leftovers.version, leftovers.owner) != (file.rollback_to, file.owner):
         return file, {}
     plan.role = max(plan.role, leftovers.role)
-    plan.compare[LEFTOVERS_KEY] = revision
+    plan.compare[LEFTOVERS_KEY] = revision  # The plan commits only if the stored leftovers still have this revision.
     former_owners = {entry_path(SECTION, name): owner for name, owner in leftovers.owners.items() if owner}
+    # The first run created the latest version of the settings, so it started from the version before.
     return replace(file, version=file.version - 1, owners=former_owners | file.owners), leftovers.declarations()
 
 

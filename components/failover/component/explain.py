@@ -168,7 +168,8 @@ def _summarize_unconfirmed_stop(situation: Situation, cause: str) -> Summary:
 def summarize_without_candidate(situation: Situation) -> Summary:
     """Summarize a service that no node can run now: "waiting" if reports are still due, and otherwise "stopped".
 
-    `situation.members` has the nodes' reports. `situation.awaited` has the online nodes that are worth waiting for.
+    `situation.members` has the nodes' reports. `situation.awaited` has all online nodes, or is empty if the caller
+    does not wait for missing reports.
     """
     if note := describe_no_match(situation):
         return Summary("stopped", reason=note)
@@ -177,7 +178,8 @@ def summarize_without_candidate(situation: Situation) -> Summary:
     candidates = set(filter(situation.allows, situation.awaited))
     silent = sorted(candidates - situation.members.keys() - situation.standby)
     # A node starts its failover component only once a service is defined, so its report on a new service may be late.
-    # The fingerprints differ until a node has taken the service with its present list of resources.
+    # The service counts as new while the fingerprints differ. A fingerprint identifies a list of resources, and the
+    # state gets the definition's fingerprint when a node takes the service.
     if silent and situation.state.fingerprint != definition.fingerprint:
         return Summary("waiting", reason="; ".join([f"it has not been probed on {', '.join(silent)} yet", *reasons]))
     # A restore of the registry begins a new `generation`. Replication ignores the reports of any other generation.

@@ -169,7 +169,8 @@ class ControllerSupervisor:
     def confirms_absences(self) -> bool:
         """Whether a missing resource may need a second discovery before it counts as gone (see `absences.py`).
 
-        That is so if any class has a `settle` time. Discoveries must then be compared with the stored resources.
+        That is so if any class has a `settle` time. The caller must then delay discoveries until the node has loaded
+        its stored resources from the registry, because those show which resources a discovery has missed.
         """
         return bool(self._table.settle_by_class)
 
