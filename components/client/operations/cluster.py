@@ -204,7 +204,7 @@ def _validate_if_version(if_version: Maybe[int] | None) -> int | None:
 def _check_version_type(name: str, version: object) -> None:
     """Raise UsageError unless the argument `name` is an int or None.
 
-    The daemon would reject it too, but that error would be mistaken for an older release that lacks the argument.
+    The daemon would reject it too, but with the same error as a daemon that does not know the argument.
     """
     if version is not None and type(version) is not int:
         raise UsageError(f"{name} must be an int, not {type(version).__name__}")

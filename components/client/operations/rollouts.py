@@ -45,7 +45,7 @@ async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> 
                 require_carried_out(applied, names, rollout, await operation.dcm().cluster_history())
         if applied.revision is not None and rollout.revision > applied.revision:
             operation.warnings.append("the declarations were changed again meanwhile, and this is their rollout")
-        if any(row.state == "unsupported" for row in rollout.nodes):  # The rollout does not track these older nodes.
+        if any(row.state == "unsupported" for row in rollout.nodes):  # A rollout ignores nodes before 0.4.0.
             await wait_until_converged(operation)
         return replace(applied, rollout=rollout)
     if any(change.section == "resources" for change in applied.changes):

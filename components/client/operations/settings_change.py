@@ -159,7 +159,7 @@ def prepare_apply(text: str, file: str, name: str, *, prune: bool, take_over: bo
 
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> Applied:
         arguments = await sources.send(operation)
-        with newer_options(take_over=take_over or None) as options:  # Sent only if set, since older daemons reject it.
+        with newer_options(take_over=take_over or None) as options:  # Sent only if set: see DcmCapability.OWNERS.
             result = await operation.dcm().cluster_apply(
                 text=text, file=name, plan=plan, prune=prune, **conditions, **arguments, **options
             )
@@ -175,7 +175,7 @@ def prepare_rollback(version: int | None, owner: str | None) -> Send:
 
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> RolledBack:
         nonlocal version
-        with newer_options(owner=owner) as options:  # Sent only if set, since older daemons reject it.
+        with newer_options(owner=owner) as options:  # Sent only if set: see DcmCapability.OWNERS.
             result = await operation.dcm().cluster_rollback(version=version, plan=plan, **conditions, **options)
         version = result.version  # The call that follows a plan must apply the same version.
         return take_warnings(operation, result)
