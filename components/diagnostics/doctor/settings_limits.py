@@ -24,7 +24,11 @@ JOURNAL_HINT = "declare fewer resources of its classes, or change fewer at a tim
 
 
 async def check_settings_limits(bus: Client) -> list[Finding]:
-    """Return a warning for each limit that is nearly reached. This needs a quorum."""
+    """Return a warning for each limit that is nearly reached. This needs a quorum.
+
+    `owners` records which team each entry of the cluster file belongs to. A controller's *actor* is the one node that
+    manages its cluster-scoped resources, and a *journal* holds the actor's records of the declared ones.
+    """
     try:
         declarations = (await read_stored(bus, PREFIX)).values
         applications = (await read_stored(bus, APPLICATIONS_PREFIX)).values

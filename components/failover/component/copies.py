@@ -121,7 +121,7 @@ def shortage(replication: Replication) -> str:
 
 def describe_wait(replication: Replication) -> str:
     """Return what a service that no node can run is waiting for."""
-    if replication.roster is None:
+    if replication.roster is None:  # It is unknown which copies are in sync, as for a new service or after a restore.
         return "no node can run it"
     if complete := _in_sync(replication):
         return f"it waits for {' or '.join(complete)}, since no other copy is in sync"

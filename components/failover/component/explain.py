@@ -51,8 +51,11 @@ class Summary(NamedTuple):
 def is_owner_lost(situation: Situation) -> bool:
     """Return whether the service's node has vanished, and a takeover needs more than the expiry of its lease.
 
-    A node that can be fenced must be fenced first. If the service is `unguarded`, a pause may have told the node to
-    keep it running even after the lease has expired.
+    That node is `state.owner`. It has vanished if it no longer reports, and has not confirmed the service's stop.
+    The expiry is not enough in two cases:
+
+    - The service is or was paused, so the node may keep it running without a lease (`unguarded`).
+    - The node can be fenced, and so must be fenced first.
     """
     state = situation.state
     is_gone = state.active and state.owner not in situation.members
@@ -178,8 +181,7 @@ def summarize_without_candidate(situation: Situation) -> Summary:
     candidates = set(filter(situation.allows, situation.awaited))
     silent = sorted(candidates - situation.members.keys() - situation.standby)
     # A node starts its failover component only once a service is defined, so its report on a new service may be late.
-    # The service counts as new while the fingerprints differ. A fingerprint identifies a list of resources, and the
-    # state gets the definition's fingerprint when a node takes the service.
+    # The fingerprints differ until a node has taken the service with its present list of resources.
     if silent and situation.state.fingerprint != definition.fingerprint:
         return Summary("waiting", reason="; ".join([f"it has not been probed on {', '.join(silent)} yet", *reasons]))
     # A restore of the registry begins a new `generation`. Replication ignores the reports of any other generation.

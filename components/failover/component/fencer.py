@@ -301,7 +301,8 @@ class Fencer:
     async def _find_power_off(self, target: Target) -> tuple[Method, bool] | None:
         """After an interrupted fencing, ask the fence devices whether the node is off already.
 
-        If so, return the method that reports it, and whether the power-off is confirmed. Otherwise return None.
+        If so, return the devices that report it, and True for a confirmed power-off. Return None if they do not
+        confirm one in time.
 
         A fence agent may have cut the power just before the interruption. That must count as a fencing, or else the
         host would be off without an alert, and its services would wait for a second fencing.

@@ -51,7 +51,11 @@ def explain_longest_pause(situation: Situation, owner: Target) -> Iterator[str]:
 
 
 def _limits(situation: Situation, owner: Target) -> Iterator[Limit]:
-    """Yield each limit on the length of a pause. 0 seconds means that the node must not drop out of the view."""
+    """Yield each limit on the length of a pause. 0 seconds means that the node must not drop out of the view.
+
+    Any service on the node (`owner.owned`) can set a limit, by getting the whole host reset or fenced. The node's fence
+    devices (`owner.levels`) can too, unless there is a reason not to fence it (`owner.refusal`).
+    """
     definition = _definition_in_force(situation)
     yield Limit(_longest_pause_within(_seconds_until_stop(definition)), "its `lease`")
     member = situation.members[owner.node]
@@ -71,6 +75,7 @@ def _host_limits(service: Situation, *, has_watchdog: bool) -> Iterator[Limit]:
     if has_watchdog:
         yield Limit(definition.stop_timeout, f"the watchdog, which follows the `stop_timeout` of {service.name}")
     if service.can_fence(service.state.owner):
+        # Fencing begins when the lease expires, which is `margin` seconds after the service should begin to stop.
         seconds_until_expiry = _seconds_until_stop(definition) + definition.margin
         seconds = _longest_pause_within(seconds_until_expiry)
         yield Limit(seconds, f"the `lease` of {service.name}, after which the node is fenced")
@@ -79,7 +84,8 @@ def _host_limits(service: Situation, *, has_watchdog: bool) -> Iterator[Limit]:
 def _device_limits(owner: Target) -> Iterator[Limit]:
     """Yield the limit from automatic fencing, if every fence device of the first level has the setting `after`.
 
-    Fencing begins once the node has been out of the view for the longest of those delays.
+    A *level* is a group of devices that fence a node together, and the levels are tried in order. `after` is a delay:
+    fencing begins once the node has been out of the view for the longest `after` of the first level.
     """
     names = owner.levels[0].devices
     delays = [(after, name) for name in names if (after := owner.devices[name].after) is not None]

@@ -232,10 +232,12 @@ class ServiceMachine:
         return Decision("keep")
 
     def _confirm_stop(self, situation: Situation, status: Status) -> State:
-        """Return the shared state which records that the service has stopped on this node, without a hand-over.
+        """Return the shared state which records that the service has stopped on this node.
 
         An unplanned stop is recorded with its cause. A stop counts as planned if it was requested, or has happened
         during a pause of the service (`unguarded`) or during the hold after a restore (`held`).
+
+        The state's `target` is the node on which the service is to start next, or "" to leave the choice open.
         """
         state = situation.state
         is_planned = state.unguarded or situation.stop_reason or situation.held

@@ -130,6 +130,7 @@ class Manager:
     async def _is_rejoining(self) -> bool:
         """Return whether this component is being stopped only so that its node can rejoin the cluster.
 
+        The answer comes from the DCM, the component that joins the node to the cluster and starts the other components.
         If the DCM does not respond, ask again, unless the node is still a member and so has no need to rejoin. The loop
         may last until the component's stop times out. That is safe: the guard process still stops each service before
         its lease ends.
@@ -140,7 +141,7 @@ class Manager:
             except covey.Timeout:
                 if await self._read_membership() == "member":
                     return False
-            except covey.CoveyError:  # The DCM has crashed, or still lacks `DcmCapability.REJOINING`.
+            except covey.CoveyError:  # The DCM has crashed, or predates 0.7.0 and lacks `DcmCapability.REJOINING`.
                 return False
 
     async def _read_membership(self) -> Literal["member", "expelled", "unknown"]:

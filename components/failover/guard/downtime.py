@@ -68,7 +68,8 @@ class Outage:
 def _tolerated_seconds(definition: Definition, serves: bool) -> float:
     """Return how long a start may take before it counts as stalled.
 
-    A replicated service gets less time while it does not serve. See `Outage` for the meaning of `serves`.
+    `serves` means that all resources are running, except for newly appended ones that have never worked.
+    A replicated service gets less time while it does not serve.
     """
     if definition.replicated and not serves:
         return STALLED_PRIMARY_SECONDS

@@ -66,7 +66,10 @@ class Launcher:
             self._close_group(group)
 
     def is_server_busy(self) -> bool:
-        """Return whether the fork server uses a CPU or waits for one. One that is idle or hangs does neither."""
+        """Return whether the *fork server*, the process from which workers are forked, uses a CPU or waits for one.
+
+        A server that is idle or hangs does neither.
+        """
         if self._server is None:
             return False
         try:
