@@ -364,15 +364,19 @@ class Coordinator:
     def _predates_group(self, message: Propose | FastSend) -> bool:
         """Return whether a message may be meant for an earlier group of the same name, which has been forgotten.
 
-        That is possible if the sender's floor is below the number from which the current group counts. Such a message
-        could be a duplicate, and the state that would reveal this was deleted with the earlier group.
+        The *floor* is a number that rises whenever empty groups are deleted, and a group's `base` is the floor at its
+        creation. So a sender whose floor is below that base has missed a deletion. Its message could be a duplicate,
+        and the state that would reveal this was deleted with the earlier group.
         """
         if message.floor is None:  # Releases up to 0.6.0 send no floor.
             return False
         return message.floor < self._replica.get_or_new(message.group).base
 
     def handle_forgetting_support(self, now: float, is_supported: bool) -> None:
-        """Tell the forgetter whether all nodes support forgetting empty groups, as checked before each batch."""
+        """Pass on the answer to whether all nodes support the deletion of empty groups.
+
+        `self.forgetter` deletes such groups in batches, and asks this question before each batch.
+        """
         if self.state == "leading":
             # A group has a queue only while it has work in progress.
             self.forgetter.handle_support(now, is_supported, busy=self._queues)

@@ -58,8 +58,8 @@ def recover_log(entries: Iterable[tuple[str, int, int, bytes]]) -> RecoveredLog:
 def _find_uncleared(batches: list[Entry], groups: dict[str, list[Entry]]) -> Forgotten:
     """Return the last batch of forgotten groups, reduced to the groups whose old entries are still in the log.
 
-    Earlier batches need no check, because each batch is cleared before the next begins. `forgetting.py` explains
-    batches and the floor.
+    Empty groups are *forgotten* (deleted) in batches; see `forgetting.py`. A batch's `floor` exceeds the versions of
+    all its groups. Earlier batches need no check, because their groups' entries are removed before the next one begins.
     """
     # Take the newest batch of the highest term.
     last = max(reversed(batches), key=lambda entry: entry.term, default=None)

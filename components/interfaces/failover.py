@@ -377,7 +377,11 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.active and self.owner == node
 
     def is_unguarded_on(self, node: str) -> bool:
-        """Return whether the service may keep running on `node` after its lease expires, because of a pause."""
+        """Return whether the service may keep running on `node` after its lease expires.
+
+        `unguarded` records that the service's management was paused, so the node that runs it (`owner`) may have been
+        told not to stop it.
+        """
         return self.unguarded and self.owner == node
 
     def awaits_stop_on(self, node: str) -> bool:
@@ -525,9 +529,9 @@ class ServiceRecords:
         return not self.labels[node].is_ready_for(self.name, self.definition.selector)
 
     def exclusion(self, node: str) -> str:
-        """Return the reason why `node` may not run the service, or "" if these records give none.
+        """Return the reason why `node` may not run the service, or "" if none is found.
 
-        The node's own report about the service is not considered.
+        Problems that the node itself reports for the service, such as a failure or a missing resource, are not checked.
         """
         selector = self.definition.selector
         if not self.allows(node):

@@ -256,6 +256,7 @@ call_queue = Interface(SERVICE, QueueMethods)
 
 def explain_plugin_fault(plugins: list[PluginRow], node_name: str) -> tuple[str, str] | None:
     """Return a message and a hint if a node's `plugins` show that it cannot run the queue component."""
+    # A "shadowed" plugin is not loaded, because another one with the same name takes precedence.
     plugin = next((each for each in plugins if each.name == SERVICE and each.state != "shadowed"), None)
     if plugin is None:
         hint = "install or reinstall covey 0.7.0 or later there, and restart its daemon"

@@ -143,13 +143,17 @@ class QueueMachine:
         """Renew a worker's lease, record its `outcomes`, and assign it at most `take` new jobs.
 
         A job of this worker that is in neither `running` nor `outcomes` becomes ready again. The result also lists the
-        reported jobs that have been taken from the worker. `interfaces/queue.py` describes the protocol.
+        reported jobs that have been taken from the worker. A worker that is `leaving` (about to stop) gets no new jobs.
+        `interfaces/queue.py` describes the protocol.
         """
         lease = self._renew_lease(queue, worker, sequence)
         lease.has_left = leaving
 
         def is_valid(claim: Claim) -> bool:
-            """Whether the job's record still names this worker, and the exchange (`claim.claim`) that assigned it."""
+            """Whether the job's record still shows the assignment that this worker reports.
+
+            `claim.claim` identifies the assignment: it is the `sequence` of the exchange that handed the job out.
+            """
             record = self._jobs.get((queue, claim.id))
             return record is not None and (record.worker, record.claim) == (worker, claim.claim)
 
@@ -261,7 +265,10 @@ class QueueMachine:
                 del self._queues[name]
 
     def _enforce_deadlines(self, queue: str, worker: str) -> None:
-        """Revoke a worker's jobs that have timed out. If its lease has expired, revoke all and remove the worker."""
+        """Revoke a worker's jobs that have timed out. If its lease has expired, revoke all and remove the worker.
+
+        A revoked job that has attempts left is retried after `delay` seconds. None stands for the usual backoff.
+        """
         lease = self._queues[queue].workers[worker]
         for job_id, deadline in list(lease.deadlines.items()):
             if deadline <= self._uptime:
@@ -309,7 +316,11 @@ class QueueMachine:
             return ([(queue, job_id)], 1) if self.find(queue, job_id).state in states else ([], 0)
 
         def precedes_cutoff(candidate_id: str) -> bool:
-            """Whether the job with this id existed at the `cutoff`, and was already in `state` if a state is given."""
+            """Whether a job existed at `cutoff`, the moment of an earlier listing.
+
+            If `state` is given, the job must also have been in that state since then. A job whose stored record cannot
+            be decoded has no known age, and always passes.
+            """
             record = self._jobs[queue, candidate_id]
             if cutoff is None or record is UNDECODABLE:
                 return True

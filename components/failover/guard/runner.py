@@ -145,7 +145,8 @@ class Runner:
             if step.operation == "probe":
                 self._agenda.repeat_probe(step.ref)
             elif self.order.mode != "leave":
-                # The step is a start. `keep` spares only running resources, so the half-started one is stopped.
+                # The step is a start. Although `keep` lists all resources, it spares only those before the first
+                # one that is not running. So the half-started resource is stopped.
                 self._begin_recovery(now, step.ref, problem, keep=self.definition.resources)
 
     def _record_probe(self, now: float, ref: ResourceRef, outcome: Outcome, problem: str) -> None:

@@ -155,7 +155,8 @@ async def kill_processes(
         """Suspend and kill the processes once. Return None if another round is needed.
 
         Otherwise return the ids of the survivors: the processes that this user may not signal, or that have not exited
-        in time. An empty set means success.
+        in time. An empty set means success. Unless `must_exit` is set, a process that has got SIGKILL counts as gone
+        after a brief wait, even if it has not exited.
         """
         alive = {process for process in victims if _is_alive(process)}
         remaining = find() | {process.pid for process in alive}

@@ -145,9 +145,10 @@ class FenceMachine:
         return self._online != previous
 
     def forget_unused(self, now: float, states: Mapping[str, State]) -> None:
-        """Drop the entries of deleted services, and of nodes that left long ago and own no active service.
+        """Drop the recorded times of nodes rejoining and leaving the cluster, where no decision needs them any more.
 
-        `states` has the state of each existing service, by the service's name.
+        Rejoin times are kept by service, until the service is deleted. The time at which a node left is dropped once it
+        is old, unless a service is still recorded as active on that node. `states` has each existing service, by name.
         """
         self._first_rejoins = {name: rejoin for name, rejoin in self._first_rejoins.items() if name in states}
         owners = {state.owner for state in states.values() if state.active}

@@ -178,7 +178,11 @@ class Situation(ServiceRecords):
         return replication.rank(sorted(nodes, key=self._demotion), target)
 
     def _demotion(self, node: str) -> tuple[bool, bool]:
-        """Return a sort key with two reasons to rank a node lower, the weightier one first."""
+        """Return a sort key with two reasons to rank a node lower, the weightier one first.
+
+        1. The node has not yet met the service's requirements for long enough that the service may move back to it.
+        2. Its backlog is unknown or not empty, and the ranking takes backlogs into account.
+        """
         must_meet_requirements_longer = bool(self.hold_down(node))
         is_demoted_for_backlog = self.is_behind(node) and self._ranks_by_backlog
         return must_meet_requirements_longer, is_demoted_for_backlog
@@ -223,7 +227,9 @@ class Situation(ServiceRecords):
         if state.is_owned_by(node) or state.is_exempt(node):
             return False  # The service is there already, or a move there is to ignore the backlog.
         if node == state.target and not self.definition.failback:
-            # After a shutdown or a reboot, `target` is the node that ran the service, which gets it back regardless.
+            # `target` is the node to which the service is to move or return. After a shutdown or a reboot, that node
+            # gets the service back despite a backlog. This does not apply with `failback`, where `target` stays set
+            # as the preferred node.
             return False
         return self.backlog(node) != []  # None, an unknown backlog, counts too.
 
