@@ -280,7 +280,11 @@ class NodePreview:
                 )
 
     def _warn_about_lost_data(self, node: str, rows: Sequence[DeclaredChange]) -> None:
-        """Warn about each deleted resource that a rollback creates again, but without its earlier data."""
+        """Warn about each deleted resource that a rollback creates again, but without its earlier data.
+
+        Only the declarations that the rollback changes are examined. A row with the note `RETURNS_FROM_COPY` needs no
+        warning, because covey restores that resource from a copy that it saved before the deletion.
+        """
         for row in rows:
             if row.action != "define" or row.name not in self._changed:
                 continue
@@ -319,7 +323,10 @@ def _merge_rows(rows_by_node: Mapping[str, Sequence[DeclaredChange]], decisions:
 
 
 def _as_node_change(row: DeclaredChange, node: str, decisions: RemovalDecisions) -> NodeChange:
-    """Convert a row of a node's response to a row of the plan. The caller fills in the list of nodes."""
+    """Convert a row of a node's response to a row of the plan. The caller fills in the list of nodes.
+
+    A `release` row also gets the decision on what `--undefine` would do with its resource.
+    """
     change = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, row.note, row.diffs, row.is_adopted)
     if row.action != "release":
         return change

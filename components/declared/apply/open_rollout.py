@@ -49,8 +49,9 @@ class OpenRollout(NamedTuple):
 
     def list_replacements(self, removal: Removal) -> set[str]:
         """Return the unfinished companions of a removal, any of which may take the place of the removed resource."""
+        # A rollout lists a removal among its changes, under `tombstone_name`.
         own = self.changes.get(removal.tombstone_name)
-        if own is None:
+        if own is None:  # The removal is not part of this rollout.
             return set()
         companions = own.companions
         if not companions:  # A large apply records no companions, so assume all changes of the same owner.

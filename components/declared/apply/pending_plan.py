@@ -60,7 +60,10 @@ class PendingRemovals:
     async def review(
         self, bus: Client, variants: ClassVariants, removals: RemovalUpdate
     ) -> tuple[RemovalUpdate, list[NodeChange]]:
-        """Cancel each pending removal that is in question, unless it is confirmed again and still allowed.
+        """Cancel each pending removal that is in question, unless the user has confirmed it again.
+
+        Even a confirmed one is cancelled if `removal_table.py` now says to leave its resource in place. If any removal
+        is cancelled or changed, make the plan store the new list.
 
         Return the remaining removals, and the plan's rows about the removals of earlier applies.
         """
@@ -106,14 +109,15 @@ class PendingRemovals:
         Return None if the removal is not in question, and so simply continues. `changed` names the declarations that
         this apply changes, and `stopped` the changes that a failure has stopped.
         """
-        # `restores` marks a removal that a rollback has confirmed.
+        # A rollback puts later removals in question, except those that a rollback has confirmed (`restores`).
         if self._rolls_back_past(item) and not item.restores:
             return Reason.ROLLED_BACK
         if not changed or not self.file.may_change(item.owner):
-            return None
+            return None  # This apply changes nothing, or the removal belongs to another owner (such as a team).
         replacements = self.rollout.list_replacements(item)
         if self._has_unmatched_successor(replacements, changed):
             return Reason.SLIP  # The selector probably has a typo.
+        # A removal that a failure has stopped is in question if this apply retries one of its replacements.
         if self._retries_any(replacements, changed) and item.tombstone_name in stopped:
             return Reason.ROLLED_BACK if self.file.is_rollback or item.restores else Reason.DROPPED
         return None
@@ -130,7 +134,11 @@ class PendingRemovals:
         return any(self.after[name].selector and not self.after[name].named_nodes for name in successors)
 
     def _retries_any(self, names: set[str], changed: set[str]) -> bool:
-        """Return whether this apply retries any of these declarations. A rollback retries only the `changed` ones."""
+        """Return whether this apply retries any of the unfinished declarations in `names`.
+
+        A rollback retries only those that it changes. Any other apply retries all except the `left_alone` ones: those
+        of other owners, and those that its file omits without deleting them.
+        """
         if self.file.is_rollback:
             return bool(names & changed)
         return bool(names.difference(self.left_alone))

@@ -22,7 +22,8 @@ async def find_last_undeclared(
 ) -> dict[str, int]:
     """Return, for each declaration that a rollback replaces, the last version that had none of its resources.
 
-    The search goes back only to the rollback's target, which is the default. Return {} if `file` is no rollback.
+    Only the versions after the rollback's target are searched. If the search finds none for a declaration, its result
+    is the target version. Return {} if `file` is not a rollback.
     """
     if file.rollback_to is None:
         return {}

@@ -91,10 +91,11 @@ class RemovalDecisions:
         return allowed
 
     def _check_removal_without_row(self, cls: str, key: str, node: str) -> None:
-        """Check a confirmed removal for which the node has sent no row, so that the resource's origin is unknown.
+        """Check a confirmed removal for which the node has sent no `release` row in its preview.
 
-        Raise ChangedMeanwhile if the table leaves a resource of unknown origin in place. Also raise it if the apply has
-        any `slips`, since only the row would show whether they concern this resource.
+        Without the row, it is unknown whether covey has created the resource. Raise ChangedMeanwhile if the removal
+        table leaves such a resource in place. Also raise it if the apply seems to release any resource by mistake
+        (`slips`), since only the row would show whether this is that resource.
         """
         unknown = DeclaredChange("", cls, key, "release", "", origin=Origin.UNKNOWN.value)
         if self.slips or self.decide(unknown, node).outcome == "leave":
@@ -102,7 +103,11 @@ class RemovalDecisions:
             raise ChangedMeanwhile(message, "run the command again")
 
     def _is_failed_adoption(self, row: DeclaredChange, node: str) -> bool:
-        """For a resource that its node reports as adopted, return whether only a failed rollout has declared it."""
+        """Return whether only a failed rollout has declared an adopted resource.
+
+        *Adopted* means that the node has no record of creating the resource. Return False if covey may have created it
+        nevertheless, or if it is a file that covey may have written.
+        """
         if row.is_failed:  # The failed change has called `define`, which may have created the resource.
             return False
         # The original is saved before covey's first write. Nodes before 0.7.0 leave `has_original` unset.

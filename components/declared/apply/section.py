@@ -210,7 +210,11 @@ class DeclarationSection(SectionPlanner):
     ) -> tuple[ClusterFile, _Compared]:
         """Compare the declarations before and after the apply. Add the claims and the names to retry to `plan`.
 
-        Return the file, which is adjusted if it repeats a rollback, and the comparison.
+        A *claim* records that a second owner's file also lists a declaration. A *slip* is a declaration that seems to
+        give up its resource by mistake. An *actor* is the one node that works on a class with cluster scope.
+
+        Return the file and the comparison. If the file repeats a rollback, the returned file has the settings version
+        and the owners from before that rollback's first run.
         """
         before, after, listed, wanted, nodes, labels, stored_actors, actors = reviewed
         new = bind_selectors(wanted, labels)
@@ -220,12 +224,13 @@ class DeclarationSection(SectionPlanner):
         left_alone = await self._find_left_alone(file, plan, before.keys() | after.keys())
         unfinished = await self._find_unfinished(file, left_alone)
         if not file.is_rollback:
-            # If the apply changes nothing, `applied` retries these: the unfinished declarations that the file covers,
-            # and those whose class has changed its scope.
+            # If the apply changes nothing, the method `applied` retries these: the unfinished declarations that the
+            # file covers, and those whose class has changed its scope.
             plan.unfinished[SECTION] = sorted(unfinished.covered_by(file, after) | _find_rescoped(old, enforced, after))
-        # A replaced selector counts only for the nodes that have applied its declaration.
+        # Resolve the selector of a replaced declaration only to the nodes that have applied that declaration.
         old = await bind_to_appliers(self._bus, plan, bind_selectors(old, labels), new, nodes)
-        # A repeated rollback is planned as if it dropped its leftovers once more.
+        # *Leftovers* are the declarations that a rollback has dropped without removing their resources.
+        # A repeated rollback is planned as if it dropped them once more.
         file, leftovers = await resume_rollback(self._bus, file, plan)
         old |= leftovers
         await review.add_classes(self._variants, {each.cls for each in leftovers.values()})
@@ -252,6 +257,7 @@ class DeclarationSection(SectionPlanner):
 
         preview = NodePreview(self._bus, self._contents, file, self._directory, old, new, changed, decisions, may_check)
         all_rows = await preview.run(reviewed.nodes, reviewed.actors, online)
+        # Hide the unfinished declarations that the file leaves alone, if they have failed or have another owner.
         rows = [row for row in all_rows if row.name not in compared.unfinished.unrelated]
         return _Previewed(rows, preview.warnings, decisions, rollout, online)
 

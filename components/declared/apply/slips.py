@@ -37,7 +37,10 @@ def explain_slips(unmatched: Collection[str], claims: Claims) -> dict[str, str]:
 
 
 def warn_of_slips(plan: Plan, slips: Mapping[str, str]) -> None:
-    """Warn of the slips that release a resource. A pipeline may show only the warnings."""
+    """Add a warning for each slip that releases a resource, up to `MAX_WARNINGS`.
+
+    The plan's rows give the same reasons, but a script that runs the apply might show only the warnings.
+    """
     released = sorted({row.name for row in plan.node_changes if row.action == "release"} & slips.keys())
     plan.warnings += [f"resources/{name} is left on its nodes: {slips[name]}" for name in released[:MAX_WARNINGS]]
 

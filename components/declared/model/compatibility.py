@@ -39,6 +39,7 @@ def may_have_diffs(description: ClassDescription, declaration: Declaration) -> b
 
 def is_built_in_file(description: ClassDescription) -> bool:
     """Return whether this is covey's own class `File`, and not a plugin's replacement with the same name."""
+    # Besides the names, the test uses a mark of the built-in class: its attribute `Template` of type `content`.
     template = description.attribute("Template")
     has_templates = template is not None and template.type == "content"
     return description.name == FILE_CLASS and description.controller == "file" and has_templates

@@ -64,14 +64,14 @@ MISSED_RELEASE = Decision("leave", "its node has kept it through a version that 
 
 
 def has_missed_release(managed_since: int | None, last_undeclared: int | None) -> bool:
-    """Return whether a rollback shows that a node has missed a time in which the resource was not declared.
+    """Return whether a node has missed a version of the settings that did not declare a resource.
 
-    Both arguments are versions of the settings. The node's record of the resource begins at `managed_since`. The
-    version `last_undeclared` does not declare the resource, so a record that is no newer should have ended there. The
-    node has missed that version, for example while it was offline.
+    `last_undeclared` is the last such version, which is known only in a rollback. `managed_since` is the version at
+    which the node's record of the resource begins. Applying `last_undeclared` would have ended that record. So if the
+    record begins at that version or earlier, the node has missed the version, for example while it was offline.
 
-    The other nodes have adopted the resource since, but this record may still say that covey has created it. The caller
-    must therefore ignore the record's origin, and use the decision `MISSED_RELEASE`.
+    The other nodes have adopted the resource since, but this record may still say that covey has created it. So if the
+    result is True, the caller must ignore the record's origin, and use the decision `MISSED_RELEASE`.
     """
     if managed_since is None or last_undeclared is None:
         return False

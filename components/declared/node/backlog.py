@@ -29,9 +29,10 @@ class BacklogBasis(NamedTuple):
 
 
 def find_backlog(basis: BacklogBasis, workload: Workload) -> Backlog:
-    """Return, for each failover service, the declarations that this node has yet to apply.
+    """Return, for each failover service, up to `MAX_LISTED` declarations that this node has yet to apply.
 
-    A cluster without services or without declarations always gets the same empty backlog.
+    `basis.revision` is the registry revision of the last change to the declarations, or 0 if there has been none. If it
+    is 0, or there are no services, return an empty backlog with revision 0, so that the node has no change to store.
     """
     if not basis.revision or not basis.service_owners:
         return Backlog()
