@@ -151,11 +151,13 @@ class PlannedChange:
 
     @property
     def _removal_decision(self) -> Decision:
-        """The removal table's decision for this change, which must be a removal: delete, restore or leave."""
+        """Whether to delete, restore or leave the resource. This change must be a removal."""
         tombstone = self.entry.declaration.tombstone
         assert tombstone is not None
         record = self._declared.record_of(self.entry)
         if has_missed_release(record.managed_since, tombstone.last_undeclared):
+            # This node has missed a version of the settings that did not declare the resource. Its record may therefore
+            # have the wrong origin, so the decision is to leave the resource.
             return MISSED_RELEASE
         is_marked_as_rollback = tombstone.restores
         reason = Reason.ROLLED_BACK if is_marked_as_rollback else Reason.DROPPED

@@ -163,7 +163,11 @@ class DeclaredClass:
         return None if key is None else Identity(self.description.id_of(self._node, key), key_text(key))
 
     def find_upcoming(self) -> dict[str, Declaration]:
-        """Return the declarations that this node may get later, by the ids of their resources."""
+        """Return the declarations that this node may get later, by the ids of their resources.
+
+        These are the declarations that a later turn of the rollout brings, and those whose selectors match no node yet.
+        A declaration without a valid key is omitted.
+        """
         assert self.description is not None
         by_id = {}
         for declaration in self.upcoming:
@@ -302,9 +306,11 @@ class DeclaredClass:
         record = self.record_of(entry)
         if entry.declaration.digest not in record.copy_digests:
             return False
+        # A `File` is restored from its copy only to preserve manual edits. Other restorable classes always use theirs.
         if not self.restores_deleted and not self.keeps_edits(entry):
             return False
         # A finished removal clears `matched_digests`, and they fill again when the resource matches a declaration.
+        # `removed` is set as soon as the removal has been carried out, which is before they are cleared.
         has_existed_again = not record.removed and bool(record.matched_digests)
         return not has_existed_again
 
@@ -334,8 +340,9 @@ class DeclaredClass:
     def new_record(self, name: str) -> Record:
         """Return the initial record for a resource that this node has not managed before.
 
-        The record starts as *foreign*, which protects the resource from a removal until `keep_record` clears the flag.
-        A file needs no such flag, because its controller keeps its own history of the paths that covey has managed.
+        `is_foreign` says that this node has never had a declaration of the resource, so a removal must leave it alone.
+        `keep_record` clears the flag once there is a declaration. A file needs no such flag, because its controller
+        knows which paths covey has managed.
         """
         is_file = self.description is not None and is_built_in_file(self.description)
         return Record(name=name, is_foreign=not is_file)

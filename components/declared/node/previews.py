@@ -143,7 +143,7 @@ class NodePreview:
         return replace_fields(observation, attributes=lambda each: found.get(each, observation.attributes(each)))
 
     def _is_enforced(self, entry: Entry) -> bool:
-        """Return whether the resource of a planned `entry` is already declared here, and is not being removed."""
+        """Return whether this node already has a declaration, other than a removal, of the resource of `entry`."""
         running = self._workload.classes.get(entry.declaration.cls)
         present = running.entry_of(entry.id) if running else None
         return present is not None and not present.declaration.tombstone
@@ -195,8 +195,9 @@ class NodePreview:
 def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChange:
     """Return the row with the controller's warnings and, for a released resource, its objection to a deletion.
 
-    If the controller knows whether covey has created the resource, that replaces the row's origin. The exception is a
-    creation for an earlier declaration of the same resource.
+    The `origin` of a released resource says whether covey has created or adopted it. If the controller knows the
+    origin, its answer replaces the row's. But the answer "created" is ignored if it is about an earlier declaration of
+    the same resource.
     """
     row = replace(row, warnings=_warnings_of(preview) or UNSET)
     if row.action != "release":

@@ -166,11 +166,12 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         self.forget_attributes_except(())
 
     def note_match(self, digest: str) -> None:
-        """Record that the resource matches the declared values with this digest, and so is created or adopted.
+        """Record whether covey has created or adopted the resource, now that it matches its declaration.
 
-        For a class that is not restorable, it is enough that the resource exists.
+        `digest` identifies the declared values. For a class that is not restorable, this is called as soon as the
+        resource exists, whatever its values.
         """
-        self.removed_digest = ""  # The resource exists, so no removal is left to take back.
+        self.removed_digest = ""  # This is set only while the resource is removed.
         if self.origin is Origin.CREATED:
             # `origin` also infers a creation from an unfinished `define`, whose result a crash may have lost.
             self.is_created = True
@@ -180,8 +181,9 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     def add_matched_digest(self, digest: str) -> None:
         """Make `digest`, which identifies the declared values now in place, the newest of the `matched_digests`.
 
-        If covey deletes the resource later, a declaration with any of those digests restores the saved copy. A resource
-        that has just been restored in this way takes over the digests of its copy.
+        When covey saves a copy of the resource and deletes it, the `matched_digests` become the `copy_digests`. A later
+        declaration with one of those digests restores the copy. In that case, this method moves the digests back to
+        `matched_digests`.
         """
         has_returned = not self.matched_digests and digest in self.copy_digests
         earlier = self.copy_digests if has_returned else self.matched_digests
@@ -273,14 +275,18 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
 
     @property
     def is_released(self) -> bool:
-        """Whether the declaration is gone, and the record stays so that `--undefine` can finish a rollback."""
+        """Whether a rollback has dropped the declaration, but has left the resource in place.
+
+        The record stays, because the user may repeat the rollback with `--undefine` to delete or restore the resource.
+        """
         return self.released_for is not None
 
     def is_superseded_by(self, declaration: Declaration) -> bool:
-        """Return whether this is the record of a released resource that has been declared again since.
+        """Return whether a rollback has dropped this resource, and `declaration` shows that it was declared again.
 
-        An ordinary declaration shows that directly. So does any removal (tombstone) but the one that finishes the
-        rollback, because that other removal must stem from a later declaration.
+        An ordinary declaration always shows that. A removal (tombstone) with the token `released_for` does not: it
+        comes from repeating that rollback with `--undefine`. Any other removal does, since it must stem from a later
+        declaration.
         """
         tombstone = declaration.tombstone
         if not self.is_released:

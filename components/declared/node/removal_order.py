@@ -57,9 +57,10 @@ def _needs_removals_first(workload: Workload, entry: Entry) -> bool:
     description = workload.classes[entry.declaration.cls].description
     if description is None or not description.removes_first:
         return False
+    # `wait` names the declaration that must go first. It is stuck if that one is not about to finish.
     is_stuck_behind_change = entry.wait and entry.wait.is_stuck and entry.wait.name not in workload.removals
     if is_stuck_behind_change:
-        return False  # The creation could not follow the removals, so the old resource stays for now.
+        return False  # The new resource cannot be created yet, so the old one must not be removed yet.
     # If the declaration was applied before, `define` only recreates a lost resource, and replaces no other.
     return entry.action == "define" and not entry.applied
 

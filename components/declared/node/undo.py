@@ -87,8 +87,8 @@ def _note_release(declared: DeclaredClass, resource_id: str, observation: Observ
     """Update the record of a resource that is no longer declared. Return whether the record must be kept.
 
     After a rollback, the user may repeat the command with `--undefine` to delete or restore the resource, which needs
-    the record. `finishing_token` identifies that possible removal, and is None if there is none. The record stores the
-    token in `released_for`, and is kept for as long as the token stays the same.
+    the record. That is possible only until any declaration changes again. `finishing_token` identifies the rollback
+    that can now be repeated, or is None. `released_for` identifies the rollback that has dropped this resource.
     """
     record = declared.records[resource_id]
     is_changed_by_covey = record.is_created or record.is_original_saved

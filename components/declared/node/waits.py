@@ -37,9 +37,10 @@ def update_waits(workload: Workload, turn: LocalTurn | None) -> None:
 
 
 def find_unsettled_changes(workload: Workload) -> dict[str, Wait]:
-    """Map the name of each removal to its wait for a change with `rollout:` that has failed or is unfinished.
+    """Return a `Wait` for each removal that a failed or unfinished change holds up, by the removal's name.
 
-    Removals without such a change are omitted.
+    Only changes with `rollout:` are considered. An *owner* is the team that a declaration's cluster file names, and all
+    removals of one owner wait for the same change.
     """
     owners = {name: workload.assignment.owners.get(name) for name in workload.removals}
     by_owner = {owner: _find_unsettled_change(workload, owner) for owner in set(owners.values())}
@@ -52,7 +53,7 @@ def _find_unsettled_change(workload: Workload, owner: str | None) -> Wait | None
     Outside a turn, a removal waits for these changes because one of them may replace the removed resource. The wait
     names a failed change ("failed"), or else the first unfinished one ("postponed").
 
-    `owner` is the removal's owner in the cluster file. Changes that are known to have another owner are ignored.
+    `owner` is the team to which the removal belongs, or None. If there is one, the changes of other teams are ignored.
     """
     first_unfinished = None
     for name, entry in workload.entries.items():

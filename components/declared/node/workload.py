@@ -95,7 +95,10 @@ class Workload:
         self._sort()
 
     def groups_before(self, group: str) -> tuple[str, ...]:
-        """Return the groups that must directly precede a group. See `learn_dependencies`."""
+        """Return the groups that must directly precede `group`.
+
+        A *group* is either the declarations of one class, or the removals of one class.
+        """
         return self.depends.get(group, ())
 
     def _sort(self) -> None:

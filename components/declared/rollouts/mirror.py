@@ -144,9 +144,9 @@ class DeclarationMirror:
 
     @property
     def service_owners(self) -> dict[str, str | None]:
-        """The owner of each failover service's entry in the cluster file."""
-        owners = self._owners.values.get("", {})  # The key is the whole prefix.
-        # The mirror of the keys for fencing includes the services' definitions.
+        """For each failover service, the team that its cluster file names as `owner`, or None if there is none."""
+        owners = self._owners.values.get("", {})  # Keys lack the mirrored prefix, which here is the whole key.
+        # `_fencing` mirrors several registry prefixes, including that of the services' definitions.
         keys = [key for key in self._fencing.values if key.startswith(failover.SERVICES)]
         names = [key.removeprefix(failover.SERVICES) for key in keys]
         return {name: owners.get(entry_path("failover", name)) for name in names}

@@ -121,8 +121,10 @@ def _is_kept_down(stored: State) -> bool:
 def _find_state(records: ServiceRecords, *, can_run: bool, has_failed: bool) -> ServiceState:
     """Return the state of a failover service, as a rollout sees it.
 
+    The state "vacant" means that the service should run, but no node has begun to start it.
+
     `can_run` means that some node is able to run the service, and `has_failed` that the service has failed on some
-    node.
+    node. `stored.owner` is the node to which failover has assigned the service.
     """
     stored = records.state
     if _is_kept_down(stored):

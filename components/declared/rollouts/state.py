@@ -331,12 +331,13 @@ class Rollout:
         if tombstones.keys() == pending:
             return frozenset()  # The actor has only removals, so its single turn waits for the other nodes.
         if self.changes.keys() <= {*self.parked, *self._changes_for(node)}:
-            return frozenset()  # No other node has a turn.
+            return frozenset()  # Each change is parked or is this actor's, so no other node has a turn.
         # A removal that `makes_way` must precede a creation, so it cannot be postponed.
         postponable = {name for name, tombstone in tombstones.items() if not tombstone.makes_way}
         if any(tombstones[name].is_reversible for name in postponable):
             # A reversible removal belongs in the first turn, and the irreversible ones may have to precede it.
             return frozenset()
+        # A removal that has already succeeded is no longer `unproved`, and needs no second turn.
         return self.unproved & postponable
 
     def _may_withhold(self, removal: str, node: Node) -> bool:

@@ -302,12 +302,14 @@ class _Step:
 
         If B was declared `after` A, then B is removed first. So the predecessors of a removal are its dependants.
         `working` has the nodes with a turn running or to come, except actors that have only their second turn left.
+        In that turn, an actor makes the removals that it has postponed from its first.
         """
         if not node.is_actor:
             return False
         dependants = self._list_predecessors(filter(self.rollout.is_removal, self.rollout.pending(node)))
         real_nodes = [each for each in self._needing_online(dependants, working) if not each.is_actor]
-        if node not in working:  # No real node waits for an actor's second turn.
+        if node not in working:
+            # The actor has only its second turn left. No real node waits for that turn, so waiting cannot deadlock.
             return bool(real_nodes)
         # After a class has changed its scope, a real node may wait for this actor. Skip that node to avoid a deadlock.
         return any(not self._waits_for_actor(each, [node]) for each in real_nodes)

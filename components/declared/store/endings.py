@@ -1,4 +1,8 @@
-"""Reads and amends the stored endings of the versions' rollouts."""
+"""Reads and amends the stored *endings*.
+
+Each apply that changes the settings makes a new version of them. An ending is the final state of one version's rollout,
+such as "complete" or "halted".
+"""
 
 from __future__ import annotations
 
@@ -21,14 +25,15 @@ async def read_endings(bus: Client) -> tuple[Endings, int]:
 
 
 async def note_skipped(bus: Client, removals: Collection[Removal], *, is_final: bool) -> None:
-    """Store these removals as skipped, each under the settings version that has confirmed it. Raises CoveyError.
+    """Store that these removals were skipped: declined by a controller, or cancelled by a user. Raises CoveyError.
 
-    With `is_final`, the rollouts of those versions are also recorded as having ended in the state "skipped".
+    Each is listed under the version of the settings that ordered it. With `is_final`, the rollouts of those versions
+    also get the ending "skipped".
     """
     while True:
         endings, revision = await read_endings(bus)
         if not revision:
-            return  # An apply creates the key once all nodes support it.
+            return  # The key does not exist. An apply creates it once no node runs 0.6.0 or older.
         amended = endings.with_skipped(removals, is_final)
         if amended == endings:
             return

@@ -32,7 +32,7 @@ class Leftovers(msgspec.Struct, frozen=True):
     """The result of `pack_declarations`."""
 
     def declarations(self) -> dict[str, Declaration]:
-        """Return the former declarations, bound to the nodes that had them."""
+        """Return the former declarations by name. One with a selector lists the nodes that had applied it."""
         return msgspec.json.decode(zlib.decompress(base64.b64decode(self.packed)), type=dict[str, Declaration])
 
 

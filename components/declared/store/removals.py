@@ -30,7 +30,9 @@ async def read_removals(bus: Client) -> tuple[Removals, int]:
 async def is_from_rollback(bus: Client, removal: Removal) -> bool:
     """Return whether a removal was ordered by a rollback, according to the settings' history. Raises CoveyError.
 
-    `removal.restores` is not enough, because releases up to 0.6.0 set it only for restorable classes.
+    The flag `removal.restores` also marks a rollback's removals, but releases up to 0.6.0 set it only for restorable
+    classes. The result is False if the removal's version is unknown (0.4.0 does not record it) or is not in the
+    history.
     """
     if removal.follows is None:
         return False

@@ -36,6 +36,7 @@ async def check_node_names(bus: Client, nodes: Mapping[int, NodeDefinition], mem
 
 
 def _describe_excluded_host(host: ExcludedHost, name: str) -> Finding:
+    """Warn of a host that is refused because it has the name, id or public key of the former node `name`."""
     place = " and ".join(host.endpoints)
     message = f"the host {host.name} at {place} cannot enrol, because the node {name} was undefined or replaced"
     hint = f"to let it in, run `covey node readmit {name}`; otherwise stop covey on that host"
