@@ -432,6 +432,11 @@ class Router:
         return []
 
     def _handle_link_control(self, key: LinkKey, node: int, envelope: Envelope, body: Any, now: float) -> list[Output]:
+        """Handle a control message that arrived on the link to `node`.
+
+        It answers a subscription, invites a request because a worker there is free (`INVITE`), or has the counts of
+        events from which subscribers detect losses (`TALLY`).
+        """
         if envelope.topic == SUBSCRIBED:
             return self._handle_remote_confirmation(node, body)
         if envelope.topic == SUBSCRIBING:
@@ -790,7 +795,10 @@ class Router:
         return [output for endpoint in subscribers for output in self._make_confirmation(endpoint, spec, has_gap)]
 
     def _handle_remote_acceptance(self, node: int, body: Any) -> list[Output]:
-        """Handle `SUBSCRIBING`, by which another node accepts a subscription whose confirmation is delayed."""
+        """Tell the local subscribers that `node` has accepted their subscription.
+
+        The node sends this early notice, `SUBSCRIBING`, when its final `SUBSCRIBED` must wait on a congested link.
+        """
         try:
             topic = _subscribe_decoder.decode(body).topic
         except codec.DECODE_ERRORS:

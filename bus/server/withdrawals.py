@@ -18,8 +18,8 @@ from .requests import Exchange
 def withdraw_requests(exchange: Exchange, links: Links, caller: LocalClient, ids: Iterable[int]) -> list[Output]:
     """Withdraw a client's calls `ids` unless they have been sent completely, and return a Cancelled error for each.
 
-    A withdrawn call may free a slot of a worker on another node. The slot stays empty until the broker's next sweep,
-    because filling it now could start another request of a client that is disconnecting.
+    If a withdrawn call was assigned to a worker on another node, that worker can take another request. Sending one is
+    left to the broker's periodic timer, because doing so now could start a request of a client that is disconnecting.
     """
     outputs: list[Output] = []
     for number in ids:

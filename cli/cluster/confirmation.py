@@ -37,7 +37,8 @@ def create_change(
 ) -> SettingsChange:
     """Return a `SettingsChange` for a command.
 
-    Only on a terminal does the change count down before a hazard, or ask before it interrupts a service.
+    On a terminal, the user gets time to cancel a change that would cause a lasting outage (a hazard). There, the user
+    is also asked before a failover service is interrupted, unless the output is JSON or YAML.
     """
     from ...components.client.operations.settings_change import SettingsChange
 

@@ -38,7 +38,7 @@ def render_node_changes(data: Applied | Resumed) -> Iterator[Block]:
 
 
 def _action(row: NodeChange) -> str:
-    """Return the action to display. A removal that only restores the original is shown as "restore"."""
+    """Return the action to display. It is "restore" if --undefine returns the resource to how covey found it."""
     return "restore" if row.action == "undefine" and row.removal == "restore" else row.action
 
 

@@ -130,6 +130,7 @@ def _render_leftovers(applied: Applied) -> Iterator[Block]:
     from ...components.interfaces.cluster_file import MAY_NOT_EXIST, RolledBack
 
     # The action "release" means that covey stops managing a resource, and leaves it in place.
+    # `MAY_NOT_EXIST` marks a resource that its controller has never listed, so it is not reported as left over.
     rows = [row for row in applied.node_changes or () if row.action == "release" and row.removal_note != MAY_NOT_EXIST]
     if not rows or not isinstance(applied, RolledBack):
         return

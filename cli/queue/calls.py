@@ -173,7 +173,10 @@ async def retry_jobs(session: Session, queue: str, job_id: str | None) -> Change
 
 
 async def select_jobs(session: Session, queue: str, state: State | None) -> Selection:
-    """Count the jobs in `state` without fetching them. The result's `cutoff` excludes the jobs that come later."""
+    """Count the jobs in `state` without fetching them.
+
+    The result's `cutoff` marks this moment, so that a change can spare jobs that are added or reach `state` afterwards.
+    """
     listing = await list_jobs(session, queue, state, limit=0)
     return Selection(queue, listing.total, listing.cutoff, session.bus.node.cluster_id)
 

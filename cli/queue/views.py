@@ -60,6 +60,7 @@ def render_job(job: JobDetails) -> list[Block]:
 
 
 def _format_attempts(job: JobSummary) -> str:
+    """Return the attempts used and the attempts allowed, as in `2/5`."""
     return f"{job.attempt}/{job.attempts}"
 
 

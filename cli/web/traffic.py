@@ -36,7 +36,7 @@ def _trace_arguments(view: StepsView, trace: str) -> dict[str, Any]:
     """Return the tap arguments that select a trace, given covey's own trace id (`cause`) or OpenTelemetry's."""
     if w3c_trace_id(trace):
         # An OpenTelemetry id is in the headers. Like bodies, those are read only for a browser with the access token.
-        may_read_headers = view.prefers_bodies
+        may_read_headers = view.prefers_bodies  # `StepsView` sets this if the browser has the token.
         if may_read_headers:
             return {"trace": trace}
         view.warn("finding an OpenTelemetry trace needs the URL with the token")

@@ -318,7 +318,10 @@ class AlertStore:
             self._log_effects.append(Notify("log_transition", RecordedTransition(condition, record, record.last[-1])))
 
     def _responses_in_use(self) -> set[str]:
-        """Return the names of the responses that have an open alert, or a transition still to be delivered."""
+        """Return the names of the responses that were told an alert's start but not its end, or await a delivery.
+
+        Both an alert's stored record and the record that is being written (`record_after_write`) are considered.
+        """
         names: set[str] = set()
         for alert in self.alerts_by_path.values():
             for record in filter(None, (alert.record, alert.record_after_write)):

@@ -80,7 +80,10 @@ def registry_listing(registry: RegistrySummary, names: Mapping[int, str]) -> Lis
 
 
 def has_silent_holder(service: Service) -> bool:
-    """Return whether a service is enabled and not paused, but the node that holds its lock reports no state."""
+    """Return whether a failover service is enabled and not paused, but its state is unknown.
+
+    That is the state while the *holder*, the node that has the lock to run the service, sends no report.
+    """
     # `enabled` may be UNSET, which counts as enabled.
     return service.state == "unknown" and not service.paused and service.enabled is not False
 

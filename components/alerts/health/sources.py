@@ -195,9 +195,10 @@ class HealthSources:
         return Listing.failed(f"failover does not respond: {errors[0].message}")
 
     async def _assess_nodes_for(self, services: list[Service]) -> list[NodeAssessment]:
-        """Fetch the DCM's assessment of the nodes if the node that holds some service's lock reports no state.
+        """Fetch whether each node is online, offline or down, if that is needed to judge one of the `services`.
 
-        Return [] if there is no such service or the call fails. Without an assessment, such a service counts as down.
+        It is needed if a service's node sends no report: the service may still run if that node is online or joining.
+        Return [] if there is no such service. Also return [] if the call fails; the service is then reported as down.
         """
         if any(map(has_silent_holder, services)):
             with suppress(CoveyError):

@@ -77,7 +77,8 @@ def check_safety(hazards: Sequence[str], if_safe: bool) -> None:
 async def announcing_pending_fencings(operation: Operation) -> AsyncIterator[None]:
     """Warn of pending fencings before a block that brings back a node, a registry server or a service.
 
-    A fencing may be waiting for that return, so the block can cause a node to be fenced.
+    Failover postpones fencing a node while, for example, the registry needs that node for its majority, or the node
+    runs a paused service. The block may remove that obstacle, and so get the node's host turned off.
     """
     import asyncio
 

@@ -139,7 +139,7 @@ class Operation(ABC):
         if self.timer is None or self._has_explicit_timeout:
             yield
             return
-        self._follows_stops = True
+        self._follows_stops = True  # Calls in the block get no default timeout, since the deadline can still move.
         try:
             async with follow_stop_extensions(self.bus, nodes, self.timer, self.timeout):
                 yield

@@ -23,7 +23,10 @@ def list_removed(applied: Applied) -> set[str]:
 def require_carried_out(
     applied: Applied, names: Collection[str], rollout: RolloutStatus, history: Sequence[VersionSummary]
 ) -> None:
-    """Raise Failed if one of the declarations `names` was rolled back, or if a removal of the apply was skipped."""
+    """Raise Failed if one of the declarations `names` was rolled back, or if a removal of the apply was skipped.
+
+    A removal is *skipped* if a node leaves the resource in place. That is no failure if the apply's plan predicted it.
+    """
     version = applied.current_version or 0
     removed = list_removed(applied) - _list_expected_skips(applied)
     if undone := _find_rolled_back(version, names, history):
@@ -42,8 +45,9 @@ def require_carried_out(
 
 
 def _list_expected_skips(applied: Applied) -> set[str]:
-    """Return the declarations whose removal the plan already expected every node to skip. Such a skip is no failure."""
-    # In an apply, "restore" means that the controller declines to delete the resource. A rollback restores on purpose.
+    """Return the removed declarations whose resources, according to the plan, every node will decline to delete."""
+    # A row's `removal` is "restore" if the resource returns to how covey found it. An apply plans that only if the
+    # controller objects to a deletion. In a rollback, restoring is the goal, so nothing is declined.
     if isinstance(applied, RolledBack):
         return set()
     rows = applied.node_changes or ()

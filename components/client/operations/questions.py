@@ -20,7 +20,10 @@ def deletion_question(planned: Applied) -> str:
 
 
 def rollback_question(planned: Applied, owner: str | None) -> str:
-    """Return the question about a rollback, or "" if it changes no settings."""
+    """Return the question about a rollback, or "" if it changes no settings.
+
+    `owner` is the team to whose settings the rollback is limited. If it is None, the question names the affected teams.
+    """
     # Deletions come first, and all of them are named, even beyond the usual limit.
     changes = sorted(planned.changes, key=lambda change: change.action != "delete")
     limit = max(MAX_NAMED_CHANGES, sum(change.action == "delete" for change in changes))
