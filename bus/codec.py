@@ -94,12 +94,13 @@ def is_valid_envelope(envelope: Envelope) -> bool:
     count, ids, kind = envelope.count, envelope.ids, envelope.kind
     if envelope.headers and len(envelope.headers) not in (1, count):
         return False
-    if envelope.abouts or envelope.which:  # Only a mixed batch has these fields.
+    if envelope.abouts or envelope.which:  # A mixed batch: its items differ in kind, topic, cluster or timeout.
         return _is_valid_mixed_batch(envelope)
     if kind is _CONTROL:
         # A control message carries numbers in `ids`. The longest is an acknowledgement, with five totals.
         return count == 1 and len(ids) <= 5 and (not ids or (min(ids) >= 0 and max(ids) <= MAX_COUNTER))
     if kind is _EVENT:
+        # An event's sequence number, its counts of other events and its timestamps must all be in range.
         counters = envelope.sequence, envelope.lost, envelope.run, envelope.earlier, envelope.at
         if min(counters) < 0 or max(counters) > MAX_COUNTER:
             return False

@@ -187,9 +187,11 @@ def _is_routine_batch(envelope: Envelope, source: str) -> bool:
     """
     caller = envelope.destination if envelope.kind in RESPONSE_KINDS else source
     causes = envelope.causes or ("",)
+    # If the items differ in kind, topic, cluster or timeout, `abouts` lists those variants, and `which` has one index
+    # into that list per item. Otherwise both are empty.
     for index in range(max(len(causes), len(envelope.which))):
         try:
-            # Only a mixed batch has `abouts`. Each of its items has a variant: (kind, topic, cluster, timeout).
+            # A variant is (kind, topic, cluster, timeout).
             topic = envelope.item_variant(index)[1] if envelope.abouts else envelope.topic
         except IndexError:
             return False

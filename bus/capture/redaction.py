@@ -70,7 +70,10 @@ class Redaction:
         return (data, compressed) if redacted == plain else (redacted, False)
 
     def redact_headers(self, headers: dict[str, str], topic: str) -> dict[str, str]:
-        """Return the headers with credentials and tokens redacted. For a hidden topic, every value is redacted."""
+        """Return the headers with credentials and tokens redacted.
+
+        Every value is redacted if the topic is hidden, which means that its bodies are never shown either.
+        """
         if topic in self._hidden_topics:
             return dict.fromkeys(headers, REDACTED)
         headers = {name: REDACTED if name.lower() in _CREDENTIAL_HEADERS else value for name, value in headers.items()}

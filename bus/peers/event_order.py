@@ -69,14 +69,16 @@ class EventOrder:
         pattern = sequence.name
         if pattern == message.envelope.topic:
             return True  # The peer retains the last event of a topic, even if its subscription has ended meanwhile.
-        return (0, pattern) in self.subscriptions  # A subscription is (node, pattern), and node 0 is this node.
+        # The order of a wildcard pattern matters only while the peer subscribes to that pattern.
+        return (0, pattern) in self.subscriptions  # The 0 stands for this node, whose events the peer wants.
 
 
 def _sequences_of(message: Waiting) -> list[_Sequence]:
     """Return the sequences to which a message belongs.
 
     An event belongs to its publisher's sequence and to the sequence of every pattern that matches its topic, since the
-    peer may yet subscribe to any such pattern. Other messages belong to the subscriptions that they name.
+    peer may yet subscribe to any such pattern. The other messages here are a subscription's refusal (an error), tallies
+    and a subscription's confirmation. Each belongs to the sequences of the patterns in its body.
     """
     envelope = message.envelope
     body = message.frames[1]

@@ -288,6 +288,7 @@ class Session:
     def unacknowledged_envelopes(self) -> tuple[bytes, ...]:
         """Return the encoded envelopes of the messages that the peer is not known to have received."""
         # `_queue` has sent messages (DATA) and pieces of messages. Only a message's last piece has its envelope.
+        # `completes` is None for the earlier pieces. `backlog` has the messages that are not yet completely sent.
         message_ends = [entry for entry in self._queue if entry.completes is not None]
         sent = [entry.frames[0] if entry.type == DATA else envelope_in(entry.frames) for entry in message_ends]
         return (*sent, *(message.frames[0] for message in self.backlog))

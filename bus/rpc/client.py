@@ -473,6 +473,7 @@ class Client:
         It is false in covey's own components, where a request may wake a poll, a timer or work that others share.
         They attach `request.headers` only to the call that forwards the request.
         """
+        # Work that a request merely wakes also serves other callers, so it must not carry that request's headers.
         return self._dispatcher.inherits_headers
 
     @inherits_headers.setter
@@ -540,8 +541,9 @@ class Client:
     ) -> AbstractContextManager[None]:
         """Return a context manager that runs the outgoing middleware around one request.
 
-        Inside it, middleware is skipped, so `call` and `send` call themselves again to send the request. Moving the
-        sending into a helper method instead would slow down every request, even without middleware.
+        `call` and `send` enter it and then call themselves recursively. The inner call skips the middleware, and sends
+        the request. A helper method for sending would avoid the recursion, but would slow down every request, even
+        without middleware.
         """
         try:
             body = keywords if arguments is None else _merge_arguments(arguments, keywords)

@@ -664,6 +664,7 @@ class Broker:
         """Whether a service is provided on this node, and so keeps its traffic counters even while it is idle.
 
         covey's own services always count as provided, because the resource class `Network` reports their counters.
+        So does `BULK`, the name under which large transfers such as backups are counted.
         """
         return service == BULK or self.router.is_reserved_topic(service) or self.router.exchange.is_provided(service)
 

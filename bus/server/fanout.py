@@ -174,7 +174,8 @@ class Fanout:
     def accept(self, node: int, topic: str) -> list[Output]:
         """Record that `node` has accepted a subscription to `topic`, and return notices for the local subscribers.
 
-        An acceptance (`SUBSCRIBING`) comes ahead of a confirmation (`SUBSCRIBED`) that is delayed on a congested link.
+        A node answers a subscription with a confirmation (`SUBSCRIBED`), which must wait behind earlier events on a
+        congested link. The node then sends an acceptance (`SUBSCRIBING`) ahead, to say that a confirmation will follow.
         """
         key = (node, topic)
         if key in self.confirmed or key not in self._subscribers:
@@ -435,7 +436,12 @@ def check_topic(topic: str) -> str:
 def copy_event_envelope(
     envelope: Envelope, *, welcome: bool = False, compressed: bool = False, lost: int = 0, destination: str = ""
 ) -> Envelope:
-    """Return a copy of an event's envelope for redelivery or compression."""
+    """Return a copy of an event's envelope for redelivery or compression.
+
+    `welcome` marks the event as a retained one. That flag and `compressed` stay set if the original has them.
+    `lost` is the number of events that the subscriber has just missed, and `destination` restricts the event to one
+    client. These two always replace the original's values.
+    """
     return Envelope(
         envelope.kind,
         (),

@@ -19,7 +19,7 @@ async def fetch_grant(bus: Client, request: Request) -> Grant:
     """
     grant: Grant | None = NO_GRANT
     if request.uid >= 0:  # An unknown user has the uid -1.
-        with suppress(NoVerb):  # An older node, without `BusCapability.GRANTS`, grants nothing.
+        with suppress(NoVerb):  # A node before release 0.4.0 lacks `BusCapability.GRANTS`, and grants nothing.
             broker = call_broker(bus, node=request.node or None)
             grant = await broker.grant_of(uid=request.uid, source=request.source)
     if grant is None:

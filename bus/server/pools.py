@@ -684,7 +684,7 @@ def _load(target: Target) -> tuple[float, int]:
 
 
 def _rank_for_builtin(target: Target) -> tuple[bool, bool, tuple[float, int]]:
-    """Order the targets of a built-in method: responsive ones first, among equals the local ones, and then by load."""
+    """Order the targets for `ping` or `describe`: responsive ones first, then local before remote, then by load."""
     is_remote = isinstance(target, RemoteNode)
     return target.is_unresponsive, is_remote, _load(target)
 

@@ -867,10 +867,12 @@ def _split_destination(envelope: Envelope) -> tuple[str, str]:
 
 
 def _was_lost_send(response: Envelope, error: ErrorBody) -> bool:
-    """Whether an error response, whose code is one of `UNFINISHED_CODES`, stands for a lost one-way request.
+    """Whether an error response stands for a lost one-way request.
+
+    The error must be one of `UNFINISHED_CODES`, which say that the service was missing, overloaded or stopped.
 
     A worker of a shared service answers a one-way request under an id that the broker chose. Other services answer
-    without an id, and their error counts only if the handler is known not to have run.
+    without an id, and their request is taken as lost only if the handler is known not to have run.
     """
     if response.ids:
         return response.is_one_way  # True if the broker chose the id.

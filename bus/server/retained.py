@@ -211,7 +211,11 @@ class RetainedEvents:
             self._disconnected[key] = None
 
     def outlives_broker(self, key: Key) -> bool:
-        """Whether an event should survive a broker restart: it is retained, not superseded, and not a component's."""
+        """Whether an event should survive a broker restart: it is retained, not superseded, and not a component's.
+
+        Of the events that disconnected local sources have left on one topic, all but the newest
+        `MAX_DISCONNECTED_PER_TOPIC` are *superseded*.
+        """
         _, _, topic = key  # The topics of components are reserved.
         return key in self.events and key not in self._superseded and not self._is_reserved_topic(topic)
 
@@ -252,11 +256,16 @@ class RetainedEvents:
             self.unsaved.add(key)
 
     def _make_room(self) -> None:
-        """Evict a superseded event, or else the oldest events of the publishers that have the most."""
+        """Evict a superseded event, or else the oldest events of the publishers that take the most room.
+
+        An event is superseded if its source has disconnected, and many other such sources have left newer events on its
+        topic. Choosing among the other events compares them all, so enough are evicted to get well below the limits.
+        """
         if self._superseded:
             self._evict(next(iter(self._superseded)))
             return
         newest_first = reversed(self.events)
+        # In a tie, `select_within` keeps the event that comes first, so this order favours connected sources.
         connected_first = sorted(newest_first, key=lambda key: key in self._disconnected)
         max_events = math.ceil(MAX_RETAINED_EVENTS * FILL_AFTER_EVICTION)
         max_bytes = math.ceil(MAX_RETAINED_BYTES * FILL_AFTER_EVICTION)
