@@ -93,7 +93,7 @@ class RoutineFaults:
 
 
 def is_fault(record: Record) -> bool:
-    """Whether an item is an error that is not expected."""
+    """Whether an item is an unexpected error. Expected errors include a missing key and a cancelled long poll."""
     return record.kind == "error" and not is_expected_error(record.topic, (record.read_error() or {}).get("code"))
 
 
