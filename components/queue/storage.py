@@ -80,6 +80,7 @@ class Storage:
     def number_bound(self) -> int:
         """An upper bound on the `Record.number` of all jobs so far, including removed jobs.
 
+        Jobs are numbered in the order of their arrival, and a new dispatcher continues the numbering above this bound.
         Each transaction raises the fence's revision by at least 1, and adds at most `MAX_TRANSACTION_JOBS` jobs.
         """
         return self._revisions[FENCE_KEY] * MAX_TRANSACTION_JOBS

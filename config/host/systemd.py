@@ -37,7 +37,8 @@ def show_unit(unit: str, properties: str, timeout: float | None = None) -> dict[
 def show_own_unit(properties: str, timeout: float) -> dict[str, str] | None:
     """Return `properties` of the systemd unit that runs this node, or None if no such unit is found.
 
-    The result also has `Id`, the unit's name. Call this from the DCM's process. It blocks while `systemctl` runs.
+    The result also has `Id`, the unit's name. This function blocks while `systemctl` runs.
+    Call it from the process of the DCM, the component that starts the other components.
     """
     try:
         cgroups = Path("/proc/self/cgroup").read_text().replace("\n", "/").split("/")

@@ -77,7 +77,10 @@ def is_long_poll(topic: str) -> bool:
 
 
 def is_expected_error(topic: str, code: str | None) -> bool:
-    """Whether an error is part of normal operation: a cancelled long poll, a missing key or a ping of no service."""
+    """Whether an error is part of normal operation.
+
+    There are three cases: a pinged service is not on the bus, a long poll is cancelled, or a registry key is missing.
+    """
     if topic.endswith(".ping"):
         return code == NoService.code
     return code == Cancelled.code if is_long_poll(topic) else code == KeyNotFound.code
@@ -98,8 +101,10 @@ def is_routine_traffic(topic: str, cause: str) -> bool:
 def routine_causes(topic: str) -> tuple[str, ...]:
     """Return the prefixes of trace ids (causes) that make a message of this topic routine. "" matches every id.
 
-    Any message is routine as part of a repeated status request (a poll). The listed read methods are also routine if a
-    component has begun the trace. Long polls, heartbeats, replication and renewals are always routine.
+    A trace id's prefix tells what has begun the trace: a poll (a repeated status request), or a client, by its name.
+    - Long polls, heartbeats, replication and renewals are routine in any trace.
+    - The methods in `_READ_METHODS` are routine if a poll or one of covey's components has begun the trace.
+    - All other topics are routine only if a poll has begun the trace.
     """
     service, _, method = topic.partition(".")
     if service not in _READ_METHODS and service not in _ALWAYS_ROUTINE_METHODS:

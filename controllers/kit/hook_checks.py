@@ -55,7 +55,11 @@ def unknown_hooks(module: Module) -> Iterator[Finding]:
 
 
 def _required_hook(function: Function, decorator: ast.expr) -> str:
-    """Return the covey hook that a decorator makes a function implement, or "" if there is none or it is optional."""
+    """Return the name of the covey hook that `function` implements, if `decorator` is pluggy's `@hookimpl`.
+
+    Return "" for any other decorator, for another project's hook, for `optionalhook=True`, and for a `specname` that is
+    not a literal.
+    """
     marker = decorator.func if isinstance(decorator, ast.Call) else decorator
     if last_name(marker) != "hookimpl":
         return ""

@@ -15,8 +15,9 @@ from .templates import INSTALLATION
 
 
 def plan_package(parent: Path, kind: str, name: str, files: Mapping[str, str]) -> Plan:
-    """Return the plan of a new package in `parent`. `files` maps templates of paths to templates of contents.
+    """Return the files and the entry point of a new package in `parent`, without writing anything.
 
+    `files` maps each file's path to its content. Both can have placeholders such as `$name`.
     Raises UsageError for an invalid or reserved name, and Refused if the package's directory exists.
     """
     module = name.replace("-", "_")

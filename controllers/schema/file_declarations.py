@@ -19,8 +19,8 @@ def is_absence(cls: str, values: Mapping[str, Any]) -> bool:
 def find_forbidden_overrides(cls: str, overrides: Mapping[str, Any]) -> dict[str, str]:
     """Return an error message for each attribute in `overrides` that must be the same on all nodes.
 
-    `overrides` has one node's `per_node` values.
-    The class's validator cannot check this, because it gets the common and the per-node values already merged.
+    `overrides` has the values that a declaration sets for one node only, under `per_node`.
+    The class's validator cannot find these errors, because it gets the common and the per-node values already merged.
     """
     if cls == FILE_CLASS and "Syntax" in overrides:
         return {"Syntax": "Syntax cannot differ between nodes, because it decides how the common Variables are read"}

@@ -194,8 +194,8 @@ class StoredResources:
     def _surplus_with_values(self, controller: str, max_gone: int) -> list[str]:
         """Return the paths to delete among a controller's gone resources that have values set by an operator.
 
-        The `max_gone` resources that vanished last are kept. Any other is deleted only if it vanished more than
-        `SET_VALUES_RETENTION` before the last one did.
+        The `max_gone` most recently vanished ones are never deleted. An older one is deleted only if more than
+        `SET_VALUES_RETENTION` lies between its own disappearance and the most recent disappearance.
         """
         gone_at = self._gone_with_values[controller]
         if len(gone_at) <= max_gone:

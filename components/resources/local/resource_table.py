@@ -166,7 +166,8 @@ class ResourceTable:
     def _list_inherited(self) -> dict[str, Resource]:
         """Return, by path, the resources that the registry has as present, but that have not been discovered yet.
 
-        Only classes with `settle` count, except the cluster-scoped classes that this node ignores in this discovery.
+        Only classes with `settle` are included. Classes in `role.ignored` are left out: they are handled by one node
+        for the whole cluster, and this node was not that node throughout the discovery.
         """
         classes = self.settle_by_class.keys() - self.role.ignored
         if not classes:

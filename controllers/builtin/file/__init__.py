@@ -187,6 +187,7 @@ class File(Controller, Restorable, Previewable):
     def _preview_removal(self, spec: Spec, proposal: Proposal) -> Preview:
         """Predict the removal of a path: its warnings, any reason why the path stays, and whether covey created it."""
         with self._lock:
+            # `proposal.declared` has the resources that would still be declared after the planned change.
             removed_paths = self._entries.keys() - {each.key["Path"] for each in proposal.declared}
         reason_to_stay = ""
         with suppress(Failed, OSError), locate(spec.path, self._state) as location:
@@ -314,7 +315,8 @@ class File(Controller, Restorable, Previewable):
         history = self._store.history(path)
         if not entry.has_had_declared_content:
             return False
-        # covey records an `original` when it first writes a path. Giving a path up counts as a change too.
+        # covey records an `original` when it first writes a path. `is_given_up` also shows an earlier change,
+        # such as covey's removal of the path.
         return history.original is None and not history.is_given_up
 
     def _write(self, spec: Spec, data: bytes | None, reported_id: str) -> None:

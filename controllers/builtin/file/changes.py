@@ -147,7 +147,8 @@ class Changer:
     ) -> str:
         """Return why `self.release()` would decline to delete a path, or "" if it has no objection.
 
-        `found` is the path's present state. `leaving` has the other paths that are being removed, which count as gone.
+        `found` is the path's present state, and `is_declared_absent` is true if its declaration has `Type: absent`.
+        `leaving` has the other paths that are being removed. A directory that contains only those is treated as empty.
         """
         history = self._store.history(path)
         # A rollback can leave behind a path that covey has created. That path stays if somebody has rewritten it since.

@@ -1,4 +1,8 @@
-"""The controller's private directory: saved copies, and the records that must outlast a restart."""
+"""The controller's private directory: saved copies, and the records that must outlast a restart.
+
+A path's *original* is its state before covey first changed it. covey *gives a path up* when it stops being responsible
+for restoring that state, for example because it has restored the original, or has removed the path for `--undefine`.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +85,7 @@ class History(msgspec.Struct):
 
     @property
     def has_original(self) -> bool:
-        """Whether covey has changed the path, and has not given it up since."""
+        """Whether covey has recorded the path's original content, permissions or absence, and not given the path up."""
         return not self.is_given_up and (self.original is not None or self.permissions is not None)
 
     @property
@@ -178,9 +182,10 @@ class Store:
         self._save_history(path, msgspec.structs.replace(self.history(path), release=ids))
 
     def record_adoption(self, path: str) -> None:
-        """Record that covey adopts a path anew, so that the next change saves the present content as the original.
+        """Make the next change of a path save the present content as the original, in place of the former original.
 
-        The former original is kept, relabelled as "edited", because no other copy of that content may exist.
+        The saved copy of the former original is not deleted, because it may be the only copy of that content.
+        It is relabelled "edited", the label for contents that others have written.
         """
         history = self.history(path)
         for copy in history.copies:
@@ -242,6 +247,7 @@ class Store:
     def prune_histories(self, listed: Iterable[str]) -> None:
         """Delete the histories of the paths that are not `listed`, except for the newest `MAX_UNLISTED_HISTORIES`.
 
+        `listed` has the paths that the controller still reports as resources.
         A history is always kept if it has an original, or other data that did not come from covey.
         """
         unlisted = set(self.directory.glob("saved/*")).difference(map(self.copies_directory, listed))
