@@ -296,7 +296,10 @@ class ClusterFileHandlers:
         return leftovers.version if latest.rollback_to == leftovers.version else None
 
     async def _has_later_removals(self, version: int, owner: str | None) -> bool:
-        """Return whether a pending removal of a resource was confirmed after `version`. None matches any `owner`."""
+        """Return whether a resource still awaits a removal that a user confirmed after `version` of the settings.
+
+        If `owner` is given, consider only that team's removals.
+        """
         removals, _ = await read_removals(self._bus)
         return any(item.is_after(version, owner) for item in removals.items)
 

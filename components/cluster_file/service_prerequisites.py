@@ -67,18 +67,20 @@ async def plan_prerequisites(bus: Client, file: ClusterFile, plan: Plan) -> list
 async def plan_prerequisites_after_hold(bus: Client, due: Collection[NodeChange]) -> dict[str, Any]:
     """Return the `Prerequisites` to store when a hold ends, by registry key, for the services that have a selector.
 
-    `due` has the changes of declared resources that are about to be rolled out. A node that is not yet ready for a
-    service must apply the changes that have the service's owner, or no owner, before it may run the service.
+    `due` has the changes of declared resources that are about to be rolled out. A change is relevant to a service if it
+    belongs to the same team (owner) or to none. Two kinds of node must apply the relevant changes before they may run
+    the service: those that match its selector but have yet to apply the declarations for it (`unready`), and those that
+    join the cluster later.
 
-    A node gets those declarations only at its turn in the rollout. Without prerequisites, a node that has enrolled
-    again, or that enrols during the rollout, would have nothing in progress until then and so count as caught up.
+    A node gets the changes only at its turn in the rollout. Until then, a newly joined node has nothing to apply, so
+    without prerequisites it would seem ready to run the service.
     """
     entries = await read_prefix(bus, (SERVICES, OWNERS_KEY, *LABEL_PREFIXES))
     values = {entry.key: entry.value for entry in entries}
     owners = values.get(OWNERS_KEY, {})
     labels = read_label_states(values)
     nodes = _read_nodes(values)
-    defined = sorted(node.id for node in nodes)
+    defined = sorted(node.id for node in nodes)  # A node that is missing from this list has joined later.
     writes = {}
     for name in (key.removeprefix(SERVICES) for key in values if key.startswith(SERVICES)):
         selector = msgspec.convert(values[SERVICES + name], Definition).selector
@@ -182,10 +184,11 @@ class _Planner:
         return lacking
 
     def _list_for_latecomers(self, service: ServiceRecords) -> set[str]:
-        """Return the names of the declarations that a node which enrols now must apply before it runs a service.
+        """Return the names of the declarations that a node must apply before it runs a service, if it joins later.
 
-        These are the prerequisites that were stored at the end of a hold and are still being rolled out. Only
-        prerequisites that stem from a hold have the field `defined`.
+        Normally there are none, because prerequisites apply only to the nodes that they list. But those stored at the
+        end of a hold also cover future nodes. Only they have the field `defined`: the ids of the nodes that existed
+        when they were stored. Of their declarations, return those that still exist and are still being rolled out.
         """
         stored = self._before.get(PREREQUISITES_PREFIX + service.name, {})
         if stored.get("defined") is None or not service.definition.selector:

@@ -89,9 +89,11 @@ class RemovingChange:
         _raise_failures(failures, hint)
 
     async def _remove_directly(self, operation: Operation, result: Applied) -> Applied:
-        """Undefine the confirmed resources with calls from this client, since the cluster has not stored the removals.
+        """Undefine the resources that the user has confirmed (`_planned`), with calls from this client.
 
-        Raises Failed if any remains. That includes those to be restored, which a client cannot do.
+        This is the fallback if the apply has not stored the removals for the nodes to carry out, as with a node before
+        0.4.0. Raises Failed if any resource remains. A resource that was to be restored to its original state always
+        remains, because a client cannot restore it.
         """
         removals = resources_to_undefine(result) & self._planned
         to_restore = removals & _resources_of(row for row in result.node_changes or () if row.removal == "restore")
@@ -103,7 +105,11 @@ class RemovingChange:
 
 
 def removal_question(planned: Applied) -> str:
-    """Return the question about the resources that a plan deletes or restores, or ""."""
+    """Return the question that asks the user to confirm a plan's new removals, or "" if it has none.
+
+    A removal either deletes a resource, or restores the state in which covey first found it. Removals that are pending
+    from an earlier apply have been confirmed already.
+    """
     rows = [row for row in planned.node_changes or () if row.action == "undefine" and not row.note]
     deleted = [row for row in rows if row.removal != "restore"]
     sentences = []
@@ -133,13 +139,17 @@ def _raise_failures(failures: dict[Removal, str], hint: str) -> None:
 
 
 def require_known_resources(result: Applied) -> None:
-    """Raise Refused if the plan cannot identify or cannot remove a resource that `--undefine` would apply to."""
+    """Raise Refused if the plan cannot identify or cannot remove a resource that `--undefine` would apply to.
+
+    A row with the action "unknown" means that the plan cannot tell what will happen on some nodes. That is accepted if
+    those nodes are offline.
+    """
     # Only a declaration that existed before, and is now changed or deleted, can leave a resource to remove.
     replaced = {change.name for change in result.changes if change.section == "resources" and change.before}
     if isinstance(result, RolledBack) and not result.changes:  # A repeated rollback has only rows, and no changes.
         replaced = {row.name for row in result.node_changes or ()}
     for row in result.node_changes or ():
-        if row.removal == "leave":
+        if row.removal == "leave":  # The resource stays, even with `--undefine`.
             continue
         if row.action == "unknown" and row.name in replaced and row.note != NODE_IS_OFFLINE:
             hint = "try again when the node works"

@@ -93,7 +93,11 @@ class SettingsChange:
     def review(self, planned: Applied, further_question: str = "") -> Review:
         """Return the question to ask before a plan is committed or, if there is none, the hazards to announce.
 
-        Raises Refused if the plan has hazards and `if_safe` is set.
+        The question is about the plan's changes and interruptions, and includes the caller's `further_question`. There
+        is none if the user has confirmed everything in advance (`yes`).
+
+        A *hazard* is a lasting outage that the plan may cause as a side effect. Raises Refused if the plan has hazards
+        and `if_safe` is set.
         """
         questions = [self.describe(planned), further_question]
         must_confirm_interruption = "interruption" in self._questions_to_ask() and planned.raises(["interruption"])
@@ -171,7 +175,10 @@ def prepare_apply(text: str, file: str, name: str, *, prune: bool, take_over: bo
 
 
 def prepare_rollback(version: int | None, owner: str | None) -> Send:
-    """Return a function that plans or commits a rollback to `version`. None undoes the last change of `owner`."""
+    """Return a function that plans or commits a rollback of the settings to `version`.
+
+    `owner` limits the rollback to one team's entries. If `version` is None, that team's last change is undone.
+    """
 
     async def send(operation: Operation, plan: bool, conditions: Conditions) -> RolledBack:
         nonlocal version

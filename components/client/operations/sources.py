@@ -99,7 +99,10 @@ def _read_entries(text: str) -> dict[str, Any]:
 
 
 async def fetch_classes(operation: Operation, places: Collection[Place]) -> dict[str, ClassDescription]:
-    """Return, by name, the description of each resource class that `places` refer to. Omit unknown classes."""
+    """Return, by name, the description of each resource class that `places` refer to. Omit unknown classes.
+
+    A `Place` identifies one attribute of a resource that the cluster file declares.
+    """
     classes = {}
     for cls in {place.cls for place in places}:
         with suppress(ResourceNotFound):

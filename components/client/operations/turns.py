@@ -13,7 +13,8 @@ LOCK_NAME = "covey.restart"
 def create_turn_lock(bus: Client, ttl: float, node_name: str) -> Lock:
     """Return the lock that lets only one operation at a time restart or stop a node. It is not acquired yet.
 
-    After acquiring the lock, the caller must release or abandon it. Closing `bus` does neither.
+    `node_name` is stored with the lock, for others to read. After acquiring the lock, the caller must either release
+    it, or call `abandon` to let it expire within `ttl` seconds. Closing `bus` does neither.
     """
     machine = LockMachine(LOCK_NAME, describe_contender(bus, node_name), ttl, margin=None, lease=None)
     # A connection releases the locks in its own `active_renewals` when it closes, so this lock gets a separate set.

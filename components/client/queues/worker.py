@@ -184,6 +184,10 @@ class Worker:
         self._running.clear()
 
     async def _report_leaving(self, unfinished: int) -> None:
+        """Report the remaining outcomes, and then that this worker is leaving. A failure is only logged.
+
+        `unfinished` is the number of jobs that the worker has just cancelled, for that log message.
+        """
         try:
             while self._unreported:
                 await repeat_in_outage(self._bus, self._exchange, LEAVE_SECONDS)
@@ -215,7 +219,10 @@ class Worker:
         return self._concurrency - self._busy_slots if is_started and not is_draining else 0
 
     async def _exchange_when_due(self) -> None:
-        """Make an exchange, and wait until there is a reason for the next."""
+        """Make an exchange, and wait until there is a reason for the next.
+
+        After a timeout the worker backs off: for `_backoff_left` seconds, its exchanges only renew the lease.
+        """
         self._update_is_stuck()
         is_backing_off = self._backoff_left > 0
         try:

@@ -204,10 +204,11 @@ async def _unknown_on_error(kind: str, subject: str, check: Awaitable[list[Diffe
 
 
 def _describe_refused_reload(error: InvalidFile | Refused, file: str) -> Difference:
-    """Turn the error of a planned reload into a difference that warns of a failure at the node's next start.
+    """Turn the error from a dry run of a reload into a difference that warns of a failure at the node's next start.
 
     The error's text is left out, because it may quote a secret.
     """
+    # The error has this detail if a middleware that the node file lists is unusable.
     if names := error.details.get("listed_middleware"):
         message = f"third-party plugins could not start again with the middleware {enumerate_some(names)}"
         return Difference("invalid_file", message, "`covey reload --plan` there gives the reason")

@@ -83,7 +83,7 @@ async def attach_middleware(context: ComponentContext, is_work: Callable[[Messag
 
 
 async def find_installed_middleware() -> InstalledMiddleware:
-    """Call the hooks of the plugins that are installed now, without creating any middleware. Raises PluginError."""
+    """Return the middleware that the currently installed plugins offer, without creating any. Raises PluginError."""
     return await _run_in_thread(lambda: InstalledMiddleware(PluginManager()))
 
 
@@ -116,13 +116,13 @@ def _try_creating(request: list[str]) -> tuple[str, str] | None:
 
 
 async def _run_in_thread(work: Callable[[], T]) -> T:
-    """Run plugin code that may hang, off the event loop."""
-    seconds = max(LOAD_TIMEOUT_SECONDS, debugger.min_deadline())
+    """Run plugin code that may hang, off the event loop. Raises PluginError if it takes too long."""
+    seconds = max(LOAD_TIMEOUT_SECONDS, debugger.min_deadline())  # The limit is longer if debugging is enabled.
     try:
-        with thread_policy.get().waiting():
+        with thread_policy.get().waiting():  # This tells a test's virtual clock that a thread is working.
             return await asyncio.wait_for(run_detached(work, "middleware"), seconds)
     except TimeoutError:
         hint = "check the plugins that `middleware` in the node file names"
         raise PluginError(f"middleware did not load within {seconds:g} s", hint) from None
     finally:
-        log_handlers.restore()
+        log_handlers.restore()  # The plugin's code may have reconfigured logging.

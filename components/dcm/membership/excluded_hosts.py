@@ -28,7 +28,11 @@ class ExcludedHost(msgspec.Struct, frozen=True):
 
 
 async def find_exclusion(bus: Client, name: str, id: str, key: str, cluster_id: str = "") -> str:
-    """Return the name of the undefined node that had this name, id or public key, or "" if none is excluded."""
+    """Return the name of the excluded node that had this name, id or public key, or "" if there is none.
+
+    A node that an administrator undefines is *excluded*: its host cannot enrol again until `covey node readmit`. With
+    `cluster_id`, the lookup fails if the registry belongs to another cluster.
+    """
     stored = await asyncio.gather(*(read_value(bus, each, cluster_id) for each in exclusion_keys(name, id, key)))
     return next((str(value["name"]) for value, _ in stored if value), "")
 

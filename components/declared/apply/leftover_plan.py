@@ -22,11 +22,13 @@ from ..store.leftovers import LEFTOVERS_KEY, Leftovers, pack_declarations, read_
 
 
 async def resume_rollback(bus: Client, file: ClusterFile, plan: Plan) -> tuple[ClusterFile, dict[str, Declaration]]:
-    """Prepare to plan a repeated rollback like its first run. Return the adjusted file and the stored leftovers.
+    """If a request repeats a rollback, return the request as the first run saw it, and that run's leftovers.
 
-    `file` describes the user's request, which is an apply or a rollback. If the request is the same rollback that
-    stored the leftovers, the returned copy has the settings version and the entries' owners from before the first run,
-    and `plan` is changed to require at least that run's role. Otherwise return `file` unchanged, with no leftovers.
+    `file` describes the request, which is an apply or a rollback. Unless it repeats the rollback that stored the
+    leftovers, return `file` unchanged and {}.
+
+    For a repetition, the returned `file` has the settings version and the entries' owners from before the first run.
+    The user must also have the role (operator or admin) that the first run required, so `plan.role` is raised to that.
     """
     if not file.is_repeated:
         return file, {}
@@ -43,21 +45,23 @@ async def resume_rollback(bus: Client, file: ClusterFile, plan: Plan) -> tuple[C
 async def plan_leftovers(
     bus: Client, file: ClusterFile, plan: Plan, before: Mapping[str, Declaration], claimed: Collection[str]
 ) -> None:
-    """Make the plan store its own leftovers, or else delete those of an earlier rollback.
+    """Make the plan store the leftovers of this rollback. If it stores none, make it delete any earlier leftovers.
 
-    `plan.node_changes` must be filled in already. `before` has the declarations before this apply. `claimed` names the
-    declarations that another owner's file also lists.
+    `file` describes the request, which is an apply or a rollback. `plan.node_changes` must be filled in already.
+    `before` has the declarations before the request. `claimed` names those that another team's cluster file also lists.
     """
     if file.is_repeated:
         if not file.undefine:
             return  # The stored leftovers stay for another repetition.
-        # A repeated rollback changes no declaration, but its removals must be committed. They are identified by the
-        # revision of `GUARD_KEY`, so rewrite that key to give later removals another revision.
+        # A repeated rollback changes no declaration, but its removals must be committed. Removals are identified by
+        # the revision of `GUARD_KEY`, a registry key that each change of the declarations rewrites. Rewrite it here
+        # too, so that later removals get another revision.
         plan.must_commit = True
         plan.put[GUARD_KEY] = {}
-    # A `release` row is about a resource that is no longer declared. An `unknown` row may be, too.
+    # "release" means that a resource is no longer declared, and "unknown" that the plan cannot tell.
     names = {row.name for row in plan.node_changes if row.action in ("release", "unknown")} & before.keys()
-    # A claimed resource must stay. Its claim ends with this apply, so as a leftover it could be removed later.
+    # A resource that another team lists must stay. After this request covey no longer knows of that listing, so a
+    # repeated rollback would remove the resource if it were a leftover.
     names.difference_update(claimed)
     if file.rollback_to is not None and names and not file.undefine:
         packed = pack_declarations({name: before[name] for name in names})
