@@ -171,7 +171,8 @@ class Wrapping:
     def _to_middleware_error(self, middleware: Middleware, error: BaseException, may_have_run: bool) -> CoveyError:
         """Convert a middleware's exception into a CoveyError that names the middleware.
 
-        A CoveyError that the middleware raised itself keeps its class. Anything else becomes an InternalError.
+        A CoveyError that the middleware raised itself keeps its class. Anything else is logged, and becomes an
+        InternalError.
         """
         # A node wraps its middleware in a filter. Name the middleware, not the filter.
         name = type(getattr(middleware, "__wrapped__", middleware)).__name__

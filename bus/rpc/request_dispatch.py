@@ -167,7 +167,7 @@ class RequestDispatcher:
             self._refuse(waiting.envelope, waiting.position, NoService(f"service '{name}' has stopped"))
         for number, running in list(self._running.items()):
             if _service_of(running.envelope) == name:
-                self._log_if_interrupted(running)
+                self._cancel_thread_job_and_log_loss(running)
                 self._stop_tracking(number)
                 running.future.cancel()
                 self._respond(running.envelope, running.position, _stopped_error(name))
@@ -178,7 +178,7 @@ class RequestDispatcher:
         for waiting in self._waiting.take_matching(lambda _: True):
             self._log_if_lost(waiting.envelope, waiting.position, "the connection was closed")
         for running in self._running.values():
-            self._log_if_interrupted(running)
+            self._cancel_thread_job_and_log_loss(running)
         self._lost_sends.close()
         futures = [running.future for running in self._running.values()]
         self._running.clear()
@@ -221,8 +221,8 @@ class RequestDispatcher:
         if envelope.is_one_way and envelope.role != Role.COMPONENT:
             self._lost_sends.add(count_requests(position), envelope.topic, reason)
 
-    def _log_if_interrupted(self, running: _Running) -> None:
-        """Log a one-way request as lost, because its handler is about to be cancelled.
+    def _cancel_thread_job_and_log_loss(self, running: _Running) -> None:
+        """Prepare to cancel a handler: cancel its queued thread job, if any, and log a one-way request as lost.
 
         A handler that has already started in a thread cannot be cancelled and will finish, so it is not logged.
         """

@@ -364,7 +364,7 @@ class Broker:
 
     def _on_inbound_message(self, key: bytes, frames: list[bytes], sender: Incoming) -> None:
         """Register a peer on its hello, or route its message. The session ends if the key is not that node's."""
-        envelope = self._read_peer_envelope(key, sender.host, frames)
+        envelope = self._decode_and_count_peer_envelope(key, sender.host, frames)
         if envelope is None:
             return
         if envelope.kind is CONTROL and envelope.topic == HELLO:
@@ -401,7 +401,7 @@ class Broker:
         self._flush()
 
     def _on_link_message(self, key: LinkKey, frames: list[bytes]) -> None:
-        envelope = self._read_peer_envelope(key, self.links.host(key), frames)
+        envelope = self._decode_and_count_peer_envelope(key, self.links.host(key), frames)
         if envelope is None:
             return
         if envelope.kind is CONTROL and envelope.topic == HELLO_WANTED:
@@ -426,7 +426,7 @@ class Broker:
                 return msgspec.structs.replace(envelope, compressed=False), codec.unpack_body(body, compressed=True)
         return envelope, body
 
-    def _read_peer_envelope(self, key: LinkKey | bytes, host: str, frames: list[bytes]) -> Envelope | None:
+    def _decode_and_count_peer_envelope(self, key: LinkKey | bytes, host: str, frames: list[bytes]) -> Envelope | None:
         """Return the envelope of another node's message, and note it for the traffic counters. None means malformed."""
         try:
             envelope = codec.decode_envelope(frames[0])

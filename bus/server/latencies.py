@@ -66,7 +66,7 @@ class Latencies:
 
     def record_response(self, topic: str, seconds: float, count: int, error: bool, route: Route = "local") -> None:
         """Record `count` responses with the same latency."""
-        histogram = self._cache[route].get(topic) or self._find_histogram(route, topic)
+        histogram = self._cache[route].get(topic) or self._ensure_cached_histogram(route, topic)
         bucket = int(seconds * 1e6)
         # Small values get one bucket per microsecond. Larger ones keep only their leading `_BITS` bits, and each bit
         # that is dropped moves them up by one doubling's worth of buckets.
@@ -80,7 +80,7 @@ class Latencies:
 
     def record_unanswered(self, topic: str, count: int, route: Route = "local") -> None:
         """Count requests that got no response."""
-        (self._cache[route].get(topic) or self._find_histogram(route, topic)).unanswered += count
+        (self._cache[route].get(topic) or self._ensure_cached_histogram(route, topic)).unanswered += count
 
     def sweep(self, now: float) -> None:
         """Forget unused topics, and begin a new period if one is due."""
@@ -110,7 +110,7 @@ class Latencies:
                 return Counter(histogram.buckets) - Counter(baselines[histogram])
         return {}
 
-    def _find_histogram(self, route: Route, topic: str) -> Histogram:
+    def _ensure_cached_histogram(self, route: Route, topic: str) -> Histogram:
         """Return and cache a topic's histogram. If there are too many topics, return the shared histogram `OTHER`."""
         name = without_user_label(topic)
         if not self._names.admit(name):

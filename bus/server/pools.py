@@ -1,22 +1,25 @@
 """Assignment of requests to the workers of shared services, by free capacity. Pure: no I/O.
 
-A worker is a local client that serves a shared name. Each request that it was given occupies one of its slots until it
-responds. Requests for which there is no free slot wait here, oldest first.
+A *worker* is a local client that serves a shared name. A request occupies one of the worker's *slots* until the worker
+responds. Requests for which there is no free slot wait in this broker's queue, oldest first.
 
-A *balanced* request is one for `service@any` whose workers have opted in. It may also go to another node. This broker
-knows that node's capacity and what it has sent there itself, but not what others have sent. It therefore only *offers*
-the request: a node without a free slot rejects it, which proves that no handler saw it, and it returns to the queue.
+A *balanced* request is addressed to `service@any`, and the service's workers accept requests from the whole cluster.
+The caller's broker knows another node's capacity, but not how many slots other brokers have filled there. So:
 
-A node that has declined an offer *invites* the caller's broker when a slot becomes free, and reserves the slot until
-that broker responds. A request thus waits only on its caller's node, for whichever worker is free first. A node without
-`BusCapability.INVITATIONS` sends no invitations. So that its own callers cannot starve a request, one that has waited
-long joins its queue.
+1. The broker *offers* the request to that node.
+2. A node without a free slot declines the offer. No handler has seen the request, so the broker queues it again.
+3. When a slot becomes free, that node reserves the slot and *invites* the broker.
+4. The broker offers its oldest balanced request. If it has none, it *passes*, which releases the slot.
 
-A node whose last worker drains reports a capacity of 0, and invites the brokers that have made offers until they pass.
-They keep their waiting requests for it, unless they know a worker that is not draining. No new request joins those.
+A request thus waits only on its caller's node, for whichever worker is free first. There are three special cases:
 
-An unresponsive worker (see `responsiveness.py`) has no free slot, so its node declines offers as if it were busy. It is
-the last resort for the requests that no responsive worker could take, however long they waited.
+- A node without `BusCapability.INVITATIONS` never invites, so its local callers could take every free slot. A request
+  that has waited for `PATIENCE_SECONDS` is therefore sent to wait in that node's queue.
+- A node whose last worker *drains* (finishes its work before leaving) reports a capacity of 0. The node keeps inviting
+  each broker that has made offers, until that broker passes. Such a broker keeps the requests that were already waiting
+  for the draining worker, unless it knows a worker that is not draining. New requests do not wait for a draining node.
+- An unresponsive worker (see `responsiveness.py`) counts as having no free slot, so its node declines offers. The
+  worker gets a request only if there is no responsive worker, busy or free, that could take the request.
 """
 
 from __future__ import annotations

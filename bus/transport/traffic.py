@@ -72,13 +72,13 @@ class Traffic:
 
     def sent(self, host: str, service: str, size: int) -> None:
         """Count a message to a host."""
-        counts = self._counts_by_host.get((host, service)) or self._find_counts(host, service)
+        counts = self._counts_by_host.get((host, service)) or self._ensure_counts(host, service)
         counts[0] += 1
         counts[1] += size
 
     def received(self, host: str, service: str, size: int) -> None:
         """Count a message from a host."""
-        counts = self._counts_by_host.get((host, service)) or self._find_counts(host, service)
+        counts = self._counts_by_host.get((host, service)) or self._ensure_counts(host, service)
         counts[2] += 1
         counts[3] += size
 
@@ -102,7 +102,7 @@ class Traffic:
             totals[index] += count
         self._counts_by_host.clear()
 
-    def _find_counts(self, host: str, service: str) -> list[int]:
+    def _ensure_counts(self, host: str, service: str) -> list[int]:
         """Return and cache a service's counters on a host's network. Services beyond the limit share "other"."""
         if len(self._counts_by_host) >= MAX_CACHED_HOSTS:
             self._counts_by_host.clear()

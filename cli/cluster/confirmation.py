@@ -29,20 +29,23 @@ if_version_option = click.option(
 
 def create_change(
     send: Send,
-    questions: Sequence[Question],
-    describe: Callable[[Applied], str],
+    kinds_to_confirm: Sequence[Question],
+    format_question: Callable[[Applied], str],
     yes: bool,
     if_version: int | None = None,
     if_safe: bool = False,
 ) -> SettingsChange:
     """Return a `SettingsChange` for a command.
 
+    `kinds_to_confirm` are the kinds of changes that need the user's confirmation, such as "deletion".
+    `format_question` takes the plan and returns the text of the prompt, or "" if there is nothing to ask.
+
     On a terminal, the user gets time to cancel a change that would cause a lasting outage (a hazard). There, the user
     is also asked before a failover service is interrupted, unless the output is JSON or YAML.
     """
     from ...components.client.operations.settings_change import SettingsChange
 
-    change = SettingsChange(send, questions, describe, yes, if_version, if_safe)
+    change = SettingsChange(send, kinds_to_confirm, format_question, yes, if_version, if_safe)
     change.announces_hazards = sys.stdin.isatty()
     change.confirms_interruptions = sys.stdin.isatty() and settings().output not in ("json", "yaml")
     return change

@@ -138,6 +138,6 @@ def rollback(
     if version is None and owner is None:
         raise click.UsageError("Missing argument 'VERSION'. Only --owner makes it optional.")
 
-    describe = partial(rollback_question, owner=owner)
-    change = create_change(prepare_rollback(version, owner), ["change"], describe, yes, if_version, if_safe)
+    format_question = partial(rollback_question, owner=owner)
+    change = create_change(prepare_rollback(version, owner), ["change"], format_question, yes, if_version, if_safe)
     return run_change(change, plan, undefine, wait)

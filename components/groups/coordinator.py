@@ -668,7 +668,7 @@ class Coordinator:
             self._abandon_nodes(overdue)
         if self.state == "leading":
             self._draft_ready_groups(now)
-            if batch := self.forgetter.take_committed_batch(busy=self._queues):
+            if batch := self.forgetter.start_clearing_if_committed(busy=self._queues):
                 self._forget(now, batch)
             self.forgetter.tick(now, busy=self._queues)
             if now >= self._heartbeat_at:

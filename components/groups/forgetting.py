@@ -1,14 +1,20 @@
 """Forgets empty groups at the coordinator, so that names which are used once do not pile up. Pure: no I/O.
 
-All that remains of forgotten groups is one number, the *floor*, which exceeds their versions, views and sequence
-numbers. A new group counts from the floor of its time, its *base*, so the counters of a reused name never go back.
+A group's counters (version, view and sequence number) must never go back, even if the group is forgotten and its name
+is reused. So the cluster keeps one number, the *floor*, which exceeds the counters of all forgotten groups. A new
+group's counters start from the current floor, and that starting value is the group's *base*.
 
-The coordinator first commits a batch's names with the new floor, and then clears their slots in the log. A takeover
-cannot make a clearing void. A successor therefore repeats the unfinished ones under the same ids before it reuses those
-names, and the registry drops a late original as a duplicate.
+A *batch* is a set of groups that are forgotten together. The coordinator takes two steps for each batch:
 
-A group's *slot* is its part of the registry's log. A *census* has the floor and the base of every remaining group, and
-so tells a node which of its groups to delete.
+1. It commits a log entry with the groups' names and the new floor.
+2. It clears each group's *slot*, which holds that group's entries in the registry's log.
+
+A request to clear a slot takes effect even after another coordinator has taken over, so a late request could erase a
+new group of the same name. The new coordinator therefore repeats the unfinished requests, with the same ids, before
+it reuses those names. The registry then drops a late original as a duplicate.
+
+The *replica* is a node's copy of the committed groups. A *census* lists the floor and the base of every remaining
+group. A node compares its replica with a census to find the groups to delete.
 """
 
 from __future__ import annotations
@@ -169,17 +175,17 @@ class Forgetter:
         self._appends.pop(entry_id, None)
         self._sent_at.pop(entry_id, None)
 
-    def take_committed_batch(self, busy: Collection[str]) -> Forgotten | None:
-        """If the current batch is committed, start clearing its slots and return it. Otherwise return None.
+    def start_clearing_if_committed(self, busy: Collection[str]) -> Forgotten | None:
+        """Start clearing the log slots of the groups to forget, and return that batch. Return None if it is too early.
 
-        The caller must then delete the batch's groups. `busy` names the groups with work in progress. If one of them is
-        still being created, the batch is held back.
+        It is too early until the batch's log entry is committed, and while any group is being created. `busy` names the
+        groups with work in progress. The caller must delete the returned groups.
         """
         is_committed = self._phase is Phase.COMMITTING and not self._appends  # No append is unconfirmed.
         if not is_committed:
             return None
-        # A group that is being created counts from the old floor, and is not in the replica yet. A census taken now
-        # would omit that group, so the nodes would delete it as forgotten.
+        # Deleting the batch's groups involves a census, which lists only committed groups. A group that is still being
+        # created would be unlisted and have a base below the new floor, so the nodes would delete it as forgotten.
         is_creating_group = any(name not in self._replica.groups for name in busy)
         if is_creating_group:
             return None

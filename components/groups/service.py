@@ -114,7 +114,7 @@ class GroupsEngine:
                 tasks.create_task(self._watch_primary())
                 tasks.create_task(self._watch_views())
                 tasks.create_task(self._watch_clients())
-                tasks.create_task(self._check_late_joins())
+                tasks.create_task(self._fail_disconnected_after_late_joins())
                 tasks.create_task(self._poll_missed_events())
                 self._driver.feed()
         finally:
@@ -225,7 +225,7 @@ class GroupsEngine:
                 if event.missed:  # A disconnection may be among the missed events.
                     await self._fail_disconnected_members()
 
-    async def _check_late_joins(self) -> None:
+    async def _fail_disconnected_after_late_joins(self) -> None:
         """After each late join, report the group members whose clients have disconnected as failed.
 
         A join is *late* if it ends after its client has disconnected. It may have added a member that will never leave.

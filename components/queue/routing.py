@@ -114,11 +114,11 @@ class Router:
                         result_type, SERVICE, verb, arguments, node=self._primary, timeout=timeout
                     )
             if clock() >= deadline:
-                raise await self._explain_absence()
+                raise await self._enable_queues_and_explain_absence()
             await retry.wait()
         return await handle(self._dispatcher)
 
-    async def _explain_absence(self) -> covey.CoveyError:
+    async def _enable_queues_and_explain_absence(self) -> covey.CoveyError:
         """Return the most specific error for a request that has found no dispatcher in time."""
         primary = self._primary
         if not primary:

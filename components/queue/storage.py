@@ -1,8 +1,8 @@
 """The queues' keys in the registry: one for each job, and the *fence*, which admits only one writer.
 
-Each transaction requires the fence to have the revision of its writer's previous one, and writes it again. A new
-dispatcher writes the fence before it reads the jobs. No earlier transaction can commit after that, so what it reads is
-final, even if the outcome of such a transaction was unknown.
+Each transaction rewrites the fence, and commits only if the fence is unchanged since the same writer's last write.
+A new dispatcher writes the fence before it reads the jobs. From then on, no transaction of an earlier dispatcher can
+commit, not even one that is still in flight. So the new dispatcher reads the final state of the jobs.
 
 The *hold* is the time after a restore in which no job is handed out. `HOLD_KEY` exists while the hold lasts.
 """

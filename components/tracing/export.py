@@ -37,7 +37,7 @@ _program_tracer = trace.get_tracer(SCOPE, __version__)
 
 def current_tracer() -> trace.Tracer:
     """Return a tracer of the program's provider, or else of the fallback."""
-    return _program_tracer if _has_program_provider() else _fallback_tracer(os.getpid())
+    return _program_tracer if _has_program_provider() else _ensure_fallback_tracer(os.getpid())
 
 
 def _has_program_provider() -> bool:
@@ -65,7 +65,7 @@ class _RepeatFilter(logging.Filter):
 
 
 @cache
-def _fallback_tracer(pid: int) -> trace.Tracer:
+def _ensure_fallback_tracer(pid: int) -> trace.Tracer:
     """Create the fallback provider and return its tracer, or a no-op tracer if no collector is configured.
 
     The result is cached by `pid`, so that a forked child does not share its parent's HTTP connection.

@@ -249,7 +249,7 @@ def test_failing_exports_are_logged_once(monkeypatch: pytest.MonkeyPatch, caplog
     with http_receiver() as collector:
         collector.status = 404
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url)
-        tracer = export._fallback_tracer.__wrapped__(0)
+        tracer = export._ensure_fallback_tracer.__wrapped__(0)
         for _ in range(5):
             tracer.start_span("call").end()
         shutdowns[0]()

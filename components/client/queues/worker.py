@@ -6,8 +6,8 @@ the queue without using an attempt. So a failed exchange needs no repair: the ne
 Each handler occupies a *slot* until it ends, even after its job was cancelled. A *claim* is the worker's right to run
 one job. To *drain* is to take no more jobs, and to let the running ones finish.
 
-A worker that cannot reach the dispatcher keeps its jobs running and keeps their outcomes. It cannot know whether its
-lease has ended, since none does while the cluster has no quorum.
+A worker that cannot reach the dispatcher keeps its jobs running and keeps their outcomes. The worker cannot know
+whether its lease has expired, because leases do not expire while the cluster has no quorum.
 
 An exchange may time out because its jobs or results are more than a shared line carries. Repeating it at once would
 keep that line full for ever. So the worker *backs off*: for a random, growing time its exchanges only renew the lease.
@@ -131,7 +131,7 @@ class Worker:
                 if self._bus.closed:
                     raise
                 log.warning("cannot work on the queue '%s' yet, retrying: %s", self._queue, error)
-            for step in (self._exchange_when_due, self._wait_for_jobs):
+            for step in (self._exchange_then_wait, self._wait_for_jobs):
                 self._background_tasks.append(asyncio.create_task(self._repeat(step), name=f"worker of {self._queue}"))
 
     async def drain(self, seconds: float) -> None:
@@ -146,11 +146,11 @@ class Worker:
             try:
                 await self._changed.until(self._is_drained, self._drain_deadline - self._loop.time())
             except asyncio.CancelledError:  # A second signal ends the wait, but the stop is still a planned one.
-                await self._give_back()
+                await self._cancel_and_return_jobs()
                 raise
-            await self._give_back()
+            await self._cancel_and_return_jobs()
 
-    async def _give_back(self) -> None:
+    async def _cancel_and_return_jobs(self) -> None:
         """Cancel the unfinished jobs, give their handlers time to clean up, and return the jobs to the queue."""
         unfinished = len(self._running)
         if unfinished:
@@ -218,7 +218,7 @@ class Worker:
         is_draining = self._drain_deadline is not None
         return self._concurrency - self._busy_slots if is_started and not is_draining else 0
 
-    async def _exchange_when_due(self) -> None:
+    async def _exchange_then_wait(self) -> None:
         """Make an exchange, and wait until there is a reason for the next.
 
         After a timeout the worker backs off: for `_backoff_left` seconds, its exchanges only renew the lease.

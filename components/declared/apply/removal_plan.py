@@ -140,7 +140,11 @@ async def plan_removals(
 async def _cancel_for_rollback(
     variants: ClassVariants, file: ClusterFile, plan: Plan, pending: Removals, unfinished: Collection[str]
 ) -> Removals:
-    """If `file` is a rollback, cancel the unfinished removals that were confirmed after its target version.
+    """If `file` is a rollback, cancel each pending removal that meets all of these conditions.
+
+    - Its name is in `unfinished`, the declarations that the rollout has not finished.
+    - It was confirmed after the rollback's target version.
+    - It belongs to `file.owner`, if the rollback is limited to one owner.
 
     Record the cancellations in `plan`, and return the removals that stay pending.
     """

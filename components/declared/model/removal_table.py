@@ -1,7 +1,7 @@
 """Decides what becomes of a resource that is no longer wanted. Pure: no I/O.
 
-A plan calls `decide` to say what will happen, and stores only the removals that it allows. A node calls it again with
-what it knows when it carries one out. The manual has the same table.
+Planning calls `decide` to predict each resource's fate, and stores only the removals that `decide` allows. A node calls
+`decide` again, with its current knowledge, when it carries out a removal. The manual has the same table.
 """
 
 from __future__ import annotations

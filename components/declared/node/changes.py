@@ -83,7 +83,7 @@ class PlannedChange:
         # A resource that covey has created before its class became restorable has no original.
         needs_original = not record.is_original_saved and not record.is_created
         # The copy before a repair would say that the resource does not exist, and a rollback would then delete it.
-        is_repair = self.assessment.action == "define" and self._has_existed
+        is_repair = self.assessment.action == "define" and self._is_known_to_have_existed
         if needs_original and not is_repair and not self._takes_removal_back:
             points.append("original")
         if self._removes_something and self._needs_removal_copy(record):
@@ -140,9 +140,12 @@ class PlannedChange:
         return removed_digest == self.entry.declaration.digest or self._declared.has_copy_for(self.entry)
 
     @property
-    def _has_existed(self) -> bool:
-        """Whether the host has had the resource while it was declared, so that defining it is a repair."""
-        # A restart clears `was_seen`. `adopted_digest` is stored, and is set once an adopted resource has been found.
+    def _is_known_to_have_existed(self) -> bool:
+        """Whether the host is known to have had the resource while it was declared, so that defining it is a repair.
+
+        For an adopted resource, this knowledge survives a restart, because `adopted_digest` is stored. For a resource
+        that covey created, only `was_seen` counts, which is False after a restart until the resource is seen again.
+        """
         return self.entry.was_seen or bool(self._declared.record_of(self.entry).adopted_digest)
 
     def _decide(self, reason: Reason, origin: Origin) -> Decision:
@@ -375,7 +378,7 @@ class PlannedChange:
             if action == "define":
                 record.managed_since = self._declared.settings_version
             # Defining a resource that the host has had before is a repair, and does not make it covey's creation.
-            if action == "define" and not self._has_existed:
+            if action == "define" and not self._is_known_to_have_existed:
                 record.is_created = True
             has_stayed = bool(record.note)  # See `note_staying`.
             if action == "undefine" and (self._restores_original or has_stayed):

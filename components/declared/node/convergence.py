@@ -51,7 +51,7 @@ class Convergence:
         self._turn: LocalTurn | None = None
 
     @property
-    def _turn_names(self) -> frozenset[str]:
+    def _names_in_turn(self) -> frozenset[str]:
         return self._turn.names if self._turn else frozenset()
 
     # --- assignments ---
@@ -209,7 +209,7 @@ class Convergence:
         if not culprits:
             return
         # A turn undoes its own removals, and the rollout decides about those of an unchecked change.
-        names = culprits.keys() - self._turn_names - workload.assignment.reserved
+        names = culprits.keys() - self._names_in_turn - workload.assignment.reserved
         for declared, _, record in workload.active():
             if record.name in names and not record.has_failed and record.has_something_to_undo:
                 declared.fail(now, record, Failure(blame(culprits[record.name])))
@@ -291,7 +291,7 @@ class Convergence:
                     reasons[name] = missed
                 elif now < entry.fights_until:
                     reasons[name] = KEEPS_CHANGING
-        return {name: reason for name, reason in reasons.items() if name not in self._turn_names}
+        return {name: reason for name, reason in reasons.items() if name not in self._names_in_turn}
 
     def awaiting_turn(self) -> list[str]:
         """Return the declarations for which this node needs a turn, because their secret files have changed."""
@@ -309,6 +309,6 @@ class Convergence:
             entry = self.workload.entries[name]
             is_done = isinstance(record.state, Settled) and record.removed == entry.version
             is_cancelled = bool(entry.rival) and entry.rival not in self.workload.assignment.outdated
-            if (is_done or is_cancelled) and name not in self._turn_names:
+            if (is_done or is_cancelled) and name not in self._names_in_turn:
                 finished.append(name)
         return finished

@@ -19,16 +19,16 @@ from .entries import Entry
 from .workload import Workload
 
 
-def find_early_removals(workload: Workload, turn_names: Collection[str]) -> set[str]:
+def find_early_removals(workload: Workload, names_in_turn: Collection[str]) -> set[str]:
     """Return the names of the early removals.
 
-    `turn_names` are the declarations of the node's current turn in a rollout. They are examined apart from the others,
+    `names_in_turn` are the declarations of the node's current rollout turn. They are examined apart from the others,
     so a creation makes a removal early only if both are inside the turn, or both outside.
     """
     if not workload.removals:
         return set()
-    in_turn = [name for name in workload.linked if name in turn_names]
-    outside_turn = [name for name in workload.linked if name not in turn_names]
+    in_turn = [name for name in workload.linked if name in names_in_turn]
+    outside_turn = [name for name in workload.linked if name not in names_in_turn]
     return _find_early_among(workload, in_turn) | _find_early_among(workload, outside_turn)
 
 

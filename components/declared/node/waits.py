@@ -1,14 +1,22 @@
-"""Tells each declaration which other one it waits for. Pure: no I/O.
+"""Decides, for each declaration on this node, which other declaration must finish first. Pure: no I/O.
 
-A declaration waits for those in its `after`, for the classes that its class depends on, and for the removals of its own
-class. A removal waits until the other changes are known to work, unless it can be undone. It also waits for the
-changes and removals of the classes that depend on its own. `removal_order.py` defines *early* and *late* removals.
+A declaration is either a *change*, which creates or alters a resource, or a *removal*. These rules order them:
 
-`after` names what a declaration needs, so a failure there holds it up. `depends` relates whole classes, whose resources
-may have nothing to do with each other, so it only orders work: see `_GroupWaits`.
+- A declaration waits for the declarations that its `after` names.
+- A change waits for the changes of the classes that its class `depends` on, and for the removals of its own class.
+- A removal waits for the changes and removals of the classes that depend on its class.
+- A removal that cannot be undone also waits until the changes are known to work.
 
-A `Wait` names what is waited for, with its standing. It is *stuck* unless that is "busy", which means about to finish.
-A *group* is a class, or the removals of a class.
+`removal_order.py` defines the exceptions: *early* and *late* removals.
+
+`after` names prerequisites, so a failed prerequisite holds the declaration up. `depends` relates whole classes, whose
+resources may be unrelated, so a failure holds up less: see `_GroupWaits`.
+
+A `Wait` has the name and the state (`standing`) of the awaited work. The state "busy" means about to finish. In any
+other state, the wait is *stuck*. A *group* is either all changes or all removals of one class.
+
+A *turn* is this node's step in a rollout (see `turn.py`). `names_in_turn` are the names of the declarations that the
+current turn applies. Without a turn, there are none.
 """
 
 from __future__ import annotations
@@ -78,8 +86,8 @@ class _GroupWaits:
     with them, whoever owns it.
     """
 
-    def __init__(self, turn_names: Collection[str]) -> None:
-        self._turn_names = turn_names
+    def __init__(self, names_in_turn: Collection[str]) -> None:
+        self._names_in_turn = names_in_turn
         self._busy: dict[str, Wait] = {}
         self._stuck_in_turn: dict[str, Wait] = {}
         self._stuck_outside_turn: dict[str, Wait] = {}
@@ -88,14 +96,14 @@ class _GroupWaits:
         """Note the wait that the declaration `name` causes for the successors of a group."""
         if not wait.is_stuck:
             self._busy.setdefault(group, wait)
-        elif name in self._turn_names:
+        elif name in self._names_in_turn:
             self._stuck_in_turn[group] = wait
         elif is_removal:
             self._stuck_outside_turn[group] = wait
 
     def get(self, group: str, name: str) -> Wait | None:
         """Return what the declaration `name` must wait for as a successor of a group."""
-        stuck = self._stuck_in_turn if name in self._turn_names else self._stuck_outside_turn
+        stuck = self._stuck_in_turn if name in self._names_in_turn else self._stuck_outside_turn
         return stuck.get(group) or self._busy.get(group)
 
 
@@ -105,16 +113,16 @@ class _Walk:
     def __init__(self, workload: Workload, turn: LocalTurn | None) -> None:
         self._workload = workload
         self._turn = turn
-        turn_names = turn.names if turn else frozenset()
+        names_in_turn = turn.names if turn else frozenset()
         self._wait_by_name: dict[str, Wait | None] = {}
         """For each visited declaration, what those that have it in `after` must wait for."""
-        self._wait_by_group = _GroupWaits(turn_names)
+        self._wait_by_group = _GroupWaits(names_in_turn)
         """For each group, what the groups that depend on it must wait for."""
         self._changed_at_by_group: dict[str, float] = {}
-        self._removal_by_class = _GroupWaits(turn_names)
+        self._removal_by_class = _GroupWaits(names_in_turn)
         """For each class, a removal that must precede its changes."""
-        self._dependant_by_class = _find_dependent_changes(workload, turn_names)
-        self._early = find_early_removals(workload, turn_names)
+        self._dependant_by_class = _find_dependent_changes(workload, names_in_turn)
+        self._early = find_early_removals(workload, names_in_turn)
         self._late = find_late_removals(workload, self._early)
         self._unsettled = find_unsettled_changes(workload)
         self._awaits_rename = bool(workload.removals) and is_rename(workload.assignment.lacking.values())
@@ -201,9 +209,12 @@ class _Walk:
             self._removal_by_class.add(entry.declaration.cls, name, Wait(name, wait.standing))
 
 
-def _find_dependent_changes(workload: Workload, turn_names: Collection[str]) -> _GroupWaits:
-    """Return what the removals of each class wait for: the unfinished changes of the classes that depend on it."""
-    waits = _GroupWaits(turn_names)
+def _find_dependent_changes(workload: Workload, names_in_turn: Collection[str]) -> _GroupWaits:
+    """Return, by class, the unfinished changes of dependent classes. The class's removals wait for these changes.
+
+    A stuck change holds up a removal only if both are among `names_in_turn`, the declarations of the current turn.
+    """
+    waits = _GroupWaits(names_in_turn)
     if not workload.removals:
         return waits
     for name, entry in workload.entries.items():

@@ -13,8 +13,8 @@ The *wanted* version of a declaration is the newest one. A change is in one of t
 - *proved*: some node has succeeded with it. Nodes keep it after their turn.
 - *parked*: it has failed, and a later apply has left it out. No turn includes it until it is retried.
 
-A node's labels may change at any time. A turn goes by the labels with which it has begun, so that its node and the one
-that reads its report mean the same changes.
+A node's labels may change at any time. A turn uses the labels that the node had when the turn began, so that this node
+and the node that reads its report agree on which changes the turn includes.
 """
 
 from __future__ import annotations

@@ -224,12 +224,14 @@ class Situation(ServiceRecords):
         A node that is behind can still take the service over after a failure.
         """
         state = self.state
-        if state.is_owned_by(node) or state.is_exempt(node):
-            return False  # The service is there already, or a move there is to ignore the backlog.
-        if node == state.target and not self.definition.failback:
-            # `target` is the node to which the service is to move or return. After a shutdown or a reboot, that node
-            # gets the service back despite a backlog. This does not apply with `failback`, where `target` stays set
-            # as the preferred node.
+        if state.is_owned_by(node):
+            return False  # The service is on this node already.
+        if state.is_exempt(node):
+            return False  # The move to this node was told to ignore the backlog.
+        # With `failback`, `target` is a lasting preference. Without it, `target` is set for a single move, such as
+        # the service's return after a shutdown or a reboot. A backlog does not hold up that move.
+        is_target_of_single_move = node == state.target and not self.definition.failback
+        if is_target_of_single_move:
             return False
         return self.backlog(node) != []  # None, an unknown backlog, counts too.
 

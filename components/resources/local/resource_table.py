@@ -113,7 +113,7 @@ class ResourceTable:
         complete_classes = classes.keys() - self.incomplete_classes - ignored
         self.duplicates = {path for page in pages for path in page.duplicates}
         self._expect_presence(resources)
-        in_doubt = self._find_doubtful(now, began_at, pages, complete_classes)
+        in_doubt = self._update_absences(now, began_at, pages, complete_classes)
         updated |= in_doubt.keys()
         for path, polled in self._poller.resources.items():
             if path in resources or polled.resource.cls not in classes:
@@ -139,7 +139,7 @@ class ResourceTable:
         settle = self.settle_by_class
         self.absences.expect({path: settle[each.cls] for path, each in resources.items() if each.cls in settle})
 
-    def _find_doubtful(
+    def _update_absences(
         self, now: float, began_at: float, pages: list[ValidatedDiscovery], complete_classes: Collection[str]
     ) -> dict[str, Resource]:
         """Update `absences` from a discovery, and return the unlisted resources whose absence is not confirmed yet.
