@@ -180,6 +180,42 @@ def test_a_rollback_leaves_a_file_on_a_node_that_was_offline_through_its_release
     assert path.read_text() == "ours"
 
 
+@pytest.mark.parametrize("target", ["narrowed", "before creation"])
+def test_a_rollback_loses_no_edit_on_a_node_that_has_missed_a_narrower_declaration(cluster, tmp_path, target):
+    first, second = cluster(2, controllers={"file": {}})
+    path = tmp_path / "motd"
+
+    def apply(resources):
+        text = yaml.safe_dump({"covey": 1, "resources": resources})
+        return first.call("dcm", "cluster_apply", text=text, prune=True)["current_version"]
+
+    def declare_for(nodes):
+        values = {"Path": str(path), "Content": "ours"}
+        return apply({"motd": {"class": "File", "nodes": nodes, "drift": "report", "values": values}})
+
+    other = {"class": "File", "nodes": ["n1"], "values": {"Path": str(tmp_path / "other")}}
+    versions = {"before creation": apply({"other": other})}
+    declare_for(["n2"])
+    first.clock.advance("3s")
+    assert path.read_text() == "ours"
+    second.call("dcm", "node_offline")
+    first.clock.advance("3s")
+    versions["narrowed"] = declare_for({"role": "unused"})
+    path.write_text("edited")
+    widened = declare_for(["n2"])
+    rows = first.call("dcm", "cluster_rollback", version=versions[target], plan=True)["node_changes"]
+    first.call("dcm", "cluster_rollback", version=versions[target], undefine=[("File", str(path), "n2")])
+    second.call("dcm", "node_online")
+    first.clock.advance("6s")
+    if target == "before creation":
+        (row,) = [each for each in rows if each["name"] == "motd"]
+        assert "it is deleted if covey has created it" in row["removal_note"]
+        assert not path.exists()
+        first.call("dcm", "cluster_rollback", version=widened)
+        first.clock.advance("6s")
+    assert path.read_text() == "edited"
+
+
 def test_a_prune_deletes_any_origin_and_its_rollback_gives_back_what_was_saved(site):
     version = site.apply(site.entries("found") | site.entries("new"))["current_version"]
     for account in site.objects["Account"].values():
