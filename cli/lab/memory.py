@@ -6,8 +6,8 @@ from pathlib import Path
 
 from ...errors import Refused
 
-NODE_MEGABYTES = {"process": 135, "inline": 60}
-"""Approximate memory per node with all built-in controllers, by isolation mode."""
+NODE_MEGABYTES = {"process": 171, "inline": 64}
+"""Approximate memory per node with all built-in controllers, by isolation mode, from `bench/targets.py`."""
 
 
 def check_memory(nodes: int, isolation: str) -> None:
