@@ -1,14 +1,21 @@
-"""Reads the kernel's counts of the forks that a cgroup's task limit has refused.
+"""Tells whether a task limit may have refused a fork. A *task* is a process or a thread.
 
-Depending on its version, Linux counts a refusal in the cgroup of the caller or in the one that has the limit. So this
-process's cgroup and its ancestors are all read. A count does not say which process was refused. Nothing counts the
-refusals for `RLIMIT_NPROC`, the host's own limits or a lack of memory.
+Linux counts the forks that a cgroup's limit refuses. Depending on its version, it counts them in the cgroup of the
+caller or in the one that has the limit. So this process's cgroup and its ancestors are all read. A count does not say
+which process was refused.
+
+Nothing counts the refusals for the user's limit (`ulimit -u`) or the host's. For those, the only sign is that few more
+tasks would fit.
 """
 
 from __future__ import annotations
 
+import os
+import resource
 from contextlib import suppress
 from pathlib import Path
+
+import psutil
 
 from ...interfaces.service_processes import cgroup_root
 
@@ -16,9 +23,47 @@ MEMBERSHIPS = Path("/proc/self/cgroup")
 
 V1_ROOT = Path("/sys/fs/cgroup/pids")
 
+PROC = Path("/proc")
+
+SCRIPT_TASKS = 16
+"""The number of tasks that a script is assumed to need at once."""
+
+RESERVED_PIDS = 300
+"""Linux does not reuse the process ids below this one."""
+
+
+def is_near_task_limit() -> bool:
+    """Return whether the host's limit or this user's leaves too few tasks for a script. Unreadable counts as no."""
+    try:
+        running_and_total = (PROC / "loadavg").read_text().split()[3]  # As in "2/345".
+        max_threads = int((PROC / "sys/kernel/threads-max").read_text())
+        max_pid = int((PROC / "sys/kernel/pid_max").read_text())
+    except OSError:
+        return False
+    host_tasks = int(running_and_total.partition("/")[2])
+    if host_tasks + SCRIPT_TASKS > min(max_threads, max_pid - RESERVED_PIDS):
+        return True
+
+    user_limit, _ = resource.getrlimit(resource.RLIMIT_NPROC)
+    if os.getuid() == 0 or user_limit == resource.RLIM_INFINITY:  # The limit does not apply to root.
+        return False
+    if host_tasks + SCRIPT_TASKS <= user_limit:
+        return False  # This is the usual case, and saves reading every process.
+    return _count_user_tasks() + SCRIPT_TASKS > user_limit
+
+
+def _count_user_tasks() -> int:
+    """Return the number of tasks that have the same real user id as this process."""
+    total = 0
+    for process in psutil.process_iter():
+        with suppress(psutil.Error):
+            if process.uids().real == os.getuid():
+                total += process.num_threads()
+    return total
+
 
 def count_refused_forks() -> int:
-    """Return a number that rises when a task limit refuses a fork of this process or of its commands."""
+    """Return a number that rises when a cgroup's limit refuses a fork of this process or of its commands."""
     return sum(map(_read_count, _list_cgroups()))
 
 

@@ -21,7 +21,7 @@ import msgspec
 from ...interfaces.resource_states import is_unit
 from ..host.check_command import run_check
 from ..host.processes import enter_cgroup
-from ..host.refused_forks import count_refused_forks
+from ..host.refused_forks import count_refused_forks, is_near_task_limit
 from ..lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, encode_line, read_lines
 from ..model.resources import interpret, mount_point, observe_unit
 from ..model.settings import digest_settings
@@ -115,7 +115,7 @@ class Worker:
         self._send(result)
 
     async def _perform_and_check_forks(self, request: Perform, cancel: asyncio.Event) -> Result:
-        """Perform a step. If a script reads a resource as inactive while a fork is refused, report a failure instead.
+        """Perform a step. If a script reads a resource as inactive at a task limit, report a failure instead.
 
         A shell goes on with the empty output of a command that it could not start, so the script may have overlooked an
         active resource. But the refused fork may have been another process's, and the result correct. Therefore this
@@ -125,10 +125,14 @@ class Worker:
         if not runs_script or request.operation not in INACTIVE_OUTCOMES:
             return await self._perform(request, cancel)
         refused_before = count_refused_forks()
+        was_near_limit = is_near_task_limit()
         result = await self._perform(request, cancel)
-        seems_inactive = result.outcome in INACTIVE_OUTCOMES[request.operation]
-        if seems_inactive and count_refused_forks() > refused_before:
+        if result.outcome not in INACTIVE_OUTCOMES[request.operation]:
+            return result
+        if count_refused_forks() > refused_before:
             return Result(request.number, "failed", "a task limit (TasksMax) was reached while its script ran")
+        if was_near_limit or is_near_task_limit():
+            return Result(request.number, "failed", "its script ran near the host's task limit, or that of `ulimit -u`")
         return result
 
     async def _perform(self, request: Perform, cancel: asyncio.Event) -> Result:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import subprocess
+import sys
 from unittest.mock import AsyncMock, Mock
 
 import msgspec
@@ -53,6 +56,54 @@ async def test_the_worker_doubts_only_a_script_that_finds_nothing(
     monkeypatch, controller, operation, outcome, refusals, reported
 ) -> None:
     monkeypatch.setattr(server, "count_refused_forks", Mock(side_effect=[7, 7 + refusals]))
+    assert await report(monkeypatch, controller, operation, outcome) == [reported]
+
+
+@pytest.mark.parametrize("before_and_after", [(True, False), (False, True)])
+@pytest.mark.parametrize(("outcome", "reported"), [("stopped", "failed"), ("running", "running")])
+async def test_the_worker_doubts_a_script_near_a_limit(monkeypatch, before_and_after, outcome, reported) -> None:
+    monkeypatch.setattr(server, "is_near_task_limit", Mock(side_effect=before_and_after))
+    assert await report(monkeypatch, "ocf", "verify", outcome) == [reported]
+
+
+@pytest.mark.parametrize(
+    ("max_threads", "max_pid", "is_near"), [(116, 32768, False), (115, 32768, True), (32768, 415, True)]
+)
+def test_the_limits_of_the_host(tmp_path, monkeypatch, max_threads, max_pid, is_near) -> None:
+    monkeypatch.setattr(refused_forks, "PROC", tmp_path)
+    assert not refused_forks.is_near_task_limit(), "the files are missing"
+    (tmp_path / "sys/kernel").mkdir(parents=True)
+    (tmp_path / "loadavg").write_text("0.10 0.20 0.30 2/100 4321\n")
+    (tmp_path / "sys/kernel/threads-max").write_text(f"{max_threads}\n")
+    (tmp_path / "sys/kernel/pid_max").write_text(f"{max_pid}\n")
+    assert refused_forks.is_near_task_limit() is is_near
+
+
+UNDER_A_USER_LIMIT = """
+import os, resource, subprocess
+from covey.components.failover.host.refused_forks import is_near_task_limit
+
+def try_limit(tasks):
+    resource.setrlimit(resource.RLIMIT_NPROC, (tasks, 100))
+    script = subprocess.run(["/bin/sh", "-c", "exec 2>/dev/null; echo running | /bin/cat"], capture_output=True)
+    print(script.stdout.decode().strip() or "nothing", is_near_task_limit())
+
+try_limit(2)
+os.setuid(61234)  # A user without other processes.
+try_limit(2)
+try_limit(20)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.getuid() != 0, reason="needs root, to become another user")
+def test_the_limit_of_a_user_is_noticed_when_it_silences_a_script() -> None:
+    output = subprocess.check_output([sys.executable, "-c", UNDER_A_USER_LIMIT], text=True)
+    assert output.splitlines() == ["running False", "nothing True", "running False"]
+
+
+async def report(monkeypatch, controller, operation, outcome) -> list[str]:
+    """Return the outcomes that a worker reports for a step that has this outcome."""
     monkeypatch.setattr(server.Worker, "_perform", AsyncMock(return_value=Result(1, outcome)))
     reader = asyncio.StreamReader()
     reader.feed_data(encode_line(Perform(1, operation, ResourceRef("Flag", "a"), {"controller": controller})))
@@ -65,4 +116,4 @@ async def test_the_worker_doubts_only_a_script_that_finds_nothing(
             reader.feed_eof()
 
     await server.Worker(Mock(write=receive, is_closing=lambda: False), 0, 0).serve(reader)
-    assert outcomes == [reported]
+    return outcomes
