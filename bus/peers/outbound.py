@@ -285,7 +285,11 @@ class Links:
         link.send(kind, frames, service)
 
     def cancel(self, key: LinkKey, caller: str, number: int) -> Envelope | None:
-        """Give up a call, and return the envelope of its request if that withdraws it."""
+        """Record that `caller` no longer waits for its call with the id `number`.
+
+        If the request has not been sent in full, and all calls batched in it are now cancelled, drop it and return its
+        envelope. The peer then never delivers it. Otherwise return None.
+        """
         link = self.links.get(key)
         if link is None or link.dialer.session is None:
             return None

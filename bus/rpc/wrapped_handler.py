@@ -1,4 +1,4 @@
-"""One run of a handler inside middleware, which is left when the handler ends and before the response is sent."""
+"""Runs a handler inside middleware, and exits the middleware after the handler ends, before the response is sent."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ from .service import Request, Verb
 
 
 class WrappedHandler:
-    """Runs a method for one request, whose middleware has been entered."""
+    """Runs the method `verb` for one request. `wrapping` is its middleware, which the caller has already entered."""
 
     def __init__(self, verb: Verb, wrapping: Wrapping) -> None:
         self._verb = verb
         self._wrapping = wrapping
         self._unawaited: Awaitable[Any] | None = None
+        """The awaitable that the handler has returned, until a task starts to await it."""
 
     def run(self, request: Request | None, arguments: Any) -> Any:
         """Like `Verb.run`. The handler sees the headers as the middleware has left them."""

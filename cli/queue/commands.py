@@ -145,7 +145,7 @@ def put(queue: str, body: str | None, as_json: bool, job_id: str | None, **optio
 @click.argument("job_id", metavar="[ID]", required=False, shell_complete=_complete)
 @click.option("--failed", is_flag=True, help="Retry all failed jobs.")
 def retry(queue: str, job_id: str | None, failed: bool) -> int:
-    """Make failed jobs ready again, with all of their attempts."""
+    """Make failed jobs ready again, and reset their attempt counts."""
     from .calls import retry_jobs
 
     if (job_id is not None) == failed:

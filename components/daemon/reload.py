@@ -1,6 +1,7 @@
 """Reload, by RPC or on SIGHUP: apply a changed node file and changes in the installed plugins.
 
-A reload applies all changes or none. Only plugins, middleware, roles, labels and the log level are reloadable.
+A reload applies all changes or none. Only the section `cluster`, plugins, middleware, roles, labels and the log level
+are reloadable.
 
 `node/crash_points.py` defines the labels f1 to f5, which are logged steps and crash-injection points.
 """

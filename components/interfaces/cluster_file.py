@@ -152,7 +152,7 @@ class Applied(Result, frozen=True, kw_only=True):
     """These are not settings, so they do not count for `changed`."""
 
     def raises(self, questions: Collection[Question]) -> bool:
-        """Return whether it has anything that one of these questions is about."""
+        """Return whether it includes any of the given kinds: "change", "deletion", "interruption" or "hazard"."""
         found: dict[Question, bool] = {
             "change": self.changed,
             "deletion": any(change.action == "delete" for change in self.changes),

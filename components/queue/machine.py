@@ -286,7 +286,7 @@ class QueueMachine:
     # --- operators ---
 
     def retry(self, queue: str, job_id: str | None, cutoff: Cutoff | None = None) -> Changed:
-        """Give one failed job, or else the oldest ones, all of their attempts again."""
+        """Make one failed job, or else the oldest ones, ready again, and reset their attempt counts."""
         if job_id is not None:
             record = self.find(queue, job_id)
             if record is UNDECODABLE:

@@ -41,7 +41,10 @@ class Batch:
         self._task.add_done_callback(lambda _: self._ended.set())
 
     async def add(self, encoded_job: bytes) -> bool:
-        """Include a job, and return whether the call has made it durable."""
+        """Include a job, and return whether the shared call has confirmed that it is durable.
+
+        After False, the caller must send the job alone. That is always so for a batch of one job.
+        """
         position = len(self._jobs)
         self._jobs.append(msgspec.Raw(encoded_job))
         self._bytes += len(encoded_job)

@@ -327,7 +327,10 @@ def _is_absence(declaration: Declaration) -> bool:
 
 
 async def _require_order_support(bus: Client, added: Collection[Removal]) -> None:
-    """Raise Refused if a removal must go first while a node runs 0.6.0 or older, which would drop `makes_way`."""
+    """Raise Refused if a removal must precede the creation of a resource, and any node runs 0.6.0 or older.
+
+    The field `makes_way` marks such a removal. Those releases do not know the field, and would ignore the order.
+    """
     first = sorted({" ".join(each.resource) for each in added if each.makes_way})
     if first and not await has_feature(bus, ResourcesCapability.REMOVAL_TABLE.name):
         message = f"until all nodes are upgraded, one apply cannot remove {format_some(first)} before a creation"

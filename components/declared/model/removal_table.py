@@ -64,14 +64,14 @@ MISSED_RELEASE = Decision("leave", "its node has kept it through a version that 
 
 
 def has_missed_release(managed_since: int | None, last_undeclared: int | None) -> bool:
-    """Return whether a node has missed a version of the settings that did not declare a resource.
+    """Return whether a node has kept managing a resource through a version of the settings that did not declare it.
 
-    `last_undeclared` is the last such version, which is known only in a rollback. `managed_since` is the version at
-    which the node's record of the resource begins. Applying `last_undeclared` would have ended that record. So if the
-    record begins at that version or earlier, the node has missed the version, for example while it was offline.
+    Suppose that version 1 creates a resource, version 2 *releases* it by dropping its declaration, and version 3
+    declares it again. A node that has applied all three records it as adopted. A node that was offline for version 2
+    still records it as created, and would delete it in a rollback. So after True, use the decision `MISSED_RELEASE`.
 
-    The other nodes have adopted the resource since, but this record may still say that covey has created it. So if the
-    result is True, the caller must ignore the record's origin, and use the decision `MISSED_RELEASE`.
+    `managed_since` is the version at which the node's record begins. `last_undeclared` is the last version without the
+    declaration, and is known only in a rollback.
     """
     if managed_since is None or last_undeclared is None:
         return False

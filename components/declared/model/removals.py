@@ -51,7 +51,7 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     owner: str | None = None
     """The owner of its former declaration."""
     makes_way: bool = False
-    """Whether its apply declares a new resource that needs it first, because of `replace: remove_first`."""
+    """Whether it must be carried out before its apply creates resources, because of `replace: remove_first`."""
     needs_record: bool = False
     """Whether a node without a record of the resource leaves it. Up to 0.6.0, not every managed resource had one."""
     last_undeclared: int | None = None
