@@ -80,10 +80,7 @@ class Changer:
             if old is not None and (data is None or (old.kind, old.data) == (spec.kind, data)):
                 if spec.values.get("Type", old.kind) != old.kind:
                     raise Failed(f"{spec.path} is a {old.kind}, not a {spec.kind}", "move it away")
-                if _with_permissions(old, spec.permissions(old.mode)) != old:
-                    self._store.record_permissions(spec.path, old)
-                _change_permissions(spec.path, location, old, spec.permissions(old.mode))
-                self._validate_siblings(spec, siblings)
+                self._set_permissions_and_validate(spec, location, old, siblings)
                 return
             base = old or self._store.find_lost_permissions(spec.path, spec.kind, data or b"")
             new = _build_replacement(spec, base, data)
@@ -265,6 +262,22 @@ class Changer:
         if is_unit(path) and SYSTEMD_MARKER.is_dir():
             self._unfinished.reload = True
             self._store.dump(_OWED, self._unfinished)
+
+    def _set_permissions_and_validate(
+        self, spec: Spec, location: Location, old: Snapshot, siblings: Sequence[Command]
+    ) -> None:
+        """Set the declared owner and mode, and set the `old` ones again if a command in `siblings` rejects them."""
+        permissions = spec.permissions(old.mode)
+        is_change = _with_permissions(old, permissions) != old
+        if is_change:
+            self._store.record_permissions(spec.path, old)
+        _change_permissions(spec.path, location, old, permissions)
+        try:
+            self._validate_siblings(spec, siblings)
+        except BaseException:
+            if is_change:
+                location.set_permissions(old)
+            raise
 
     def _replace_and_validate(
         self, spec: Spec, location: Location, old: Snapshot | None, new: Snapshot, siblings: Sequence[Command]

@@ -182,18 +182,8 @@ class Store:
         self._save_history(path, msgspec.structs.replace(self.history(path), release=ids))
 
     def record_adoption(self, path: str) -> None:
-        """Make the next change of a path save the present content as the original, in place of the former original.
-
-        The saved copy of the former original is not deleted, because it may be the only copy of that content.
-        It is relabelled "edited", the label for contents that others have written.
-        """
-        history = self.history(path)
-        for copy in history.copies:
-            if copy.reason == "original":
-                copy.reason = "edited"
-        # Mark the path as given up, with no content ids. The first change of such a path saves a new original.
-        history.release = ("", "")
-        self._save_history(path, history)
+        """Make the next change of a path save the present content as its new original."""
+        self.record_release(path, ("", ""))
 
     def update_history(self, path: str, **fields: Any) -> None:
         """Change some fields of a path's history, and write it if that makes a difference."""
@@ -276,6 +266,11 @@ class Store:
 
     def _add_copy(self, path: str, history: History, old: Snapshot, ids: list[str]) -> _Copy:
         """Write a copy, and delete those that it displaces. Content that is saved again keeps its one copy."""
+        for copy in list(history.copies):
+            if copy.reason == "original" and copy.ids[0] != history.original:
+                # A former original may exist nowhere else. It becomes the newest edit, so that it is not displaced now.
+                history.copies.remove(copy)
+                history.copies.insert(0, msgspec.structs.replace(copy, reason="edited"))
         same = next((copy for copy in history.copies if copy.ids[0] == ids[0]), None)
         if same is not None:
             history.copies.remove(same)
@@ -292,10 +287,15 @@ class Store:
         self._evict_oldest_copies(len(old.data or b""))
         self.write(self.copies_directory(path) / name, old.data or b"")
         history.copies.insert(0, _Copy(name, reason, ids, msgspec.structs.replace(old, data=None)))
-        for displaced in [copy for copy in history.copies if copy.reason == reason][MAX_COPIES[reason] :]:
-            history.copies.remove(displaced)
-            (self.copies_directory(path) / displaced.name).unlink(missing_ok=True)
+        self._delete_excess_copies(path, history)
         return history.copies[0]
+
+    def _delete_excess_copies(self, path: str, history: History) -> None:
+        """Delete a path's oldest copies beyond `MAX_COPIES`."""
+        for reason, limit in MAX_COPIES.items():
+            for displaced in [copy for copy in history.copies if copy.reason == reason][limit:]:
+                history.copies.remove(displaced)
+                (self.copies_directory(path) / displaced.name).unlink(missing_ok=True)
 
     def _evict_oldest_copies(self, size: int) -> None:
         """Keep the copies within their limit. The running total ignores deletions, so it is recounted at the limit."""

@@ -621,6 +621,8 @@ def test_what_is_written_between_two_declarations_is_the_original(host: Host, fi
     if by_hand:
         host.path.write_text(by_hand)
     host.apply(Content="two")
+    if first:
+        assert (".original", first) in host.saved()
     host.controller.restore(host.resource, "original")
     assert (host.path.read_text() if host.path.exists() else None) == (by_hand or first)
     host.controller.restore(host.resource, "removal")
@@ -725,6 +727,16 @@ def test_a_key_that_does_not_fit_its_certificate_stays_out_until_the_certificate
     host.declare(certificate, Content="2", Validate=validate)
     host.apply(key, Content="2")
     host.apply(certificate, Content="2", Validate=validate)
+
+
+def test_a_mode_that_the_command_of_another_file_rejects_is_taken_back(host: Host) -> None:
+    script = host.path.with_name("script")
+    host.apply(script, Content="a", Mode="0755")
+    host.apply(Content="a", Validate=["test", "-x", str(script)])
+    for _ in range(2):
+        with pytest.raises(covey.CoveyError, match="test"):
+            host.apply(script, Content="a", Mode="0644")
+        assert mode_of(script) == 0o755
 
 
 def test_a_command_that_fails_already_does_not_block_other_files(host: Host) -> None:
