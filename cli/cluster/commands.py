@@ -180,7 +180,9 @@ def undefine(name: str, force: bool, if_safe: bool, yes: bool) -> int:
         check_safety(hazards, if_safe)
         await count_down(hazards)
         async with guarding(session, if_safe, "services", numbers), session.extending_timeout_for_stops(*numbers):
-            return await session.dcm().cluster_undefine(which=name, force=force)
+            undefined = await session.dcm().cluster_undefine(which=name, force=force)
+        session.warnings += undefined.warnings or ()
+        return undefined
 
     return run_query(request, render, timeout=120)
 

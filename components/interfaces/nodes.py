@@ -299,9 +299,10 @@ class UndefinedMember(UndefinedNode, frozen=True):
 
 
 class UndefinedCluster(ClusterDefinition, frozen=True):
-    """A cluster that was removed."""
+    """A cluster that was removed. `warnings` are about failover services that may still be active."""
 
     nodes: list[UndefinedMember]
+    warnings: Maybe[list[str]] = msgspec.UNSET
 
 
 class ForgottenCluster(ClusterDefinition, frozen=True):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import msgspec
+
 from ....bus.messages import Role
 from ....bus.rpc.driver import Background
 from ....bus.rpc.service import Request, verb
@@ -97,7 +99,8 @@ class ClusterHandlers:
             if failures := shutdown.failed_stops():  # Without the cluster, nothing could find or stop such a service.
                 hint = "nothing was deleted; stop it there by hand, run `covey failover clear`, and repeat this"
                 raise Failed("; ".join(failures), hint)
-            return await self._undefiner.undefine_cluster()
+            undefined = await self._undefiner.undefine_cluster()
+            return msgspec.structs.replace(undefined, warnings=shutdown.unconfirmed_stops() or msgspec.UNSET)
 
     @verb(Role.OPERATOR)
     async def cluster_online(self, request: Request) -> list[NodeOutcome]:

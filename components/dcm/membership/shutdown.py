@@ -172,6 +172,10 @@ class Shutdown:
         """Describe the services whose stop has failed, once `services_stopped` has been entered."""
         return [each.message for each in self._remainders if each.state == "blocked"]
 
+    def unconfirmed_stops(self) -> list[str]:
+        """Describe why services may not have stopped, apart from failed stops and deliberate pauses."""
+        return self._warnings + [each.message for each in self._remainders if each.state not in ("blocked", "paused")]
+
     def _with_remainders(self, outcome: NodeOutcome) -> NodeOutcome:
         """A failed stop is an error of its node, and any other remainder is a warning."""
         own = [each for each in self._remainders if each.node == outcome.name]

@@ -12,6 +12,8 @@ import asyncio
 from collections.abc import Collection, Mapping
 from typing import Literal
 
+import msgspec
+
 from ....bus.messages import Role
 from ....bus.rpc.service import Request, verb
 from ....errors import CoveyError, NodeOnline, NoVerb, Refused, WrongCluster
@@ -93,6 +95,7 @@ class StoppedCluster:
         for number in (*active, own_number):
             await self._rpc.forward(number, lambda dcm: dcm.node_offline(wait=True), waits_for_stop=True)
         await self._check(own_number, force)
+        warnings = await self._describe_abandoned_services([*reachable, own_number]) if force else []
         report = {number: UndefinedMember(number, replica.name_of(number), erased=False) for number in others}
         # The servers go last, so that the command can be repeated for as long as possible.
         for number in sorted(reachable, key=lambda number: number in replica.servers.all):
@@ -104,7 +107,18 @@ class StoppedCluster:
                 )
             await self._undefiner.erase(cluster.id, None, "the cluster was undefined")
         report[own_number] = UndefinedMember(own_number, replica.node.name, erased=True)
-        return UndefinedCluster(cluster.name, cluster.id, [report[number] for number in sorted(report)])
+        members = [report[number] for number in sorted(report)]
+        return UndefinedCluster(cluster.name, cluster.id, members, warnings or msgspec.UNSET)
+
+    async def _describe_abandoned_services(self, numbers: Collection[int]) -> list[str]:
+        """Return a warning for each of these offline nodes that would refuse the erasure without `force`."""
+        warnings = []
+        for number in numbers:
+            try:
+                await self._request_erasure(number, force=False, plan=True)
+            except CoveyError as error:
+                warnings.append(f"{self._local_node.require_replica().name_of(number)}: {error.message}")
+        return warnings
 
     def _is_idle(self) -> bool:
         return self._rpc.daemon.machine.state in IDLE_STATES

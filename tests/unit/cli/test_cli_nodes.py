@@ -199,7 +199,7 @@ def test_cluster_online_and_offline_report_each_node(covey, nodes) -> None:
 
 def test_cluster_undefine_confirms_and_reports_unreachable_nodes(covey, nodes) -> None:
     outcomes = [{"number": 1, "name": "n1", "erased": True}, {"number": 2, "name": "db", "erased": False}]
-    nodes.responses["dcm", "cluster_undefine"] = {"name": "lab", "id": "c", "nodes": outcomes}
+    nodes.responses["dcm", "cluster_undefine"] = {"name": "lab", "id": "c", "nodes": outcomes, "warnings": ["web runs"]}
     assert covey("cluster", "undefine", "lab").exit_code == 2
     result = covey("cluster", "undefine", "lab", "--yes", "--force")
     assert [line.split()[1:] for line in result.stdout.splitlines()[1:]] == [
@@ -207,6 +207,7 @@ def test_cluster_undefine_confirms_and_reports_unreachable_nodes(covey, nodes) -
         ["db", "kept"],
         ["`covey", "node", "forget", "c`", "on", "db"],
     ]
+    assert "web runs" in result.stderr
     assert nodes.calls[-1] == ("dcm", "cluster_undefine", {"which": "lab", "force": True})
 
 

@@ -117,6 +117,30 @@ def test_a_cluster_is_not_deleted_while_a_stop_has_failed(pumps, cluster):
     assert [node["erased"] for node in erased] == [True, True] and not pumps.running
 
 
+def test_the_deletion_of_an_offline_cluster_names_the_service_that_it_abandons(pumps, cluster):
+    first, _ = with_commands(cluster(2, controllers={"pumps": {}}))
+    apply(first, f"{SERVICE}    nodes: [n2, n1]\n")
+    assert wait_for_state(first, "running") == "n2"
+    first.call("failover", "pause", timeout=60)
+    take_offline(first)
+    (warning,) = first.call("dcm", "cluster_undefine", which="test", force=True, timeout=120)["warnings"]
+    assert warning.startswith("n2: ") and warning.endswith("water")
+    assert pumps.running == {"n2"}
+
+
+def test_the_deletion_of_a_cluster_warns_if_no_stop_could_be_confirmed(pumps, cluster, monkeypatch):
+    async def fail(self, status):
+        return "no response"
+
+    (node,) = with_commands(cluster(1, controllers={"pumps": {}}))
+    apply(node, SERVICE)
+    wait_for_state(node, "running")
+    monkeypatch.setattr(Shutdown, "_read_remainders", fail)
+    monkeypatch.setattr(shutdown, "STALL_TIMEOUT_SECONDS", 1)
+    warnings = node.call("dcm", "cluster_undefine", which="test", timeout=120)["warnings"]
+    assert warnings == ["it is unknown whether the failover services have stopped: no response"]
+
+
 def test_services_start_again_if_a_shutdown_ends_halfway_and_older_nodes_are_named(pumps, cluster, monkeypatch):
     first, _ = with_commands(cluster(2, controllers={"pumps": {}}))
     apply(first, f"{SERVICE}    nodes: [n2, n1]\n")
