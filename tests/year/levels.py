@@ -23,7 +23,12 @@ TOLERANCES = {
 }
 """By how much a gauge of each kind may rise in the last third."""
 
-MEMORY_TOLERANCES = {"covey:broker": 2 * MIB, "covey:controlle": 5 * MIB, "covey:registry": 5 * MIB}
+MEMORY_TOLERANCES = {
+    "covey:broker": 2 * MIB,
+    "covey:controlle": 5 * MIB,
+    "covey:registry": 5 * MIB,
+    "covey:resources": 5 * MIB,
+}
 """The tolerances of processes whose memory rises without a leak; see "A year of use" in the manual.
 
 Linux cuts the name of a process to 15 characters.
