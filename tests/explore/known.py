@@ -273,6 +273,15 @@ REPRODUCTIONS = {
         """,
         {},
     ),
+    "crashed-before-adoption": Reproduction(
+        """
+        failover_command on=n1 line='failover standby n1'
+        accept_data_loss node=n2
+        crash_instance copy=@writer
+        wait seconds=10
+        """,
+        {},
+    ),
     "processes": Reproduction(
         """
         break_controller node=n1 fault=slow-changes seconds=null

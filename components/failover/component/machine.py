@@ -202,7 +202,7 @@ class ServiceMachine:
         if status.phase == "found" and is_chosen:
             return self._seek_lock(situation)
         if status.phase == "found" and not retiring and _is_best_copy_unknown(situation):
-            return Decision("keep")
+            return Decision("stop" if _awaits_instance_start(situation, self._me) else "keep")
         return Decision("stop")
 
     def _is_chosen(self, situation: Situation, status: Status) -> bool:
@@ -476,6 +476,18 @@ def _is_best_copy_unknown(situation: Situation) -> bool:
     if replication is None or situation.stop_reason:
         return False
     return replication.roster is None and not (replication.comparison.nodes and situation.choice)
+
+
+def _awaits_instance_start(situation: Situation, node: str) -> bool:
+    """Whether a node's instance is stopped, and must start so that its copy can be compared.
+
+    A guard starts an instance only while the service is stopped on its node. So any resources that were found active
+    there must stop first, or the comparison would never end.
+    """
+    replication = situation.replication
+    if replication is None or node not in replication.starting:
+        return False
+    return replication.instance(node).role == "stopped"
 
 
 def _has_primary(status: Status | None) -> bool:

@@ -7,9 +7,11 @@ from covey.errors import Refused
 from covey.testing import clock, cluster
 from support.failover.hosted_flags import start_flags
 from support.failover.ledger import ledger
+from support.failover.pumps import SERVICE as PUMP_SERVICE
+from support.failover.pumps import pumps, wait_for_state
 from support.nodes.hosted_commands import with_commands
 
-__all__ = ["clock", "cluster", "ledger", "start_flags"]  # fixtures
+__all__ = ["clock", "cluster", "ledger", "pumps", "start_flags"]  # fixtures
 
 SERVICE = "covey: 1\nfailover:\n  db:\n    replicated: {class: Ledger, key: main}\n"
 QUICK_ALERTS = "conditions: {service-down: {for: 1s}, service-degraded: {for: 1s}}\n"
@@ -183,3 +185,31 @@ def test_an_address_that_cannot_start_leaves_the_primary_running(ledger, start_f
     (flags.folder / "on/n1.a").unlink()
     wait_for(node, lambda why: why["failures"] >= 2 and why["stalled"])
     assert (ledger.copies["n1"].role, ledger.copies["n1"].term) == ("primary", term)
+
+
+@pytest.mark.slow
+def test_a_primary_that_crashes_before_its_adoption_is_started_again(ledger, pumps, cluster):
+    ledger.create("n1", ["a"], "primary")
+    node = with_commands(cluster(2, controllers={"ledger": {}, "pumps": {}}))[1]
+    node.call("dcm", "cluster_apply", text=PUMP_SERVICE, timeout=60)  # Failover starts with the first service.
+    wait_for_state(node, "running")
+    node.call("failover", "standby", name="n1", timeout=60)
+    node.call("dcm", "cluster_apply", text=SERVICE, timeout=60)
+    wait_for(node, lambda why: "n1 has the most recent copy" in why["reason"])
+    assert ledger.copies["n1"].role == "primary"
+
+    ledger.copies["n1"].role = "stopped"
+    node.clock.advance("5s")
+    node.call("failover", "unstandby", name="n1", timeout=60)
+    assert wait_until_complete(node)["node"] == "n1"
+    assert ledger.copies["n2"].rows == ["a"]
+
+
+@pytest.mark.slow
+def test_a_stopped_database_is_started_although_another_resource_is_found_active(ledger, pumps, cluster):
+    ledger.create("n1", ["a"])
+    pumps.running.add("n1")
+    node = with_commands(cluster(2, controllers={"ledger": {}, "pumps": {}}))[1]
+    node.call("dcm", "cluster_apply", text=SERVICE + "    resources: [{class: Pump, key: main}]\n", timeout=60)
+    assert wait_until_complete(node)["node"] == "n1"
+    assert pumps.running == {"n1"}
