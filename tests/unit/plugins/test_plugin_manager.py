@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
 
@@ -285,7 +286,9 @@ def test_unresolvable_entry_point_fails_its_plugin(install: Install) -> None:
 def test_a_malformed_entry_point_is_reported(install: Install) -> None:
     install("covey-odd", {}, {"covey.controllers": {"odd": "3 x"}})
     manager = PluginManager()
-    if sys.version_info >= (3, 15):  # It refuses to read any entry point of such a package.
+    try:
+        list(distribution("covey-odd").entry_points)
+    except ValueError:  # Python 3.15 refuses the whole file. So does importlib_metadata, once anything has imported it.
         assert "entry_points.txt of covey-odd cannot be read" in of(manager, "covey-odd").reason
     else:
         assert not manager.load("covey.controllers", only=["odd"])
