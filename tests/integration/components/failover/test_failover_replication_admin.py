@@ -213,3 +213,14 @@ def test_a_stopped_database_is_started_although_another_resource_is_found_active
     node.call("dcm", "cluster_apply", text=SERVICE + "    resources: [{class: Pump, key: main}]\n", timeout=60)
     assert wait_until_complete(node)["node"] == "n1"
     assert pumps.running == {"n1"}
+
+
+@pytest.mark.slow
+def test_a_paused_database_is_down_only_if_nobody_can_commit(ledger, cluster):
+    node = define(ledger, cluster, SERVICE + QUICK_ALERTS)
+    node.call("failover", "pause", timeout=60)
+    node.clock.advance("5s")
+    wait_for_alerts(node)
+    ledger.copies["n1"].faults = {"refusing": "all connections are in use"}
+    wait_for_alerts(node, "service-down")
+    assert node.call("failover", "why", name="db")["state"] == "paused"
