@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from covey import errors
+from covey.components.registry import service
 from covey.components.registry.storage.layout import registry_directory
 from support.registry.real_nodes import CLUSTER, Servers, three_nodes
 from support.waiting import wait_until
@@ -121,7 +122,16 @@ async def test_a_stopped_server_keeps_its_replica(folder: Path) -> None:
         await servers.wait_for_status(1, lambda status: status["servers"][2]["lag"] == 0)
 
 
-async def test_a_damaged_replica_is_reported_and_rebuilt_while_its_node_serves_requests(folder: Path) -> None:
+async def test_a_damaged_replica_is_reported_and_rebuilt_while_its_node_serves_requests(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The boot step gives the reason even if the rebuild comes first, as it can on a busy host."""
+    report_boot_steps = service._report_boot_steps
+
+    async def report_after_the_rebuild(context: Any, router: Any, *arguments: Any) -> None:
+        await wait_until(lambda: router.local_engine is not None and router.local_engine.damage is None)
+        await report_boot_steps(context, router, *arguments)
+
     async with three_nodes(folder) as servers:
         await servers.start_all()
         await put(servers, 2, "/app/a", "there")
@@ -131,6 +141,7 @@ async def test_a_damaged_replica_is_reported_and_rebuilt_while_its_node_serves_r
         raw = bytearray(log.read_bytes())
         raw[len(raw) // 2] ^= 4
         log.write_bytes(raw)
+        monkeypatch.setattr(service, "_report_boot_steps", report_after_the_rebuild)
         context = await servers[3].start(servers=(1, 2, 3))
         await context.wait_for("registry.writes")
         number, event, outcome = context.steps[0]
