@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from ..messages import CANCEL_METHOD
+
 log = logging.getLogger(__name__)
 
 QUIET_SECONDS = 10.0
@@ -35,6 +37,8 @@ class LostSends:
 
     def add(self, count: int, topic: str, reason: str) -> None:
         """Record lost requests."""
+        if topic == CANCEL_METHOD:  # A broker has sent it, and the caller has its error already.
+            return
         self._count += count
         self._last = (topic, reason)
         if self._timer is None:

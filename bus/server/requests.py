@@ -35,6 +35,7 @@ from ..messages import (
     ALL_NODES,
     ANY_NODE,
     CANCEL,
+    CANCEL_METHOD,
     FIRST_RECEIPT_ID,
     MAX_NAME_LENGTH,
     MAX_TIMEOUT_SECONDS,
@@ -548,7 +549,7 @@ class Exchange:
         if node is not None:
             # This is a request, because a broker without `BusCapability.CANCEL` would count an unknown control message
             # as a fault.
-            envelope = Envelope(REQUEST, (), source, f"bus@{node}", "bus.cancel", cluster=self.node.cluster_id)
+            envelope = Envelope(REQUEST, (), source, f"bus@{node}", CANCEL_METHOD, cluster=self.node.cluster_id)
             return broker_message(Endpoint(target), envelope, codec.encode({"id": number}))
         provider = self._find_client(target.key) if target.port == "local" else None
         if provider and provider.cancellable:

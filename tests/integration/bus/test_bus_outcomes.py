@@ -124,6 +124,32 @@ async def test_sends_to_a_stopped_node_or_left_in_a_stopping_broker_are_logged(
 
 
 @pytest.mark.slow
+async def test_a_lost_cancellation_is_not_logged_as_a_lost_send(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+    started = asyncio.Event()
+
+    async def work() -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    brokers = Brokers(folder)
+    for number in (1, 2):
+        await brokers.start(number)
+    async with (
+        covey.connect(folder / "1") as caller,
+        covey.connect(folder / "2") as provider,
+        provider.serve("shop", {"work": work}, drain=0),
+    ):
+        call = asyncio.create_task(caller.call("shop", "work", node=2))
+        await started.wait()
+        call.cancel()
+        await asyncio.wait([call])
+        await caller.call("bus", "ping")
+        for number in (1, 2):  # The link closes before its delayed acknowledgement.
+            await brokers.stop(number)
+    assert "one-way requests lost" not in caplog.text
+
+
+@pytest.mark.slow
 async def test_a_burst_of_sends_to_a_busy_service_runs_in_order(local: LocalBroker) -> None:  # noqa: F811
     gate = asyncio.Event()
     runs: list[int] = []
