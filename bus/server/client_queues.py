@@ -14,6 +14,13 @@ from ..transport.priorities import LEASE_RENEWAL_TOPIC, is_for_user, serves_clus
 MAX_QUEUE_FOR_READ_ONLY = 1_500
 """Queue length of a service at which requests from the read-only role are rejected."""
 
+MAX_SENDS_FOR_COMPONENT = 100_000
+"""One-way requests in a component's queue at which users' further batches of them are dropped.
+
+The component reports each one that it refuses to the broker, and its responses to lease renewals wait behind those
+reports. The window counts messages, so with full batches it alone would let that wait outlast a lease.
+"""
+
 REQUEST, REPLY, *_ = Kind  # Looking up an enum member costs as much as a function call.
 LOOK = Role.LOOK
 
@@ -24,6 +31,16 @@ def admit_request(window: Window, role: int, envelope: Envelope, size: int) -> b
     if not has_used_its_share and window.try_add(REQUEST, size):
         return True
     return serves_cluster(role, envelope) and _use_reserve(window, size)
+
+
+def would_flood_component(window: Window, provider: Endpoint, role: int, send_count: int) -> bool:
+    """Whether a message with `send_count` one-way requests must be rejected, although the window may have room.
+
+    The queued messages are assumed to have as many as this one, which holds during a flood.
+    """
+    if window.messages * send_count < MAX_SENDS_FOR_COMPONENT or role == Role.COMPONENT:
+        return False
+    return isinstance(provider, LocalClient) and provider.role is Role.COMPONENT
 
 
 def admit_response(window: Window, caller: Endpoint, topic: str, size: int) -> bool:

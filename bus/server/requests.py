@@ -68,7 +68,7 @@ from ..transport.compression import compress
 from ..transport.counted_names import CountedNames
 from ..transport.priorities import SMALL_BYTES, mixed_topic
 from ..transport.traffic import BULK, service_of
-from .client_queues import admit_request, admit_response
+from .client_queues import admit_request, admit_response, would_flood_component
 from .grants import Grants
 from .held_responses import HeldResponses
 from .jobs import Job, JobKey, clamp_timeout, expiry_of, split_into_jobs, with_remaining_timeout
@@ -411,7 +411,10 @@ class Exchange:
                     envelope.headers,
                 )
             )
-            if window is not None and not admit_request(window, role, envelope, len(frame) + len(body)):
+            if window is not None and (
+                (len(ids) < count and would_flood_component(window, target, role, count - len(ids)))
+                or not admit_request(window, role, envelope, len(frame) + len(body))
+            ):
                 raise Overloaded(f"'{self.node_names.address(destination)}' is overloaded", "try again later")
         except CoveyError as error:
             return self.reject(origin, source, envelope, error)

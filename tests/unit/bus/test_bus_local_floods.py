@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from covey.bus.messages import CLIENT_TOPIC, Envelope, Kind, Role
+from covey.bus.messages import CLIENT_TOPIC, Envelope, Hello, Kind, Role
 from covey.bus.peers.endpoints import Connection, LocalClient
 from covey.bus.rpc import inbox
-from covey.bus.server.client_queues import admit_request, admit_response
+from covey.bus.server.client_queues import MAX_SENDS_FOR_COMPONENT, admit_request, admit_response
 from covey.bus.server.large_messages import LARGE_BYTES, MAX_WAITING_BYTES, LargeMessages
+from covey.bus.server.router import Router
 from covey.bus.transport.flow_control import WINDOW_BYTES
 from msgspec.structs import replace
 from support.waiting import wait_until
@@ -74,6 +75,23 @@ def test_only_the_clusters_own_messages_enter_a_full_window():
     assert not admit_request(window, Role.ADMIN, replace(RENEWAL, ids=()), 100)
     assert not admit_request(window, Role.COMPONENT, replace(READ, topic="registry.get.user"), 100)
     assert not admit_response(window, registry, "registry.get.user", 100)
+
+
+@pytest.mark.parametrize(
+    ("provider_role", "sender_role", "is_limited"),
+    [(Role.COMPONENT, Role.ADMIN, True), (Role.COMPONENT, Role.COMPONENT, False), (Role.ADMIN, Role.ADMIN, False)],
+)
+def test_a_components_queue_takes_a_limited_number_of_users_sends(provider_role, sender_role, is_limited):
+    router = Router()
+    router.hello("store", Hello("store", provider_role is Role.COMPONENT, ("store",)), provider_role, 0, 2)
+    router.hello("sender", Hello("sender", sender_role is Role.COMPONENT), sender_role, 0, 3)
+    sends = Envelope(Kind.REQUEST, (), "", "store", "store.put", count=100)
+    batches = MAX_SENDS_FOR_COMPONENT // sends.count - 1  # The welcome is in the queue too.
+    for _ in range(batches + 5):
+        router.from_client("sender", sends, b"", 0.0)
+    assert router.counters["notes_dropped"] == (500 if is_limited else 0)
+    (output,) = router.from_client("sender", replace(sends, ids=tuple(range(1, 101)), budget=5.0), b"", 0.0)
+    assert output.kind is Kind.REQUEST, "calls still pass"
 
 
 async def test_a_users_large_message_delays_only_its_own_connection():
