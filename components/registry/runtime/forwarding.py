@@ -338,6 +338,7 @@ class RequestRouter:
     async def _call_primary(self, call: ForwardedCall) -> Any:
         """Send a request to the primary, retrying until the deadline."""
         generated_id = False
+        has_expired_before = False
         if not call.was_rejected and isinstance(call.request, messages.Write):
             generated_id = not call.request.id
             if not self.leading.primary:
@@ -358,9 +359,14 @@ class RequestRouter:
                 self.discovery.commit_index = max(self.discovery.commit_index, error.details.get("index", 0))
                 if call.unknown_outcome or not generated_id:
                     raise
+                if has_expired_before:
+                    # This attempt had the primary's own index, so a flood of writes has filled the deduplication
+                    # window while it waited. Further attempts would add to the flood.
+                    message = "the write was not applied, because too many others were ahead of it"
+                    raise Overloaded(message, "try again in a moment") from None
                 # No attempt can have been applied, so the request expired only because this node's commit index was
                 # outdated. Retry once with a new id.
-                generated_id = False
+                has_expired_before = True
                 renewed = replace(call.request, id=self._request_ids.generate())
                 call.request = replace(renewed, since=error.details["index"])
 

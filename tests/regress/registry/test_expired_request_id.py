@@ -11,31 +11,30 @@ from covey.bus.rpc.service import Request
 from covey.components.registry import messages
 from covey.components.registry.messages import Leading
 from covey.components.registry.runtime.forwarding import RequestRouter
-from covey.errors import CoveyError, NotPrimary, RequestExpired, ServiceDied
+from covey.errors import CoveyError, NotPrimary, Overloaded, RequestExpired, ServiceDied
 
 
 class FakeBus:
-    """Node 1 fails and node 2 takes over. It accepts only a write whose `since` is 99."""
+    """Fails the first attempts with `failures`; then node 2 takes over. It accepts only a write whose `since` is 99."""
 
-    def __init__(self, first: CoveyError) -> None:
-        self.first: CoveyError | None = first
+    def __init__(self, *failures: CoveyError) -> None:
+        self.failures = list(failures)
         self.ids: list[str] = []
 
     async def call(self, _service: str, method: str, /, *, node: int, **arguments: Any) -> Any:
-        leader = 1 if self.first else 2
+        leader = 1 if self.failures else 2
         if method == "message":
             return msgspec.msgpack.encode(Leading(leader, leader, "writes", True))
         self.ids.append(arguments["request_id"])
-        if self.first:
-            error, self.first = self.first, None
-            raise error
+        if self.failures:
+            raise self.failures.pop(0)
         if arguments["since"] < 99:
             raise RequestExpired("long ago", index=99)
         return {"revision": 7, "succeeded": True}
 
 
-async def write_after_failure(first: CoveyError) -> tuple[Any, list[str]]:
-    bus = FakeBus(first)
+async def write_after_failure(*failures: CoveyError) -> tuple[Any, list[str]]:
+    bus = FakeBus(*failures)
     router = RequestRouter(bus, 4, (1, 2), "c1")  # type: ignore[arg-type]
     router._driver.feed()
     put = messages.Transact("", (), (messages.Operation("put", "/app/a", 1),))
@@ -55,3 +54,13 @@ async def test_an_expired_write_that_was_certainly_rejected_is_retried_with_a_ne
 async def test_an_expired_write_that_may_have_been_applied_is_not_retried() -> None:
     with pytest.raises(RequestExpired):
         await write_after_failure(ServiceDied("node 1 died"))
+
+
+async def test_a_write_that_expires_twice_is_reported_as_not_applied() -> None:
+    with pytest.raises(Overloaded, match="was not applied"):
+        await write_after_failure(RequestExpired("long ago", index=50))
+
+
+async def test_a_second_expiry_stays_in_doubt_if_the_new_id_may_have_been_applied() -> None:
+    with pytest.raises(RequestExpired):
+        await write_after_failure(RequestExpired("long ago", index=50), ServiceDied("node 1 died"))
