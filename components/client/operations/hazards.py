@@ -24,7 +24,7 @@ Loss = Literal["node", "server", "services", "standby"]
 """What an operation takes from a node: everything, its registry server, its part in failover, or only its services."""
 
 
-PREDICT_TIMEOUT_SECONDS = 5.0
+PREDICT_TIMEOUT_SECONDS = 7.5
 """After this the effects count as unknown, since an operation must also work in a cluster that does not."""
 
 PENDING_TIMEOUT_SECONDS = 2.0

@@ -15,6 +15,7 @@ from ..model.placement import Situation
 from .backlogs import describe_loss
 from .copies import keeping_up
 from .machine import ServiceMachine
+from .planned_stops import unfit_reason
 
 
 class Prediction(NamedTuple):
@@ -97,6 +98,12 @@ def _predict_commits(before: Situation, after: Situation) -> Iterator[Prediction
     if len(remaining) < needed and len(present) >= before.definition.min_copies:
         note = f"they need {needed} copies in sync, and only {len(remaining)} would be left"
         yield Prediction(owner, "block_commits", owner in leaving, note, is_hazard=True)
+        return
+    awaited = sorted(leaving.intersection(before.replication.roster.members))
+    unfit = unfit_reason(before, owner)
+    if awaited and unfit and owner not in leaving:
+        note = f"the primary would go on waiting for {', '.join(awaited)}: {unfit}"
+        yield Prediction(owner, "block_commits", False, note, is_hazard=True)
 
 
 def _predict_for_owner(before: Definition, situation: Situation) -> Iterator[Prediction]:
@@ -137,6 +144,9 @@ def _predict_hand_over(situation: Situation, reports: bool) -> Prediction:
         return Prediction(owner, "restart", reports, "its resources cannot be changed while it runs")
     if not successor:
         return Prediction(owner, "stop", reports, "no node can run it now", is_hazard=True)
+    if unfit := unfit_reason(situation, successor):
+        note = f"{successor} may fail to take over: {unfit}"
+        return Prediction(owner, "move", reports, note, successor, is_hazard=True)
     if loss := describe_loss(situation, successor):
         return Prediction(owner, "move", reports, loss, successor, is_hazard=True)
     return Prediction(owner, "move", reports, situation.unfit(owner), successor)

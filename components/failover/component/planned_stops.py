@@ -19,7 +19,7 @@ def check_move(situation: Situation, target: str) -> None:
         return
     _check_successor(situation, target)
     roster = replication.roster
-    unfit = _unfit_reason(situation, owner)
+    unfit = unfit_reason(situation, owner)
     if roster is None or not roster.synchronous:
         return
     needs_every_copy = len(roster.synced) <= situation.definition.min_copies
@@ -29,7 +29,7 @@ def check_move(situation: Situation, target: str) -> None:
 
 def check_restart(situation: Situation) -> None:
     """Raise Refused if the primary would not start again."""
-    if unfit := _unfit_reason(situation, situation.holder):
+    if unfit := unfit_reason(situation, situation.holder):
         raise _refusal(situation, f"{situation.name} would not start again on {situation.holder}: {unfit}")
 
 
@@ -42,7 +42,7 @@ def check_standby(situation: Situation, node: str) -> None:
     is_awaited = replication.roster.synchronous and node in replication.roster.members
     if node == owner and (spares := situation.spares(node)):
         _check_successor(situation, spares[0])
-    elif node != owner and is_awaited and (unfit := _unfit_reason(situation, owner)):
+    elif node != owner and is_awaited and (unfit := unfit_reason(situation, owner)):
         raise _refusal(situation, f"the primary of {situation.name} would go on waiting for {node}: {unfit}")
 
 
@@ -66,7 +66,8 @@ def _check_successor(situation: Situation, node: str) -> None:
         raise _refusal(situation, f"{node} cannot take over {situation.name} now: {handicap}")
 
 
-def _unfit_reason(situation: Situation, node: str) -> str:
+def unfit_reason(situation: Situation, node: str) -> str:
+    """Return why a node's instance is unfit, or ""."""
     return situation.replication.instance(node).unfit if situation.replication else ""
 
 

@@ -76,6 +76,12 @@ PROBE_WAIT_SECONDS = 15.0
 BACKLOG_WAIT_SECONDS = 10.0
 """How long `move` waits for its target to apply declarations. It takes at most half of the call's timeout."""
 
+REPORT_DELAY_SECONDS = 2.5
+"""How long an instance may take to be reported as unfit.
+
+A guard reads a replica's status once a second, and PostgreSQL's controller reuses its findings for another second.
+"""
+
 OWNER_TIMEOUT_SECONDS = 2.0
 """How long the owner of a paused service may take to respond before `resume` counts it as silent."""
 
@@ -116,9 +122,16 @@ class FailoverService:
 
     @covey.verb()
     async def predict(
-        self, *, absent: Sequence[str] = (), standby: Sequence[str] = (), loses_quorum: bool = False
+        self,
+        request: covey.Request,
+        *,
+        absent: Sequence[str] = (),
+        standby: Sequence[str] = (),
+        loses_quorum: bool = False,
     ) -> list[Effect]:
         """Return what would happen to the services if the nodes of these names left, or were put in standby."""
+        if absent:  # The method `standby` does its own waiting, and then checks the instances.
+            await self._wait_for_instance_reports(request)
         mirror = await self._load()
         effects = []
         for situation in await self._situations(mirror, sorted(mirror.definitions)):
@@ -276,9 +289,10 @@ class FailoverService:
         if force:
             feature = FailoverCapability.BACKLOGS.name
             await covey.require_feature(self._bus, feature, "`failover move --force`", component="failover")
-        else:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(BACKLOG_WAIT_SECONDS, request.budget / 2 or BACKLOG_WAIT_SECONDS)):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(BACKLOG_WAIT_SECONDS, request.budget / 2 or BACKLOG_WAIT_SECONDS)):
+                await self._wait_for_instance_reports(request, name)
+                if not force:
                     await self._wait_until(name, lambda situation: not backlogs.move_obstacle(situation, node))
 
         def change(situation: Situation) -> State:
@@ -391,6 +405,7 @@ class FailoverService:
     async def restart(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
         """Stop a service and start it on the same node with the current settings, and wait until it runs."""
         await (await self._load(name)).require_version(FailoverCapability.RESTART.number, "`failover restart`")
+        await self._wait_for_instance_reports(request, name)
         node = ""
         see_why = f"see `covey failover why {name}`"
 
@@ -424,6 +439,7 @@ class FailoverService:
         """Keep all services off a node, given by name or number, and wait until they have left. It keeps its vote."""
         node = await self._node_name(name)
         await (await self._load()).require_version(FailoverCapability.STOP_AND_STANDBY.number, "`failover standby`")
+        await self._wait_for_instance_reports(request)
         mirror = await self._load()
         moving = [each for each in _service_names(mirror) if _is_active_on(mirror.situation(each), node)]
         if paused := [each for each in moving if mirror.states[each].paused]:
@@ -616,6 +632,18 @@ class FailoverService:
         if is_blocked or any(definition.replicated for definition in mirror.definitions.values()):
             await mirror.load_cluster()  # It decides whether a node can be fenced, and whose copies are compared.
         return mirror
+
+    async def _wait_for_instance_reports(self, request: covey.Request, name: str | None = None) -> None:
+        """Give the instances of a running replicated service (default: any) time to report that they are unfit.
+
+        A script may edit a database's files and restart it at once, when the reports still describe the old files.
+        The service keeps running during this wait, which takes at most half of the call's timeout.
+        """
+        mirror = await self._load(name)
+        names = [name] if name is not None else _service_names(mirror)
+        situations = [mirror.situation(each) for each in names]
+        if any(each.replication and each.holder for each in situations):
+            await asyncio.sleep(min(REPORT_DELAY_SECONDS, request.budget / 2 or REPORT_DELAY_SECONDS))
 
     async def _move_asynchronous_primary(self, situation: Situation, node: str) -> None:
         """Move the service first. If no replica gets all writes, its node takes it back, which standby would forbid."""

@@ -64,6 +64,34 @@ def test_no_planned_stop_relies_on_an_instance_whose_files_would_not_load(ledger
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("method", "arguments"),
+    [("move", {"name": "db", "to": "n2"}), ("restart", {"name": "db"}), ("standby", {"name": "n1"})],
+)
+def test_a_planned_stop_sees_a_typo_that_was_made_just_before_it(ledger, cluster, method, arguments):
+    node = define(ledger, cluster)
+    for copy in ledger.copies.values():
+        copy.faults = {"unfit": "line 7 has a typo"}
+    with pytest.raises(Refused, match="line 7 has a typo"):
+        node.call("failover", method, **arguments)
+    assert roles(ledger) == ["primary", "replica", "replica"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("unfit", "absent", "hazards"),
+    [("n2 n3", "n1", ["move"]), ("n1", "n3", ["block_commits"]), ("n1 n2", "n1", []), ("n3", "n3", [])],
+)
+def test_the_loss_of_a_node_is_a_hazard_if_it_relies_on_an_unfit_instance(ledger, cluster, unfit, absent, hazards):
+    node = define(ledger, cluster)
+    for name in unfit.split():
+        ledger.copies[name].faults = {"unfit": "line 7 has a typo"}
+    effects = [each for each in node.call("failover", "predict", absent=[absent]) if each.get("is_hazard")]
+    assert [each["action"] for each in effects] == hazards
+    assert all("line 7 has a typo" in each["note"] for each in effects)
+
+
+@pytest.mark.slow
 def test_a_primary_on_which_nobody_can_commit_is_an_alert_and_stays(ledger, cluster):
     node = define(ledger, cluster, SERVICE + QUICK_ALERTS)
     ledger.copies["n1"].faults = {"refusing": "all connections are in use"}
