@@ -49,9 +49,11 @@ def test_a_lab_on_etcd_survives_the_loss_of_a_member(folder: Path) -> None:
         (folder / "keys.json").write_text(json.dumps({"covey": 1, "keys": keys}))
         covey("cluster", "wait-for", "writable")
         assert len(covey("registry", "import", str(folder / "keys.json"))["created"]) == 300
+        # Each failed call moves a node to the next endpoint, so it may use etcd1 again once that has returned.
+        survivors = [member["url"] for member in members[1:]]
+        block_until(lambda: covey("registry", "status")["etcd"]["endpoint"] in survivors, "a surviving endpoint")
         covey("lab", "start", "etcd1", *lab)
-        status = covey("registry", "status")
-        assert status["engine"] == "etcd" and status["etcd"]["endpoint"] != members[0]["url"]
+        assert covey("registry", "status")["engine"] == "etcd"
         assert "accept-rollback" in covey("registry", "force", str(folder / "n1"), "--check", code=5)["hint"]
     finally:
         run_covey(["lab", "down", *lab], os.environ)

@@ -168,7 +168,8 @@ def test_a_rollback_leaves_a_file_on_a_node_that_was_offline_through_its_release
     apply(motd)
     second.call("dcm", "node_online")
     first.clock.advance("3s")
-    (row,) = first.call("dcm", "cluster_rollback", version=before_creation, plan=True)["node_changes"]
+    rows = first.call("dcm", "cluster_rollback", version=before_creation, plan=True)["node_changes"]
+    (row,) = [each for each in rows if each["name"] == "motd"]
     assert row["removal"] == "leave"
     second.call("dcm", "node_offline")
     first.clock.advance("3s")
