@@ -24,6 +24,7 @@ from covey.errors import Denied, InvalidFile
 from covey.testing import Clock, clock, cluster, node
 from support.bus.other_users import AS_OPERATOR, AS_USER, UID, USER, other_users
 from support.nodes.fake_components import put_component, source
+from support.nodes.in_process import until_state
 from support.waiting import wait_until
 
 __all__ = ["clock", "cluster", "node"]  # fixtures
@@ -159,7 +160,7 @@ def test_connected_clients_follow_edits_and_have_nothing_while_their_node_is_off
             await second.bus.call("dcm", "node_offline", wait=True, timeout=60)
             assert "until the node has joined" in await refusal(serve(app, "shop"))
             await second.bus.call("dcm", "node_online", timeout=60)
-            await second.bus.wait_for_service("resources", timeout=60)
+            await until_state(second.bus, "online")
             await app.registry.put("/app/shop/a", 2)
 
     first.run(main())

@@ -7,7 +7,7 @@ import yaml
 from covey.bus.rpc.client import connect
 from covey.components.declared.store import content_store
 from covey.components.resources.effects import EffectRunner
-from covey.controllers.runtime import runner
+from covey.controllers.runtime import runner, standalone_resources
 from covey.controllers.runtime.lifecycle import Lifecycle
 from covey.errors import Failed, ServiceDied
 from covey.testing import clock, cluster
@@ -84,7 +84,9 @@ def host(cluster, tmp_path, monkeypatch):
         await asyncio.sleep(host.load_seconds)
         return await load_service(*arguments)
 
-    monkeypatch.setattr(runner, "load_service", load_slowly)
+    # A module that first imported the function during the test would keep the replacement for all later tests.
+    for module in (runner, standalone_resources):
+        monkeypatch.setattr(module, "load_service", load_slowly)
     host.apply(resources=host.file("old"))
     host.assert_completes()
     return host
