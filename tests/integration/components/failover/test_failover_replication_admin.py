@@ -246,6 +246,9 @@ def test_a_stopped_database_is_started_although_another_resource_is_found_active
 @pytest.mark.slow
 def test_a_paused_database_is_down_only_if_nobody_can_commit(ledger, cluster):
     node = define(ledger, cluster, SERVICE + QUICK_ALERTS)
+    # A slow first start fires the alert, and a pause would keep it from ending.
+    node.clock.advance("5s")
+    wait_for_alerts(node)
     node.call("failover", "pause", timeout=60)
     node.clock.advance("5s")
     wait_for_alerts(node)
