@@ -98,6 +98,33 @@ def test_a_former_primary_that_is_behind_its_own_replica_is_not_promoted(monkeyp
     assert lost(revert_primary_after_a_power_loss())
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("head_start", [0, 0.5, 2])
+def test_a_reverted_primary_whose_lock_has_outlasted_a_power_cut_is_not_promoted(head_start):
+    world = redundant(3)
+    for host in world.hosts.values():
+        host.power_off()
+    world.hosts["n1"].database.revert()
+    assert world.registry.contents.holder == "n1"
+    world.hosts["n1"].heal()
+    world.run(head_start)
+    world.heal()
+    wait(world, lambda: primary(world))
+    assert lost(world) == []
+    wait(world, lambda: world.is_redundant)
+
+
+@pytest.mark.slow
+def test_a_primary_whose_host_alone_reboots_quickly_keeps_its_lock():
+    world = redundant(3)
+    token = world.registry.contents.state.token
+    world.hosts["n1"].power_off()
+    world.run(2)
+    world.heal()
+    wait(world, lambda: primary(world))
+    assert (primary(world), world.registry.contents.state.token) == ("n1", token)
+
+
 def test_a_replica_that_returns_to_a_reverted_primary_is_kept():
     world = redundant(2)
     acknowledged = list(world.databases.acknowledged)

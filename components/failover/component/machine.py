@@ -408,7 +408,20 @@ class ServiceMachine:
             return f"a resource is not available ({status.missing})"
         if status.unmet:
             return f"a requirement was lost ({status.unmet})"
+        if self._must_compare_copies(situation, status):
+            return f"{self._me} was restarted"
         return "its copy cannot be promoted again" if self._lacks_writes(situation, status) else ""
+
+    def _must_compare_copies(self, situation: Situation, status: Status) -> bool:
+        """Whether an adopted lock must be given up, because nothing shows that the owner's copy is still complete.
+
+        A lock can outlast a power cut of all hosts. A start under it would not wait for the replicas to report their
+        positions, whereas the choice of a node for a free lock does.
+        """
+        replication = situation.replication
+        if not self._has_unseen_run or replication is None or status.instance is None:
+            return False
+        return status.instance.role in ("stopped", "replica") and replication.lacks_final_offset
 
     def _lacks_writes(self, situation: Situation, status: Status) -> bool:
         """Whether the owner's copy cannot be promoted again. After a restore, a primary runs on meanwhile."""

@@ -168,6 +168,18 @@ class Replication:
             offsets += [self._follower_report(other, roster).replayed or 0 for other in self.instances if other != node]
         return max(offsets)
 
+    @property
+    def lacks_final_offset(self) -> bool:
+        """Whether there are synced replicas, but none has reported how far it got before the primary stopped.
+
+        `required_offset` may then be too low for the owner. A report of a replica that streams predates the stop.
+        """
+        roster = self.roster
+        if roster is None or not roster.synchronous or not self.upgraded:
+            return False
+        replicas = [self.instance(node) for node in roster.synced if node != self.state.owner]
+        return bool(replicas) and all(each.position is None or each.streaming for each in replicas)
+
     def _follower_report(self, node: str, roster: Roster) -> Instance:
         """Return a node's report if its offsets are those of the roster's primary, and otherwise an empty one."""
         instance = self.instance(node)
