@@ -97,6 +97,7 @@ def test_a_failback_waits_for_a_slow_nginx_and_a_hanging_restart_is_not_excused_
     assert "Service nginx: it is activating" in first.run("covey failover why shop")
     (first.directory / "hold").unlink()
     seconds_until(lambda: has_address(first), "the failback")
+    assert_throughout(lambda: has_address(first), 12)  # Restarts that are less than 10 s apart would be added up.
 
     hang_restart(first)
     assert seconds_until(lambda: has_address(second), "the move from a hanging restart") > 55

@@ -324,7 +324,11 @@ def test_a_replica_whose_replay_is_held_up_shows_its_lag_and_is_not_preferred(ca
         db.open_session("BEGIN; SELECT count(*) FROM existing", db.standby)
         db.sql("BEGIN; LOCK existing; SELECT pg_logical_emit_message(true, 'test', repeat('x', 100000)); COMMIT")
         db.wait(lambda: (db.instance(db.standby).get("lag_bytes") or 0) > 100_000, "`ls` to show the lag")
-        db.lose_power()
+        db.hosts.power_off(db.owner)
+        # If the stream timed out before the choice, covey would end the query, and the replica would catch up.
+        with suspended(db.processes(db.standby, "walreceiver")):
+            db.wait(lambda: db.instance(db.third).get("role") == "primary", "the promotion")
+        db.wait_for_takeover()
         assert db.cluster.owner == db.third
 
 

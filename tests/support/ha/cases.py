@@ -41,6 +41,11 @@ max_connections = {MAX_CONNECTIONS}
 CONDITIONS = "conditions: {service-degraded: {for: 3s}}\n"
 """The other conditions keep their defaults, because an outage must be reported within a minute."""
 
+HAS_ITS_BACKLOG = """NOT EXISTS (
+    SELECT FROM regexp_matches(pg_read_file('covey.backlog', 0, 99999, true), '"[0-9A-F]{8}([0-9A-F]{16})"', 'g') AS m
+    WHERE m[1] < (SELECT min(substr(name, 9)) FROM pg_ls_waldir() WHERE length(name) = 24))"""
+"""Whether a copy has all WAL that it takes for unarchived. A new clone does not, so its promotion raises an alert."""
+
 
 class CaseCluster(ReplicatedCluster):
     """The hosts have `BACKUP`. The servers have `settings` from before the adoption until the first case ends."""
@@ -268,6 +273,9 @@ class Cases:
             cluster.wait_until_settled()
             cluster.log(f"case {self._test}; the owner is {cluster.owner}")
             case = Case(cluster)
+            if not adopted_with:  # Those settings may keep the archive from working.
+                for name in cluster.nodes:
+                    case.wait_for_sql(HAS_ITS_BACKLOG, name)
             with case.sessions:
                 yield case
             if case.must_recover:
