@@ -470,6 +470,8 @@ def find_program(instance, name):
 @on_instances
 def test_an_interrupted_clone_is_not_started_and_the_next_has_the_settings_of_its_host(first, second, _):
     primary = create_primary(first)
+    # The clone of an empty database can end before the test has found its process.
+    first.driver.sql("CREATE TABLE ballast AS SELECT generate_series(1, 2000000)")
     second.rejoin(primary)
     configure(second, "work_mem = 7MB")
     second.call("stop_instance")
