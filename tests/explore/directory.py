@@ -11,7 +11,7 @@ from .host import Host
 
 ENTRIES = "entries"
 CALLS = "entry-calls"
-"""Each call appends its node and its fencing token to this file."""
+"""Each call appends its cluster, its node and its fencing token to this file."""
 
 UNREACHABLE = "the directory cannot be reached from this host"
 """The failure that a step provokes. A failed discovery is logged with its traceback, which is no crash."""
@@ -39,7 +39,7 @@ class SharedDirectory(covey.Controller):
     def _note_call(self) -> None:
         if token := self.node.fencing_token:  # The grant may have ended since the call began.
             with self._calls.open("a") as calls:
-                calls.write(f"{self._host.name} {token}\n")
+                calls.write(f"{self.node.cluster} {self._host.name} {token}\n")
         if self._host.has("no-directory"):
             raise covey.Failed(UNREACHABLE)
 

@@ -282,6 +282,15 @@ REPRODUCTIONS = {
         """,
         {},
     ),
+    "actors-of-two-clusters": Reproduction(
+        """
+        visit_other_cluster seconds=1
+        wait seconds=75
+        write_entry node=n1 name=www value=a
+        wait seconds=3
+        """,
+        {},
+    ),
     "processes": Reproduction(
         """
         break_controller node=n1 fault=slow-changes seconds=null

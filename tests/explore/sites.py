@@ -40,6 +40,9 @@ SERVERS = ("n1", "n2", "n3")
 CONTROLLERS = {"simulated": "explore.controller:SimulatedHost", "directory": "explore.directory:SharedDirectory"}
 NODES = (*SERVERS, "n4")
 CLUSTER_NAME = "lab"
+OTHER_CLUSTERS = ("dusk", "night")
+"""The short-lived clusters that steps define beside the explored one."""
+
 
 MEMORY = "/dev/shm"
 

@@ -9,7 +9,7 @@ import covey
 from covey.components.interfaces.resources import ACTOR_LOCKS
 
 from ..directory import CALLS, ENTRIES
-from ..sites import NODES
+from ..sites import NODES, OTHER_CLUSTERS
 from ..steps import step
 from ..world import Area, Unsettled, World
 
@@ -57,12 +57,15 @@ class Actors(Area):
     async def check(self) -> None:
         lines = self._calls.read_text().splitlines()
         for line in lines[self._checked_calls :]:
-            node, token = line.split()[0], int(line.split()[1])
+            cluster, node, token_text = line.split()
+            if cluster in OTHER_CLUSTERS:  # Each cluster has its own actor, and counts its own tokens.
+                continue
+            token = int(token_text)
             if token in self._deposed:
                 continue
             last_node, last_token = self._last_call
             is_late = token < last_token or (token == last_token and node != last_node)
-            if is_late and not self.world.recovered.within() and not self.world.moved.within():
+            if is_late and not self.world.recovered.within():
                 self.world.report("two-actors", f"{node} has called with the token {token} after {self._last_call}")
             self._last_call = (node, token)
         self._checked_calls = len(lines)
