@@ -3,6 +3,9 @@
 The calling thread only waits for futures, so Ctrl-C interrupts it. The thread is a daemon, so it does not keep the
 program from exiting. It does not exist in a forked child or late in the interpreter's shutdown, where waiting for it
 would never end.
+
+A signal handler may raise in the calling thread at any moment, even after the loop has done what that thread waits for.
+So only the loop knows whether a context was entered, and records it in an `AsyncExitStack`.
 """
 
 from __future__ import annotations
@@ -17,9 +20,9 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError, Future
-from contextlib import AbstractAsyncContextManager, closing, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import Any, Generic, Protocol, Self, TypeVar
 
@@ -38,6 +41,12 @@ async def resolve(function: Callable[[], Any]) -> Any:
     """Call a function, and await its result if it is awaitable."""
     result = function()
     return await result if inspect.isawaitable(result) else result
+
+
+def _cancel_task_of(coroutine: Coroutine[Any, Any, Any]) -> None:
+    for task in asyncio.all_tasks():
+        if task.get_coro() is coroutine:
+            task.cancel()
 
 
 class LoopThread:
@@ -82,7 +91,12 @@ class LoopThread:
         with self._lock:
             if self._closed.is_set():
                 raise not_run(ConnectionLost(CLOSED_MESSAGE))
-            return asyncio.run_coroutine_threadsafe(resolve(function), self._loop)
+            coroutine = resolve(function)
+            try:
+                return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+            except BaseException:  # A signal handler has raised, so the caller gets no future that it could cancel.
+                self._loop.call_soon_threadsafe(_cancel_task_of, coroutine)
+                raise
 
     def run(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Run a function on the loop and return its result."""
@@ -109,12 +123,12 @@ class LoopThread:
     @contextmanager
     def entered(self, context: AbstractAsyncContextManager[T]) -> Iterator[T]:
         """Enter and leave an async context on the loop."""
-        value = self.run(context.__aenter__)
+        stack = AsyncExitStack()
         try:
-            yield value
+            yield self.run(stack.enter_async_context, context)
         finally:
             with suppress(ConnectionLost):
-                self.run(context.__aexit__, None, None, None)
+                self.run(stack.aclose)
 
     def close(self) -> None:
         """Cancel everything on the loop and wait for the thread to end."""

@@ -12,7 +12,7 @@ import pytest
 from covey.testing import Cluster
 
 PROGRAM = """
-import asyncio, logging, signal, sys, covey
+import asyncio, logging, signal, sys, time, covey
 
 def handle(body, job):
     print("started", flush=True)
@@ -33,7 +33,8 @@ signal.signal(signal.SIGTERM, stop)
 if sys.argv[1] == "async":
     asyncio.run(main())
 with covey.connect_sync() as bus, bus.queue("blocking").work(handle):
-    signal.pause()
+    while True:  # `signal.pause` would miss a signal that arrives just before it.
+        time.sleep(0.1)
 """
 
 

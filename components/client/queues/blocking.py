@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, contextmanager, suppress
 from datetime import timedelta
 from typing import Any, TypeVar
 
@@ -77,14 +77,15 @@ class SyncQueue:
 @contextmanager
 def _working(loop: LoopThread, worker: AbstractAsyncContextManager[None]) -> Iterator[None]:
     """Run an async worker on the loop's thread for the duration of the block. Then let its running jobs finish."""
+    stack = AsyncExitStack()
     draining = asyncio.Lock()
 
     async def drain() -> None:
         async with draining:
-            await worker.__aexit__(None, None, None)
+            await stack.aclose()
 
-    loop.run(worker.__aenter__)
     try:
+        loop.run(stack.enter_async_context, worker)  # A job may already run when a signal interrupts this wait.
         yield
     finally:
         try:

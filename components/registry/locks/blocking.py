@@ -9,7 +9,7 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Any, Self
 
 from ....errors import ConnectionLost
@@ -77,12 +77,27 @@ class SyncHeld:
     def __enter__(self) -> Self:
         self._interrupts = self._interrupts and _can_interrupt()
         self._held.when_lost(self._on_loss)
-        self._run(self._held.acquire)
+        self._acquire()
         if self._interrupts:
             _interruptible.append(self)
         if self.was_lost:
             self.__exit__(None)
         return self
+
+    def _acquire(self) -> None:
+        """Wait until it is held. If a signal interrupts the wait just as it succeeds, release it again."""
+        undo = AsyncExitStack()
+
+        async def acquire() -> None:
+            await self._held.acquire()
+            undo.push_async_callback(self._held.release)
+
+        try:
+            self._run(acquire)
+        except BaseException:
+            with suppress(ConnectionLost):
+                self._run(undo.aclose)
+            raise
 
     def _on_loss(self) -> None:
         self._lost.set()
