@@ -24,7 +24,8 @@ MAX_NAMED_DECLARATIONS = 10
 rollout_wait_option = click.option(
     "--wait",
     is_flag=True,
-    help="Show each node's progress with the declared resources, and fail if the rollout does (--timeout: 1h).",
+    help="Show each node's progress with the declared resources, and fail if the rollout does, or if a new or changed "
+    "failover service starts on no node (--timeout: 1h).",
 )
 
 command = CommandGroup("rollout", help="Show or retry the rollout of declared resources.")
@@ -42,7 +43,7 @@ def status() -> int:
 
 
 @command.subcommand("retry", examples=["covey cluster rollout retry", "covey cluster rollout retry --wait"])
-@rollout_wait_option
+@click.option("--wait", is_flag=True, help="Show each node's progress, and fail if the rollout does (--timeout: 1h).")
 def retry(wait: bool) -> int:
     """Continue a rollout that has halted or is stuck, beginning with the node that failed.
 

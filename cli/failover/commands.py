@@ -11,7 +11,7 @@ import click
 
 from ...components.client.operations.hazards import announcing_pending_fencings, guarding
 from ...components.client.operations.operation import Operation
-from ...errors import LeasesUnavailable, NoQuorum, NoService, NotOnline, NoVerb
+from ...errors import LeasesUnavailable, NoQuorum, NoService, NotOnline, NoVerb, Timeout
 from ..cluster.confirmation import create_change, run_confirmed
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import input_name, read_text
@@ -73,6 +73,22 @@ def _run(
     request: Callable[[FailoverMethods], Awaitable[T]], render: Callable[[T], Iterable[Block]], timeout: float = 10.0
 ) -> int:
     return run_query(lambda session: _call(session, request), render, timeout=timeout)
+
+
+async def _call_and_wait(session: Session, request: Callable[[FailoverMethods], Awaitable[T]], goal: str) -> T:
+    """Call a method that stores a request and waits for its outcome. A timeout says that the `goal` is unknown."""
+    session.timeout_message = f"timed out after {session.timeout:g} s, and it is unknown whether {goal}"
+    session.timeout_hint = "the request may still take effect; see `covey failover ls`, or use --timeout to wait longer"
+    try:
+        return await _call(session, request)
+    except Timeout:
+        if session.remaining_seconds > 1.0:  # One of the component's own calls has timed out.
+            raise
+        raise Timeout(session.timeout_message, session.timeout_hint) from None
+
+
+def _run_waiting(request: Callable[[FailoverMethods], Awaitable[Service]], goal: str) -> int:
+    return run_query(lambda session: _call_and_wait(session, request, goal), _row, timeout=WAIT_TIMEOUT_SECONDS)
 
 
 def _run_returning(request: Callable[[FailoverMethods], Awaitable[list[Service]]], timeout: float = 10.0) -> int:
@@ -166,7 +182,7 @@ def define(file: str, if_safe: bool, yes: bool) -> int:
 @click.argument("name")
 @yes_option
 def undefine(name: str, yes: bool) -> int:
-    """Stop a service and remove its definition."""
+    """Stop a service and remove its definition. Exits with 1 if its node does not confirm the stop."""
 
     async def read_placement(session: Session) -> tuple[str | None, object]:
         service = await _call(session, lambda failover: failover.why(name=name))
@@ -179,7 +195,7 @@ def undefine(name: str, yes: bool) -> int:
 
     async def remove(session: Session) -> UndefinedService:
         before = await _call(session, lambda failover: failover.why(name=name))
-        result = await _call(session, lambda failover: failover.undefine(name=name))
+        result = await _call_and_wait(session, lambda failover: failover.undefine(name=name), f"{name} has stopped")
         if before.instances:
             session.warnings.append(
                 "the instances keep their replication settings, so one that you start by hand may not commit; "
@@ -194,9 +210,10 @@ def undefine(name: str, yes: bool) -> int:
     def lines(service: UndefinedService) -> list[Block]:
         if service.stopped:
             return [f"service {name}: stopped and removed"]
-        return [f"service {name}: removed, but its node is unreachable; see `covey failover why {name}`"]
+        doubt = "its node is unreachable, so it is unknown whether it has stopped"
+        return [f"service {name}: removed, but {doubt}; see `covey failover why {name}`"]
 
-    return run_query(remove, lines, timeout=WAIT_TIMEOUT_SECONDS)
+    return run_query(remove, lines, timeout=WAIT_TIMEOUT_SECONDS, code=lambda service: int(not service.stopped))
 
 
 @command.subcommand("ls", examples=["covey failover ls"])
@@ -271,18 +288,22 @@ def _exit_code(services: list[Service]) -> int:
 @_wait_option("the service runs there")
 def move(name: str, to: str, force: bool, wait: bool) -> int:
     """Stop a service and start it on another node."""
+    goal = f"{name} has moved to {to}"
     if force:
-        return _run(lambda failover: failover.move(name=name, to=to, wait=wait, force=True), _row, WAIT_TIMEOUT_SECONDS)
+        return _run_waiting(lambda failover: failover.move(name=name, to=to, wait=wait, force=True), goal)
     # A node of 0.6.0 lacks the argument `force`.
-    return _run(lambda failover: failover.move(name=name, to=to, wait=wait), _row, WAIT_TIMEOUT_SECONDS)
+    return _run_waiting(lambda failover: failover.move(name=name, to=to, wait=wait), goal)
 
 
 @command.subcommand("stop", examples=["covey failover stop web"])
 @click.argument("name")
 @_wait_option("the stop is verified")
 def stop(name: str, wait: bool) -> int:
-    """Stop a service, and keep it stopped on all nodes until `start`."""
-    return _run(lambda failover: failover.stop(name=name, wait=wait), _row, WAIT_TIMEOUT_SECONDS)
+    """Stop a service, and keep it stopped on all nodes until `start`.
+
+    If its node does not report, this waits for that node until its lease has expired, and then fails.
+    """
+    return _run_waiting(lambda failover: failover.stop(name=name, wait=wait), f"{name} has stopped")
 
 
 @command.subcommand("start", examples=["covey failover start web"])
@@ -290,7 +311,7 @@ def stop(name: str, wait: bool) -> int:
 @_wait_option("the service runs")
 def start(name: str, wait: bool) -> int:
     """Let a service run again after `stop`."""
-    return _run(lambda failover: failover.start(name=name, wait=wait), _row, WAIT_TIMEOUT_SECONDS)
+    return _run_waiting(lambda failover: failover.start(name=name, wait=wait), f"{name} has started")
 
 
 @command.subcommand("restart", examples=["covey failover restart web"])
@@ -301,7 +322,7 @@ def restart(name: str, wait: bool) -> int:
 
     This does not count as a failure.
     """
-    return _run(lambda failover: failover.restart(name=name, wait=wait), _row, WAIT_TIMEOUT_SECONDS)
+    return _run_waiting(lambda failover: failover.restart(name=name, wait=wait), f"{name} has restarted")
 
 
 @command.subcommand("promote", examples=["covey failover promote db --to n2 --accept-data-loss"])
@@ -317,7 +338,7 @@ def promote(name: str, to: str, accept_data_loss: bool, wait: bool) -> int:
     """
     if not accept_data_loss:
         raise click.UsageError("this may lose acknowledged writes; confirm that with --accept-data-loss")
-    return _run(lambda failover: failover.promote(name=name, to=to, wait=wait), _row, WAIT_TIMEOUT_SECONDS)
+    return _run_waiting(lambda failover: failover.promote(name=name, to=to, wait=wait), f"{name} runs on {to}")
 
 
 @command.subcommand("standby", examples=["covey failover standby n2 --if-safe"])
@@ -334,7 +355,8 @@ def standby(node: str, wait: bool, if_safe: bool) -> int:
 
     async def request(session: Session) -> list[Service]:
         async with guarding(session, if_safe, "standby", [node]):
-            return await _call(session, lambda failover: failover.standby(name=node, wait=wait))
+            goal = f"all services have left {node}"
+            return await _call_and_wait(session, lambda failover: failover.standby(name=node, wait=wait), goal)
 
     return run_query(request, _table, timeout=WAIT_TIMEOUT_SECONDS)
 
@@ -365,7 +387,11 @@ def pause(name: str | None) -> int:
 
     A paused service keeps running when covey stops, for example for an upgrade. It is not monitored or moved.
     """
-    return _run(lambda failover: failover.pause(name=name), _table, WAIT_TIMEOUT_SECONDS)
+
+    async def request(session: Session) -> list[Service]:
+        return await _call_and_wait(session, lambda failover: failover.pause(name=name), "each node knows of the pause")
+
+    return run_query(request, _table, timeout=WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("resume", examples=["covey failover resume", "covey failover resume web"])

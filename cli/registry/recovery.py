@@ -347,7 +347,7 @@ def adopt(which: str | None, node_file: str, number: int | None, check: bool, ho
     if check:
         return print_local_result(data, lambda data: [*_render_plan(data), "nothing was changed"])
     confirm(f"{_describe_restore(data)} Adopt it here?", yes)
-    writes = restore_backup.safeguards(timestamp(), hold=hold)
+    writes = restore_backup.safeguards(stored, timestamp(), hold=hold)
     commit = partial(restore_backup.adopt, section=section, stored=stored)
     plan = _apply_recovery(config, stored, host, plan, writes, commit)
     return _print_recovery(data, config, host, plan)

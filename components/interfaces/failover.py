@@ -27,7 +27,7 @@ from .shutdown import Remainder
 
 # Versions
 
-VERSION = 7
+VERSION = 8
 """The version of the registry values and of the guard's protocol. Each only adds fields.
 
 A node drops the fields that it does not know. It advertises the feature `failover.N` for each version N that it
@@ -107,6 +107,11 @@ class FailoverCapability:
     REJOIN_IN_PLACE = FailoverVersion("0.7.0", 7)
     """A node that drops out of the view keeps its services until their deadlines, instead of stopping them."""
 
+    EVIDENCE = FailoverVersion("0.8.0", 8)
+    """The node records which boot has taken a lock, keeps `State.owner_id`, and waits a lease after a restore."""
+    START_OUTCOMES = Capability("0.8.0")
+    """The method `start_outcomes`."""
+
 
 # Registry keys and locks
 
@@ -122,6 +127,8 @@ STANDBY = PREFIX + "standby/"
 """An empty value for each node in standby."""
 DEVICES = PREFIX + "devices/"
 """A `Device` for each entry of the section `fencing`."""
+RESTORED_KEY = PREFIX + "restored"
+"""An empty value, from a restore or a forced recovery until the leases that the registry has forgotten are over."""
 DEVICE_PROBLEMS = "/failover-device-problems/"
 """For each node whose checks have failed, the errors by device and by the node to be fenced."""
 FENCED = "/failover-fenced/"
@@ -364,6 +371,8 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     The command has checked the declarations, or was forced. The next claim clears this field, even where `failback`
     keeps the `target`.
     """
+    owner_id: str = ""
+    """The id of the owner's definition, or "" if that is unknown. It tells the owner from a later node of its name."""
 
     def is_exempt(self, node: str) -> bool:
         """Return whether a move lets `node` take the service before the node has applied its declared resources.
@@ -696,11 +705,24 @@ class Dependent(Result, frozen=True):
     hint: str
 
 
+class StartOutcome(Result, frozen=True):
+    """How far a service has got with its present definition. `detail` is a sentence about that.
+
+    *failed*: it has failed on every node that could run it. *unplaced*: no node can run it for another reason.
+    *other*: it waits for an operator, runs with a fault, or is in an unknown state.
+    """
+
+    name: str
+    outcome: Annotated[str, one_of("running", "starting", "failed", "unplaced", "other")]
+    detail: str
+
+
 class FailoverQueries(Protocol):
     """The methods that the core calls. The handlers are in `failover/component/rpc.py`."""
 
     async def ls(self) -> list[Service]: ...
     async def last_known(self) -> list[Service]: ...
+    async def start_outcomes(self) -> list[StartOutcome]: ...
     async def remainders(self) -> list[Remainder]: ...
     async def dependents(self, *, settings: list[str], controllers: list[str]) -> list[Dependent]: ...
     async def plan_resume(self, *, probe: bool = ...) -> list[ServiceStep]: ...

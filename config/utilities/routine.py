@@ -37,7 +37,7 @@ _READ_METHODS = {
         *("node_show", "whereabouts"),
         "reload",  # The drift report asks for its plan.
     ),
-    "failover": ("findings", "last_known", "ls"),
+    "failover": ("findings", "last_known", "ls", "start_outcomes"),
     "liveness": ("paths", "seen", "status", "traffic"),
     "registry": ("get", "links", "ls", "status", "traffic"),
     "resources": (

@@ -19,6 +19,7 @@ from ...interfaces.rollouts import RolloutNode, RolloutStatus
 from .operation import TIMEOUT_HINT, Operation
 from .outcome import list_removed, require_carried_out
 from .overview import fetch_hold
+from .service_starts import wait_for_starts
 from .waiting import poll_until
 
 WAIT_TIMEOUT_SECONDS = 3600.0
@@ -30,24 +31,14 @@ PROBE_TIMEOUT_SECONDS = 2.0
 
 
 async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> Applied:
-    """Add the state of the rollout to the result of an apply. With `wait`, raise Failed unless it succeeds."""
+    """Add the state of the rollout to the result of an apply.
+
+    With `wait`, raise Failed unless the rollout succeeds, or if a new or changed failover service cannot start.
+    """
     if wait:
-        try:
-            context = "the settings were applied, but " if applied.changed else ""
-            rollout = await wait_for_rollout(operation, context, list_own_declarations(applied), applied.owner or None)
-        except NoVerb:  # This node lacks `ResourcesCapability.ROLLOUTS`.
-            await wait_until_converged(operation)
-            return applied
-        if names := list_own_declarations(applied):
-            # A rollout also succeeds if somebody has rolled this apply back meanwhile, or if a removal was skipped.
-            may_have_later_change = applied.revision is None or rollout.revision > applied.revision
-            if may_have_later_change or list_removed(applied):
-                require_carried_out(applied, names, rollout, await operation.dcm().cluster_history())
-        if applied.revision is not None and rollout.revision > applied.revision:
-            operation.warnings.append("the declarations were changed again meanwhile, and this is their rollout")
-        if any(row.state == "unsupported" for row in rollout.nodes):  # A rollout ignores nodes before 0.4.0.
-            await wait_until_converged(operation)
-        return replace(applied, rollout=rollout)
+        applied = await _wait_for_declarations(operation, applied)
+        await wait_for_starts(operation, applied)
+        return applied
     if any(change.section == "resources" for change in applied.changes):
         try:
             rollout = await _fetch_status(operation)
@@ -57,6 +48,25 @@ async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> 
         except CoveyError as error:  # The settings are already stored, so the apply must not appear to fail.
             operation.warnings.append(f"the state of the rollout is unknown: {error.message}")
     return applied
+
+
+async def _wait_for_declarations(operation: Operation, applied: Applied) -> Applied:
+    try:
+        context = "the settings were applied, but " if applied.changed else ""
+        rollout = await wait_for_rollout(operation, context, list_own_declarations(applied), applied.owner or None)
+    except NoVerb:  # This node lacks `ResourcesCapability.ROLLOUTS`.
+        await wait_until_converged(operation)
+        return applied
+    if names := list_own_declarations(applied):
+        # A rollout also succeeds if somebody has rolled this apply back meanwhile, or if a removal was skipped.
+        may_have_later_change = applied.revision is None or rollout.revision > applied.revision
+        if may_have_later_change or list_removed(applied):
+            require_carried_out(applied, names, rollout, await operation.dcm().cluster_history())
+    if applied.revision is not None and rollout.revision > applied.revision:
+        operation.warnings.append("the declarations were changed again meanwhile, and this is their rollout")
+    if any(row.state == "unsupported" for row in rollout.nodes):  # A rollout ignores nodes before 0.4.0.
+        await wait_until_converged(operation)
+    return replace(applied, rollout=rollout)
 
 
 def list_own_declarations(applied: Applied) -> set[str] | None:

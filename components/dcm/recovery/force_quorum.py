@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from ....errors import Ambiguous, CoveyError, NotDefined, Refused
+from ...interfaces.failover import RESTORED_KEY, SERVICES
 from ...registry.administration import (
     InspectedReplica,
     check_embedded,
@@ -24,6 +25,7 @@ from ...registry.administration import (
     next_generation,
 )
 from ...registry.keys import unpack_value
+from ...registry.messages import Operation
 from ..definitions import ClusterDefinition, NodeDefinition, ServerList
 from ..node_transactions import node_key, parse_entry
 from ..storage.layout import Layout
@@ -169,8 +171,10 @@ def _check_defined(replica: FoundReplica) -> None:
 def force_quorum(survey: Survey) -> tuple[int, int, int]:
     """Rewrite the best replica atomically and return its new log position."""
     directory, node, copy = survey.best.directory, survey.best.node, survey.best.copy
+    # The replica may have missed a takeover, whose winner still runs its service.
+    writes = [Operation("put", RESTORED_KEY, {})] if any(copy.store.ls(SERVICES)) else []
     new_copy = next_generation(
-        copy.store, copy.last_digest, node.number, now=time.time(), current_term=copy.current_term
+        copy.store, copy.last_digest, node.number, now=time.time(), current_term=copy.current_term, then=writes
     )
     store = new_copy.store
     before, after = list(copy.incarnation), (store.generation, store.epoch, store.index)

@@ -24,7 +24,7 @@ from ....errors import AlreadyDefined, BackupDamaged, CoveyError
 from ....plugins.hookspecs import IdentitySource
 from ...client.features import FEATURES_PREFIX
 from ...declared.model.declaration import PREFIX as DECLARATIONS_PREFIX
-from ...interfaces.failover import SERVICES
+from ...interfaces.failover import RESTORED_KEY, SERVICES
 from ...interfaces.hold import HOLD_KEY, RESET_KEYS, Hold
 from ...registry import administration
 from ...registry.administration import Backup, BackupHeader, Conflict, NewReplica, Section, next_generation
@@ -134,9 +134,11 @@ def plan_restore(
     return RestorePlan(backup.header, replica, copy, old.definition if old else None, old_servers)
 
 
-def safeguards(since: str, *, hold: bool) -> list[Operation]:
+def safeguards(backup: Backup, since: str, *, hold: bool) -> list[Operation]:
     """Return the writes that delete what is now unknown, and with `hold` make the cluster wait for `cluster resume`."""
     writes = [Operation("delete", key) for key in RESET_KEYS]
+    if hold or any(backup.store.ls(SERVICES)):
+        writes.append(Operation("put", RESTORED_KEY, {}))
     if hold:
         writes.append(Operation("put", HOLD_KEY, msgspec.to_builtins(Hold(since))))
     return writes
@@ -148,7 +150,7 @@ def record_restore(backup: Backup, restore: Restore, *, hold: bool) -> list[Oper
     head = msgspec.convert(unpack_value(stored.value), Head) if stored else Head()
     record = msgspec.convert(msgspec.structs.replace(head, restore=restore).put(), Operation)
     release = [] if hold else [Operation("delete", HOLD_KEY)]
-    return [record, *release, *safeguards(restore.at, hold=hold)]
+    return [record, *release, *safeguards(backup, restore.at, hold=hold)]
 
 
 def has_anything_to_hold(backup: Backup) -> bool:

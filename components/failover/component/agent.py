@@ -21,6 +21,7 @@ from .guard_link import GuardLink
 from .history import History
 from .machine import Decision, ServiceMachine
 from .mirror import RETRY, Mirror
+from .takers import Taker
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +52,7 @@ class Shared:
     refresh_plan: Callable[[str], Awaitable[None]]
     """Brings the plan of a service up to date."""
     fencer: Fencer
+    taker: Taker
     contact: float = 0.0
     """When the registry last responded."""
     leaving: bool = False
@@ -67,7 +69,7 @@ class Agent:
         self.wake = asyncio.Event()
         self.fence_problem = ""
         self._shared = shared
-        self._machine = ServiceMachine(shared.me)
+        self._machine = ServiceMachine(shared.me, shared.taker.definition_id)
         self._lock: covey.Lock | None = None
         self._order: Order | None = None  # without its times
         self._fingerprint_seen = ("", 0.0)  # the definition's fingerprint, and since when
@@ -78,6 +80,11 @@ class Agent:
     @property
     def holds_lock(self) -> bool:
         return self._lock is not None and self._lock.held
+
+    @property
+    def is_lock_foreign(self) -> bool:
+        """Whether the lock has this node's name, but was taken by another host or before this one booted."""
+        return self._machine.is_lock_foreign
 
     @property
     def stop_cause(self) -> str:
@@ -115,11 +122,14 @@ class Agent:
         name = self.name
         if not shared.mirror.nodes:  # An order without their addresses would cut an adopted primary off its replicas.
             await shared.mirror.load_cluster()
-        now = covey.lease_clock()
         if self._lock is not None and not self._lock.held:
             log.warning("%s: the lock was lost, so the guard stops the service", name)
             await self._lock.abandon()
             self._lock = None
+        if not await self._examine_lock():
+            self.wake.set()
+            return True
+        now = covey.lease_clock()
         if self.fence_problem and now >= self._fence_retry_at:
             self.fence_problem = ""
             shared.changed()
@@ -128,6 +138,7 @@ class Agent:
             self._fingerprint_seen = (defined.fingerprint, now)
         awaited = shared.mirror.online if now < self._fingerprint_seen[1] + PROBE_TIMEOUT_SECONDS else ()
         situation = shared.mirror.situation(name, awaited)
+        holder = shared.mirror.holders.get(name)
         if situation.replication and not situation.generation:
             await shared.mirror.begin_generation()
         retiring = shared.leaving or defined is None
@@ -154,19 +165,34 @@ class Agent:
                 await shared.refresh_plan(name)
             self._order = order
             self.renew_order()
-        await self._act(decision)
+        await self._act(decision, holder)
         return decision.action != "finish"
 
-    async def _act(self, decision: Decision) -> None:
+    async def _examine_lock(self) -> bool:
+        """Tell the machine whether the lock is foreign. Return False if the lock has changed meanwhile."""
+        shared = self._shared
+        holder = shared.mirror.holders.get(self.name)
+        is_foreign = False
+        if self._lock is None and holder is not None and holder.value == shared.me:
+            is_foreign = not await shared.taker.has_taken(self.name, holder)
+        if holder != shared.mirror.holders.get(self.name):
+            return False
+        if is_foreign != self._machine.is_lock_foreign:
+            self._machine.is_lock_foreign = is_foreign
+            shared.changed()
+        return True
+
+    async def _act(self, decision: Decision, holder: covey.LockHolder | None) -> None:
+        """Perform a decision, which was made while `holder` had the lock."""
         mirror = self._shared.mirror
         match decision.action:
             case "acquire" | "adopt" if mirror.fencer_of(self._shared.me):
                 pass  # This node is being fenced, and the fencer may yet delete its locks.
             case "acquire" if not self.fence_problem:
                 await self._refresh_plan()
-                await self._acquire(None)
-            case "adopt":
-                await self._acquire(mirror.holders[self.name].lease)
+                await self._acquire()
+            case "adopt" if holder is not None:
+                await self._adopt(holder.lease)
             case "release":
                 await self._release()
             case "fence" if not self.fence_problem:
@@ -186,7 +212,7 @@ class Agent:
         before = self._shared.mirror.situation(self.name).state
         compare = [
             *shared.mirror.unchanged(self.name),
-            shared.mirror.hold_guard,
+            *shared.mirror.guards(shared.me),
             *([self._lock.guard] if self._lock else []),
         ]
         if before.restart and not state.restart:
@@ -199,14 +225,19 @@ class Agent:
         if before.active and before.owner != state.owner:
             shared.history.record(self.name, "took over", f"from {before.owner}, which did not confirm a stop")
 
-    async def _acquire(self, lease: str | None) -> None:
+    async def _acquire(self) -> None:
+        definition = self._shared.mirror.situation(self.name).definition
+        async with self._shared.taker.signed_lease(self.name, definition.ttl) as lease:
+            await self._hold(lease, definition.ttl, definition.margin)
+
+    async def _adopt(self, lease: str) -> None:
+        """Resume a lease. It keeps its length, even if the definition has changed since."""
+        margin = self._shared.mirror.situation(self.name).definition.margin
+        ttl = (await call_registry(self._shared.bus).lease_ttl(lease=lease)).ttl
+        await self._hold(lease, ttl, margin if margin < ttl * 2 / 3 else ttl * 0.65)
+
+    async def _hold(self, lease: str, ttl: float, margin: float) -> None:
         shared = self._shared
-        definition = shared.mirror.situation(self.name).definition
-        ttl = definition.ttl
-        margin = definition.margin
-        if lease is not None:  # it keeps its length, even if the definition has changed since
-            ttl = (await call_registry(shared.bus).lease_ttl(lease=lease)).ttl
-            margin = margin if margin < ttl * 2 / 3 else ttl * 0.65
         lock = shared.bus.lock(
             LOCKS + self.name,
             ttl=ttl,

@@ -58,7 +58,7 @@ def is_owner_lost(situation: Situation) -> bool:
     - The node can be fenced, and so must be fenced first.
     """
     state = situation.state
-    is_gone = state.active and state.owner not in situation.members
+    is_gone = state.active and not situation.is_owner_heard
     return is_gone and (state.unguarded or situation.can_fence(state.owner))
 
 
@@ -142,7 +142,8 @@ def summary(situation: Situation) -> Summary:
 def _summarize_held(situation: Situation) -> Summary:
     if active := situation.active_nodes:
         return Summary("waiting", active[0], f"it is left active on {', '.join(active)}, because {HELD}")
-    if situation.state.stopped and not situation.state.active:
+    may_be_active = situation.state.active or situation.holder or situation.has_lost_record
+    if situation.state.stopped and not may_be_active:
         return Summary("stopped", reason="an operator stopped it")
     return Summary("waiting", reason=HELD)
 
@@ -164,7 +165,7 @@ def _with_fence_problem(situation: Situation, reason: str) -> str:
 
 def _summarize_unconfirmed_stop(situation: Situation, cause: str) -> Summary:
     owner = situation.state.owner
-    state = "stopping" if owner in situation.members else "unknown"
+    state = "stopping" if situation.is_owner_heard else "unknown"
     return Summary(state, owner, f"{cause}, and {owner} has not confirmed the stop")
 
 
@@ -199,6 +200,9 @@ def _summarize_holder(situation: Situation) -> Summary:
     if status is None:
         reason = f"{holder} holds its lock but does not report; it moves when the lease expires"
         return Summary("unknown", holder, reason)
+    if not situation.is_holder_heard:
+        taker = f"an earlier node named {holder}, or by {holder} before a reboot"
+        return Summary("unknown", holder, f"its lock was taken by {taker}; it waits until the lease expires")
     if state.active and state.owner != holder:
         if situation.can_fence(state.owner):
             reason = f"{holder} is fencing {state.owner}"
@@ -269,6 +273,8 @@ def _summarize_stopped(situation: Situation) -> Summary:
             return Summary("stopping", node, f"{cause}, and {node} {ACTIVITY[status.phase]}")
     if cause == SHUTDOWN:
         return Summary("waiting", reason=f"{cause}; it starts a few seconds after the quorum has returned")
+    if situation.has_lost_record:
+        return Summary("unknown", reason=f"{cause}, but {situation.describe_lost_record()}")
     return Summary("stopped", reason=cause)
 
 

@@ -42,7 +42,9 @@ def steps_after_hold(situation: Situation) -> Iterator[ServiceStep]:
     yield from (ServiceStep(name, "stop", node, cause) for node in active if node != chosen)
     if chosen:
         condition = "on the first matching node that has applied its declarations" if awaits_rollout else ""
-        note = _join(condition, _note_on_start(situation, chosen))
+        must_wait = situation.has_lost_record and chosen not in active
+        wait = f"it waits while {situation.describe_lost_record()}" if must_wait else ""
+        note = _join(wait, condition, _note_on_start(replace(situation, restore=None), chosen))
         yield ServiceStep(name, "adopt" if chosen in active else "start", chosen, note)
     elif (fencing := _note_on_later_fencing(situation)) or not active:
         yield ServiceStep(name, "none", None, _join(cause, fencing))

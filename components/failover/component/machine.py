@@ -7,6 +7,8 @@ Invariants: 1. The guard is told to run a service only under its lock, and after
 outlived its lease while guarded. 3. The lock is released only once the service has stopped, or the state records why it
 has not. 4. The guard is told to leave an owned service alone only after the state records that.
 5. Only the recorded owner changes the roster of a replicated service: under its lock, or during a pause.
+6. A name is no evidence. A *foreign* lock has this node's name, but another host or an earlier boot has taken it. It is
+not renewed, and no stop is confirmed while it exists.
 """
 
 from __future__ import annotations
@@ -54,16 +56,19 @@ LOST_LOCK = Cause(NO_RENEWAL, is_failure=True)
 class ServiceMachine:
     """The decisions of the node `me`, with one method for each situation."""
 
-    def __init__(self, me: str) -> None:
+    def __init__(self, me: str, definition_id: str = "") -> None:
         self.guard_version = VERSION
         """The version of this node's guard, which may have outlived an upgrade."""
         self.leaving = False
         """Whether the node is giving up its services."""
         self.expelled = False
         """Whether it does so because it is no longer in the view."""
+        self.is_lock_foreign = False
+        """Whether the service has a foreign lock; see invariant 6."""
         self.cause = Cause("")
         """The cause of the last order to stop a running service."""
         self._me = me
+        self._definition_id = definition_id
         self._handover_token: int | None = None
         """The token of the lock under which a hand-over has begun. It is never called off under that token."""
         self._mode: Mode | None = None
@@ -91,7 +96,13 @@ class ServiceMachine:
         reported = situation.status(self._me)
         self._has_reported_stop = reported is not None and reported.phase in ("stopped", "probing")
         if status is not None:  # The registry's copy of this node's report lags behind.
-            own = Member({situation.name: status}, retiring, self.guard_version, generation=situation.generation)
+            own = Member(
+                {situation.name: replace(status, disowns_lock=self.is_lock_foreign)},
+                retiring,
+                self.guard_version,
+                generation=situation.generation,
+                definition_id=self._definition_id,
+            )
             situation = dataclasses.replace(situation, members=situation.members | {self._me: own})
             self._track_health(now, situation.state, status)
             if not self._is_stopped_by_order(status):
@@ -132,10 +143,12 @@ class ServiceMachine:
             return self._leave_alone(status, token, retiring)
         if status is not None and status.phase == "blocked" and status.epoch == state.epoch:
             return self._record_failed_stop(situation, status)
-        if token is None and situation.holder == self._me:
+        if token is None and situation.holder == self._me and not self.is_lock_foreign:
             return Decision(None, "adopt")
+        # A restore can bring back a lock that this node has released since, and that another host has taken.
+        may_be_released = token is not None and self._has_unseen_run and situation.has_lost_record
         overrides_hold = state.paused or self.leaving or situation.shutting_down
-        if situation.held and not overrides_hold:
+        if (situation.held or may_be_released) and not overrides_hold:
             return self._while_held(situation, status, token)
         if token is not None:
             return self._with_lock(now, situation, status, token, retiring)
@@ -201,6 +214,8 @@ class ServiceMachine:
             return self._stand_by(situation, status, is_chosen, retiring)
         if status.phase == "found" and is_chosen:
             return self._seek_lock(situation)
+        if status.phase == "found" and not retiring and self._adopts_after_restore(situation):
+            return Decision("keep")
         if status.phase == "found" and not retiring and _is_best_copy_unknown(situation):
             return Decision("stop" if _awaits_instance_start(situation, self._me) else "keep")
         return Decision("stop")
@@ -213,16 +228,21 @@ class ServiceMachine:
         can_adopt = situation.is_edited_during_pause(self._me) and self._can_change_in_place(situation)
         return (has_probed or can_adopt) and situation.choice == self._me
 
+    def _adopts_after_restore(self, situation: Situation) -> bool:
+        """Return whether this node is to adopt the service, once a lock from the backup has expired."""
+        return situation.has_lost_record and not situation.is_holder_heard and situation.choice == self._me
+
     def _stand_by(self, situation: Situation, status: Status, is_chosen: bool, retiring: bool) -> Decision:
         """The service is stopped here."""
         state = situation.state
-        if state.is_owned_by(self._me):
-            # A resource that was left running during a pause may still run, even if it can no longer be found.
-            is_verified = not (state.unguarded and status.missing)
-            if is_verified:
+        if self.is_lock_foreign and not self.leaving:
+            return Decision("keep")
+        if state.is_owned_by(self._me) and not self.is_lock_foreign:
+            doubt = _doubt_about_stop(situation, status)
+            if not doubt:
                 return Decision("keep", "write", self._confirm_stop(situation, status))
             if not situation.defined:  # Nothing would probe an undefined service again.
-                return Decision("keep", "write", state.blocking(self._me, status.missing, ()))
+                return Decision("keep", "write", state.blocking(self._me, doubt, ()))
         if retiring:
             must_stop_replica = not situation.defined and status.has_replica
             is_done = self._is_stopped_by_order(status) and not must_stop_replica
@@ -332,6 +352,7 @@ class ServiceMachine:
             fenced=state.fenced,
             proven=state.proven,
             roster=situation.replication.claim(self._me, token) if situation.replication else None,
+            owner_id=self._definition_id,
         )
 
     def _write_claim(self, situation: Situation, claim: State) -> Decision:
@@ -476,6 +497,14 @@ class ServiceMachine:
     def _is_stopped_by_order(self, status: Status | None) -> bool:
         """Whether the service is stopped and the guard knows that it must stay so."""
         return self._mode == "stop" and status is not None and status.phase == "stopped"
+
+
+def _doubt_about_stop(situation: Situation, status: Status) -> str:
+    """Return why the service may still run, although a node with its owner's name has found it stopped, or ""."""
+    if situation.is_left_on_former_host:
+        return f"it was left active on an earlier node named {situation.state.owner}"
+    # A resource that was left running during a pause may still run, even if it can no longer be found.
+    return status.missing if situation.state.unguarded else ""
 
 
 def _update_roster(situation: Situation) -> State:

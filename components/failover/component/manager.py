@@ -26,6 +26,7 @@ from .hazards import HostFacts, collect_hazards
 from .history import History, describe_change
 from .mirror import RETRY, Mirror
 from .planner import Planner
+from .takers import Taker
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +67,16 @@ class Manager:
         self._planner = planner
         self._history = History(context.bus, node)
         self._shared = Shared(
-            node, context.bus, mirror, self._link, self.changed, self._history, planner.plans, planner.refresh, fencer
+            node,
+            context.bus,
+            mirror,
+            self._link,
+            self.changed,
+            self._history,
+            planner.plans,
+            planner.refresh,
+            fencer,
+            Taker(context),
         )
         self._agents: dict[str, tuple[Agent, asyncio.Task[None]]] = {}
         self._wakes = {name: asyncio.Event() for name in ("agents", "plans", "report", "events")}
@@ -184,6 +194,7 @@ class Manager:
                     del self._agents[name]
                     self._planner.forget(name)
                     self._history.forget(name)
+                    shared.taker.forget(name)
                     self._link.drop(name)
                     dropped.add(name)
                     self.changed()
@@ -230,7 +241,7 @@ class Manager:
                 has_fence_device=has_device,
                 watchdog_taken=link.report.watchdog_taken,
             )
-            status = replace(status, hazards=hazards)
+            status = replace(status, hazards=hazards, disowns_lock=agent.is_lock_foreign)
             if status.stop_cause == ORDERED and agent.stop_cause:
                 status = replace(status, stop_cause=agent.stop_cause)
             if agent.fence_problem and not status.failed:
@@ -254,7 +265,15 @@ class Manager:
             elif name in self._planner.waits:
                 statuses[name] = Status("probing", *known, waiting=self._planner.waits[name])
         has_watchdog = any(host.has_watchdog for host in self._planner.hosts.values())
-        return Member(statuses, self._shared.leaving, self._link.version, os.geteuid(), mirror.generation, has_watchdog)
+        return Member(
+            statuses,
+            self._shared.leaving,
+            self._link.version,
+            os.geteuid(),
+            mirror.generation,
+            has_watchdog,
+            self._shared.taker.definition_id,
+        )
 
     def _renewed(self, _deadline: float) -> None:
         first = not self._shared.contact

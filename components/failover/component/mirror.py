@@ -18,6 +18,7 @@ from ...interfaces.failover import (
     LOCKS,
     MEMBERS,
     PREFIX,
+    RESTORED_KEY,
     SERVICES,
     STANDBY,
     STATES,
@@ -32,7 +33,7 @@ from ...interfaces.registry import Comparison, Operation, call_registry
 from ...interfaces.shutdown import SHUTDOWN_KEY
 from ..model.fencing import Target
 from ..model.messages import RECOVERIES, Device, Event, Member
-from ..model.placement import Situation
+from ..model.placement import Restore, Situation
 
 log = logging.getLogger(__name__)
 
@@ -65,17 +66,17 @@ class Mirror:
     """Definitions, states and members by name. An older change never replaces a newer one.
 
     `nodes`, `essential` and `absent_servers` date from `load_cluster`. The registry needs an *essential* node for a
-    majority.
+    majority. A `predecessor` is a mirror that may have known of a restore for longer.
     """
 
-    def __init__(self, bus: covey.Connection) -> None:
+    def __init__(self, bus: covey.Connection, predecessor: Mirror | None = None) -> None:
         self._definitions = covey.RegistryMirror[Definition](SERVICES, Definition)
         self._states = covey.RegistryMirror[State](STATES, State)
         self._devices = covey.RegistryMirror[Device](DEVICES, Device)
         self._members = covey.RegistryMirror[Member](MEMBERS, Member)
         self._standby = covey.RegistryMirror[dict[str, Any]](STANDBY, dict)
         self._recoveries = covey.RegistryMirror[Event](RECOVERIES, Event)
-        self._markers = covey.RegistryMirror[Any](MARKERS)
+        self._markers = covey.RegistryMirror[Any]((*MARKERS, RESTORED_KEY))
         self._label_keys = covey.RegistryMirror[Any](LABEL_PREFIXES)
         self._labels: dict[str, LabelState] = {}
         self.definitions: dict[str, Definition] = {}
@@ -92,6 +93,8 @@ class Mirror:
         self._other_clusters: dict[str, str] = {}
         self.generation = 0
         self._users: dict[tuple[str, str], list[str]] | None = None  # an index of `states`, built on demand
+        self._restore_seen: tuple[int, float] = predecessor._restore_seen if predecessor else (0, 0.0)
+        """The revision of `RESTORED_KEY`, or 0, and since when this node has known it."""
         self._bus = bus
 
     async def load(self) -> Mirror:
@@ -120,9 +123,19 @@ class Mirror:
         return HOLD_KEY in self._markers.revisions
 
     @property
-    def hold_guard(self) -> dict[str, Any]:
-        """A comparison that fails if this copy predates a hold. A restore leaves the other revisions as they were."""
-        return {"key": HOLD_KEY, "mod_revision": self._markers.revisions.get(HOLD_KEY, 0)}
+    def restore(self) -> Restore | None:
+        """The last restore, until its marker is deleted."""
+        revision, seen_at = self._restore_seen
+        return Restore(revision, covey.lease_clock() - seen_at) if revision else None
+
+    def guards(self, node: str) -> list[dict[str, Any]]:
+        """Return comparisons that fail if this copy predates a restore, a hold, or a node's standby.
+
+        None of those changes the revision of a service's state.
+        """
+        revisions = {key: self._markers.revisions.get(key, 0) for key in (HOLD_KEY, RESTORED_KEY)}
+        revisions[STANDBY + node] = self._standby.revisions.get(node, 0)
+        return [{"key": key, "mod_revision": revision} for key, revision in revisions.items()]
 
     @property
     def online(self) -> tuple[str, ...]:
@@ -185,6 +198,7 @@ class Mirror:
             other_clusters=self._other_clusters,
             labels=self._labels,
             declarations_revision=self._markers.revisions.get(DECLARATIONS_GUARD_KEY, 0),
+            restore=self.restore,
         )
 
     def target(self, node: str) -> Target:
@@ -277,7 +291,12 @@ class Mirror:
         self.definitions = self._definitions.values
         self.states = self._states.values
         self.devices = self._devices.values
-        self.members = self._members.values
+        restored = self._markers.revisions.get(RESTORED_KEY, 0)
+        if restored != self._restore_seen[0]:
+            self._restore_seen = (restored, covey.lease_clock())
+        # A restore brings back the reports of the backup's time, until their leases expire.
+        reports = self._members.values.items()
+        self.members = {node: member for node, member in reports if self._members.revisions[node] > restored}
         self.standby = self._standby.values
         self.fenceable = frozenset(node for device in self.devices.values() for node in device.nodes)
         self.generation = self._markers.revisions.get(ROSTERS_KEY, 0)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import covey
@@ -23,6 +24,7 @@ from ...interfaces.failover import (
     Dependent,
     FailoverCapability,
     Service,
+    StartOutcome,
     State,
     has_guard,
 )
@@ -46,7 +48,7 @@ from ..interface import (
 from ..model.messages import HISTORY, RECOVERIES, Device, Status
 from ..model.placement import Situation
 from ..model.settings import depends_on
-from . import backlogs, explain, planned_stops
+from . import backlogs, explain, outcomes, planned_stops
 from .definition import MAX_SERVICES
 from .device_checks import DeviceChecks, device_findings
 from .device_section import MAX_DEVICES, inspect_devices
@@ -121,6 +123,15 @@ class FailoverService:
         return [explain.outdated_row(mirror.situation(name), me, own.get(name)) for name in _service_names(mirror)]
 
     @covey.verb()
+    async def start_outcomes(self) -> list[StartOutcome]:
+        """Return how far each service has got with its definition, for an apply that waits."""
+        mirror = await self._load()
+        return [
+            outcomes.assess_start(situation, [mirror.situation(former) for former in situation.formers])
+            for situation in await self._situations(mirror, sorted(mirror.definitions))
+        ]
+
+    @covey.verb()
     async def predict(
         self,
         request: covey.Request,
@@ -165,7 +176,7 @@ class FailoverService:
         mirror = await self._load(name)
         (situation,) = await self._situations(mirror, [name])
         explanation = list(explain.sentences(situation, list(mirror.nodes), mirror.essential, mirror.absent_servers))
-        if name in mirror.holders and situation.holder not in situation.members:
+        if name in mirror.holders and not situation.is_holder_heard:
             with suppress(covey.CoveyError):  # The lease may have just expired.
                 lease = await call_registry(self._bus).lease_ttl(lease=mirror.holders[name].lease)
                 explanation.insert(1, explain.lease_left(situation, lease.remaining))
@@ -293,10 +304,10 @@ class FailoverService:
             async with asyncio.timeout(min(BACKLOG_WAIT_SECONDS, request.budget / 2 or BACKLOG_WAIT_SECONDS)):
                 await self._wait_for_instance_reports(request, name)
                 if not force:
-                    await self._wait_until(name, lambda situation: not backlogs.move_obstacle(situation, node))
+                    await self._wait_until(name, lambda each: each.held or not backlogs.move_obstacle(each, node))
 
         def change(situation: Situation) -> State:
-            _check_movable(backlogs.exempting(situation, node), node)
+            outcomes.check_movable(backlogs.exempting(situation, node), node)
             if not force:
                 backlogs.check_move(situation, node)
             planned_stops.check_move(situation, node)
@@ -307,23 +318,11 @@ class FailoverService:
                 return replace(state, epoch=state.epoch + 1)
             return state
 
-        def arrived(situation: Situation) -> bool:
-            _, where, _ = explain.summary(situation)
-            if _has_started(situation) and where == node:
-                return True
-            if _is_being_fenced(situation):
-                return False
-            try:
-                _check_movable(situation, node)
-            except covey.Refused as error:
-                raise covey.Failed(error.message, f"see `covey failover why {name}`") from None
-            if _has_started(situation) and situation.state.target != node:
-                raise covey.Failed(f"{name} is running on {where} instead", f"see `covey failover why {name}`")
-            return False
-
         def withdraw(situation: Situation) -> State:
             """A move that is reported as failed must not happen later, when its target has recovered."""
             state = situation.state
+            if situation.held:
+                return state  # The error says that it is carried out when the hold ends.
             if state.target != node or state.token != before.token or state.blocked:
                 return state  # It has been replaced or carried out, or it continues after the failed stop.
             return replace(state, target=before.target, exempt=before.exempt)
@@ -331,7 +330,7 @@ class FailoverService:
         before = (await self._load(name)).situation(name).state
         await self._change(request, "move", name, change, to=node, force=force)
         try:
-            service = await self._wait_until(name, arrived if wait else lambda _: True)
+            service = await self._wait_until(name, partial(outcomes.has_arrived, node=node), wait)
         except covey.Failed:
             await self._store(name, withdraw)
             raise
@@ -351,7 +350,7 @@ class FailoverService:
             replication = situation.replication
             is_foreign = replication is not None and replication.has_foreign_writes(node)
             if not (is_foreign and situation.state.paused):
-                _check_enabled(situation)
+                outcomes.check_enabled(situation)
             if replication is None:
                 raise covey.Refused(f"{name} is not replicated", "use `covey failover move`")
             instance = replication.instance(node)
@@ -365,41 +364,34 @@ class FailoverService:
             return replace(situation.state, roster=replication.reset(node))
 
         def promoted(situation: Situation) -> bool:
-            return situation.state.paused or (_has_started(situation) and situation.holder == node)
+            outcomes.check_not_held(situation)
+            return situation.state.paused or (outcomes.has_started(situation) and situation.holder == node)
 
         await self._change(request, "promote", name, change, to=node)
-        return await self._wait_until(name, promoted if wait else lambda _: True)
+        return await self._wait_until(name, promoted, wait)
 
     @covey.verb(covey.Role.OPERATOR)
     async def stop(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
-        """Stop a service and keep it stopped, and wait until its node has confirmed that or is unreachable."""
+        """Stop a service and keep it stopped, and wait until that is confirmed. Fails if its node cannot confirm it."""
         await (await self._load(name)).require_version(FailoverCapability.STOP_AND_STANDBY.number, "`failover stop`")
 
         def change(situation: Situation) -> State:
-            _check_managed(situation)
+            outcomes.check_managed(situation)
             return replace(situation.state, stopped=True, target="")
 
-        def stopped(situation: Situation) -> bool:
-            state, _, reason = explain.summary(situation)
-            if state == "blocked" or not situation.state.stopped:
-                reason = reason if state == "blocked" else "an operator started it again"
-                raise covey.Failed(f"{name} is not stopped: {reason}", f"see `covey failover why {name}`")
-            # The holder reports the service as running until it has seen the command.
-            return state not in ("running", "failing", "stopping")
-
         await self._change(request, "stop", name, change)
-        return await self._wait_until(name, stopped if wait else lambda _: True)
+        return await self._wait_until(name, outcomes.has_stopped, wait)
 
     @covey.verb(covey.Role.OPERATOR)
     async def start(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
         """Let a stopped service run again, and wait until it does."""
 
         def change(situation: Situation) -> State:
-            _check_managed(situation)
+            outcomes.check_managed(situation)
             return replace(situation.state, stopped=False)
 
         await self._change(request, "start", name, change)
-        return await self._wait_until(name, _check_started if wait else lambda _: True)
+        return await self._wait_until(name, outcomes.check_started, wait)
 
     @covey.verb(covey.Role.OPERATOR)
     async def restart(self, request: covey.Request, *, name: str, wait: bool = True) -> Service:
@@ -411,7 +403,7 @@ class FailoverService:
 
         def change(situation: Situation) -> State:
             nonlocal node
-            _check_enabled(situation)
+            outcomes.check_enabled(situation)
             if situation.held:
                 raise covey.Refused(f"{name} is not restarted: {HELD}", see_why)
             if not situation.state.is_owned_by(situation.holder):
@@ -422,9 +414,9 @@ class FailoverService:
 
         def restarted(situation: Situation) -> bool:
             state, where, reason = explain.summary(situation)
-            if state == "blocked" and not _is_being_fenced(situation):
+            if state == "blocked" and not outcomes.is_being_fenced(situation):
                 raise covey.Failed(f"{name} was not restarted, and is blocked: {reason}", see_why)
-            if not _check_started(situation) or situation.state.restart:
+            if not outcomes.check_started(situation) or situation.state.restart:
                 return False
             if where != node:
                 message = f"{name} was not restarted on {node}, and is running on {where} instead"
@@ -432,7 +424,7 @@ class FailoverService:
             return True
 
         await self._change(request, "restart", name, change)
-        return await self._wait_until(name, restarted if wait else lambda _: True)
+        return await self._wait_until(name, restarted, wait)
 
     @covey.verb(covey.Role.OPERATOR)
     async def standby(self, request: covey.Request, *, name: str | int, wait: bool = True) -> list[Service]:
@@ -441,7 +433,7 @@ class FailoverService:
         await (await self._load()).require_version(FailoverCapability.STOP_AND_STANDBY.number, "`failover standby`")
         await self._wait_for_instance_reports(request)
         mirror = await self._load()
-        moving = [each for each in _service_names(mirror) if _is_active_on(mirror.situation(each), node)]
+        moving = [each for each in _service_names(mirror) if outcomes.is_active_on(mirror.situation(each), node)]
         if paused := [each for each in moving if mirror.states[each].paused]:
             raise covey.Refused(
                 f"the paused service {paused[0]} runs on {node}", f"run `covey failover resume {paused[0]}`"
@@ -452,19 +444,14 @@ class FailoverService:
             await self._move_asynchronous_primary(mirror.situation(each), node)
         await self._bus.registry.put(STANDBY + node, {})
         await self._audit(request, "standby", node=node)
-
-        def settled(situation: Situation) -> bool:
-            state, where, reason = explain.summary(situation)
-            if node not in situation.standby or _is_being_fenced(situation):
-                return node not in situation.standby
-            if state in ("blocked", "paused", "unknown") and where == node:
-                message = f"{node} is in standby, but {situation.name} may still be active there: {reason}"
-                raise covey.Failed(message, f"see `covey failover why {situation.name}`")
-            return where != node and state not in ("waiting", "starting", "stopping")
-
+        # The node may have claimed a service meanwhile. From now on it cannot.
+        latest = await self._load()
+        situations = map(latest.situation, _service_names(latest))
+        awaited = [each.name for each in situations if each.name in moving or outcomes.may_be_active_on(each, node)]
         for each in moving:
             await self._record(request, each, "standby", node)
-        for service in [await self._wait_until(each, settled) for each in moving if wait]:
+        has_left = partial(outcomes.has_left, node=node)
+        for service in [await self._wait_until(each, has_left) for each in awaited if wait]:
             before = mirror.situation(service.name)
             after = (await self._load()).situation(service.name)
             _check_not_fenced(service, before.state, after.state)
@@ -489,13 +476,13 @@ class FailoverService:
         """Stop managing a service (default: all), and wait until its node would leave it running."""
 
         def change(situation: Situation) -> State:
-            _check_defined(situation)
+            outcomes.check_defined(situation)
             return replace(situation.state, paused=True, paused_for="", paused_at=0.0)
 
         names = [name] if name is not None else sorted((await self._load()).definitions)
         for each in names:
             await self._change(request, "pause", each, change)
-        return [await self._wait_until(each, _has_pause_settled) for each in names]
+        return [await self._wait_until(each, outcomes.is_left_running) for each in names]
 
     @covey.verb(covey.Role.OPERATOR)
     async def pause_for_restart(self, request: covey.Request, *, everywhere: bool = False) -> list[str]:
@@ -506,7 +493,7 @@ class FailoverService:
         node = self._context.local.node_name
 
         def is_affected(situation: Situation) -> bool:
-            return everywhere or _is_active_on(situation, node)
+            return everywhere or outcomes.is_active_on(situation, node)
 
         def change(situation: Situation) -> State:
             check_restartable(situation, affected=is_affected(situation))
@@ -519,7 +506,11 @@ class FailoverService:
             situations = [mirror.situation(name) for name in _service_names(mirror)]
             for situation in [each for each in situations if change(each) != each.state]:
                 await self._change(request, "pause", situation.name, change, restart=True)
-            rows = [await self._wait_until(each.name, _has_pause_settled) for each in situations if is_affected(each)]
+            rows = [
+                await self._wait_until(each.name, outcomes.has_pause_settled)
+                for each in situations
+                if is_affected(each)
+            ]
         return [row.name for row in rows if row.paused_for == node]
 
     @covey.verb(covey.Role.OPERATOR)
@@ -561,7 +552,8 @@ class FailoverService:
     @covey.verb(covey.Role.COMPONENT)
     async def plan_resume(self, *, probe: bool = False) -> list[ServiceStep]:
         """Return what the end of a hold would do. `probe` first looks for resources that were started by hand."""
-        mirror = await self._load()
+        # To a new mirror, a restore has only just happened. So the plan and its digest do not change with time.
+        mirror = await Mirror(self._bus).load()
         for name in mirror.definitions if probe else ():
             while not await _request_probe(await self._load(), name):  # noqa: ASYNC110
                 await asyncio.sleep(POLL_SECONDS)
@@ -585,11 +577,12 @@ class FailoverService:
             state = situation.state
             is_left_over = state.active and not situation.defined
             unconfirmed = {state.owner} if name and is_left_over else set()
-            if not force and (silent := sorted((state.blocked.keys() | unconfirmed) - situation.members.keys())):
+            heard = situation.members.keys() - ({state.owner} if situation.is_left_on_former_host else set())
+            if not force and (silent := sorted((state.blocked.keys() | unconfirmed) - heard)):
                 message = f"{situation.name} may still be running on {silent[0]}, which does not report"
                 raise covey.Refused(message, "bring that node back, or make sure that it is down and use --force")
             will_not_probe = bool(state.blocked) and not situation.defined
-            cannot_confirm_stop = state.owner not in situation.members or will_not_probe
+            cannot_confirm_stop = not situation.is_owner_heard or will_not_probe
             if force and cannot_confirm_stop:
                 # A lock that the owner still holds must expire all the same.
                 state = state.ended(f"{state.owner} was lost")
@@ -603,7 +596,7 @@ class FailoverService:
         """Remove a service, and wait until the nodes that report have stopped it."""
         while True:
             mirror = await self._load(name)
-            _check_defined(mirror.situation(name))
+            outcomes.check_defined(mirror.situation(name))
             if mirror.held and mirror.situation(name).active_nodes:
                 raise covey.Refused(f"{name} is active, and {HELD}", f"`covey failover stop {name}` stops it then")
             then = [{"op": "delete", "key": prefix + name} for prefix in (SERVICES, HISTORY, RECOVERIES)]
@@ -615,6 +608,7 @@ class FailoverService:
             if await section.commit(self._bus, request, "failover undefine", compare=mirror.unchanged(name), then=then):
                 break
         await self._audit(request, "undefine", service=name)
+        await asyncio.sleep(mirror.situation(name).forgotten_lease_seconds)
         while _is_being_removed((await mirror.load()).situation(name)):  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
         state = mirror.situation(name).state
@@ -623,7 +617,7 @@ class FailoverService:
         return UndefinedService(name, stopped=not state.active)
 
     async def _load(self, name: str | None = None) -> Mirror:
-        mirror = await Mirror(self._bus).load()
+        mirror = await Mirror(self._bus, self._mirror).load()
         if name is not None and name not in _service_names(mirror):
             known = ", ".join(sorted(mirror.definitions)[:20])
             hint = f"defined: {known}" if known else "define one with `covey failover define FILE`"
@@ -653,12 +647,12 @@ class FailoverService:
         is_asynchronous = state.roster is not None and not state.roster.synchronous
         if not is_asynchronous or not spares:
             return
-        if not _has_started(situation) or situation.held:
+        if not outcomes.has_started(situation) or situation.held:
             return
 
         def has_ended(later: Situation) -> bool:
             if later.state.target != spares[0] or later.state.token != state.token:
-                return _check_started(later)
+                return outcomes.check_started(later)
             return bool(later.unfit(spares[0]))
 
         await self._store(name, lambda later: backlogs.exempting(later, spares[0]).state)
@@ -720,12 +714,12 @@ class FailoverService:
             if await mirror.write(name, state, mirror.unchanged(name), timeout):
                 return True
 
-    async def _wait_until(self, name: str, holds: Callable[[Situation], bool]) -> Service:
-        """Poll until a condition holds. While the cluster is held, commands have no effect, so return at once."""
+    async def _wait_until(self, name: str, holds: Callable[[Situation], bool], wait: bool = True) -> Service:
+        """Poll until a condition holds, and return the service's entry. Without `wait`, return it at once."""
         while True:
             mirror = await self._load(name)
             situation = mirror.situation(name)
-            if situation.held or holds(situation):
+            if not wait or holds(situation):
                 return _row(mirror, situation)
             await asyncio.sleep(POLL_SECONDS)
 
@@ -738,7 +732,7 @@ class FailoverService:
         await self._audit(request, "fence", outcome="failed", node=node)
         detail = f"fencing {node}, by uid {request.uid}, failed: {problem}"
         for name, state in sorted(mirror.states.items()):
-            if node in state.blocked or _is_active_on(mirror.situation(name), node):
+            if node in state.blocked or outcomes.is_active_on(mirror.situation(name), node):
                 await record_event(self._bus, name, new_event(self._context.local.node_name, "failed", detail))
 
     async def _audit(self, request: covey.Request, what: str, outcome: str = "done", **about: Any) -> None:
@@ -784,65 +778,7 @@ def _is_probing(mirror: Mirror) -> bool:
     return False
 
 
-def _check_defined(situation: Situation) -> None:
-    if not situation.defined:
-        raise covey.Refused(f"{situation.name} is already undefined", f"see `covey failover why {situation.name}`")
-
-
-def _check_managed(situation: Situation) -> None:
-    _check_defined(situation)
-    if situation.state.paused:
-        raise covey.Refused(f"{situation.name} is paused", f"run `covey failover resume {situation.name}` first")
-
-
-def _is_active_on(situation: Situation, node: str) -> bool:
-    return situation.holder == node or situation.state.is_owned_by(node)
-
-
-def _has_pause_settled(situation: Situation) -> bool:
-    """Whether the service's node would leave it running, or the pause has been called off."""
-    return not situation.state.paused or not situation.holder or bool(situation.state.blocked)
-
-
 def _is_being_removed(situation: Situation) -> bool:
     """Whether a node still reports an undefined service. One whose stop has failed goes on doing so."""
     reporting = {node for node, member in situation.members.items() if situation.name in member.services}
     return bool(reporting - situation.state.blocked.keys())
-
-
-def _has_started(situation: Situation) -> bool:
-    """Whether the service runs, possibly without an addition that has never started."""
-    state, node, _ = explain.summary(situation)
-    status = situation.status(node)
-    if state == "failing":
-        return status is not None and not status.failing
-    return state == "running"
-
-
-def _is_being_fenced(situation: Situation) -> bool:
-    return bool(situation.fence_target and situation.choice)
-
-
-def _check_started(situation: Situation) -> bool:
-    """Return whether a service has started. Raises Failed if it will not."""
-    name = situation.name
-    (state, _, reason) = explain.summary(situation)
-    if state in ("blocked", "paused", "stopped") and not _is_being_fenced(situation):
-        raise covey.Failed(f"{name} is not running: {reason}", f"see `covey failover why {name}`")
-    return _has_started(situation)
-
-
-def _check_enabled(situation: Situation) -> None:
-    name = situation.name
-    _check_managed(situation)
-    if situation.state.stopped:
-        raise covey.Refused(f"{name} is stopped", f"run `covey failover start {name}` first")
-    if situation.state.blocked:
-        raise covey.Refused(f"{name} is blocked: {explain.summary(situation)[2]}", f"see `covey failover why {name}`")
-
-
-def _check_movable(situation: Situation, node: str) -> None:
-    name = situation.name
-    _check_enabled(situation)
-    if reason := situation.unfit(node):
-        raise covey.Refused(f"{node} cannot run {name}: {reason}", f"see `covey failover why {name}`")

@@ -16,6 +16,7 @@ from .manager import Manager
 from .mirror import Mirror
 from .planner import NodeRenamed
 from .restart_pauses import RestartPauses
+from .restore_marker import RestoreMarker
 from .rpc import FailoverService
 from .section import FailoverSection
 
@@ -25,12 +26,14 @@ async def main(context: covey.ComponentContext) -> None:
     mirror = Mirror(context.bus)
     wake = asyncio.Event()
     restart_pauses = RestartPauses(context, mirror)
+    restore_marker = RestoreMarker(context.bus, mirror)
     listeners = [wake.set]
     fencer = Fencer(context, mirror)
     checks = DeviceChecks(context, mirror, fencer)
 
     def changed() -> None:
         restart_pauses.changed()
+        restore_marker.changed()
         fencer.changed()
         for listener in listeners:
             listener()
@@ -62,7 +65,14 @@ async def main(context: covey.ComponentContext) -> None:
         FencingSection(context.bus).serve(context) if has_section else nullcontext(),
     ):
         await context.ready("failover", "doctor.failover")
-        jobs = (restart_pauses.run(), checks.run(), fencer.run(), manage(), mirror.follow(changed))
+        jobs = (
+            restart_pauses.run(),
+            restore_marker.run(),
+            checks.run(),
+            fencer.run(),
+            manage(),
+            mirror.follow(changed),
+        )
         tasks = [asyncio.create_task(job) for job in jobs]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -19,7 +19,7 @@ def find_remainders(situation: Situation) -> Iterator[Remainder]:
             yield Remainder(name, node, "blocked", message)
     elif state.paused:
         yield from _find_paused(situation)
-    elif state.active and state.owner not in (situation.holder, *situation.members):
+    elif state.active and state.owner != situation.holder and not situation.is_owner_heard:
         message = f"{state.owner} does not report, and has not confirmed the stop of {name}"
         if situation.can_fence(state.owner):
             message += ", so it may be fenced when the cluster returns"

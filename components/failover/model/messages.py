@@ -20,6 +20,8 @@ HISTORY = "/failover-history/"
 """A list of `Event` for each service. This prefix and the next are outside `PREFIX`, which every node watches."""
 VERSIONS = "/failover-versions/"
 """The `VERSION` with which each node last took part in failover. Only release 0.3.0 reads it."""
+TAKERS = "/failover-takers/"
+"""Before the id of a lock's lease, and under that lease: the node's definition and the host's boot that took it."""
 
 
 ASYNCHRONOUS_STALL_SECONDS = 3.0
@@ -189,6 +191,8 @@ class Status(StatusSummary, frozen=True):
     """For how many seconds the node must meet requirements that it had lost before a failback, or 0 if it has."""
     interruption: str = ""
     """The cause of a restart in place that is unfinished."""
+    disowns_lock: bool = False
+    """Whether the lock has this node's name, although nothing shows that this host has taken it since it booted."""
 
     @property
     def has_replica(self) -> bool:
@@ -208,6 +212,8 @@ class Member(MemberSummary, frozen=True):
     generation: int = 0
     """That of the rosters when the report was made. A restore brings back reports of an earlier generation."""
     has_watchdog: bool = False
+    definition_id: str = ""
+    """See `State.owner_id`."""
 
 
 class Event(msgspec.Struct, frozen=True):

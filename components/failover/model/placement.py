@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import NamedTuple
 
 from ...interfaces.failover import ONLY_A_STOP, FailoverCapability, FailoverVersion, ServiceRecords
 from ...interfaces.shutdown import SHUTDOWN
@@ -26,6 +27,13 @@ ACTIVITY = {
     "stopping": "is stopping it",
     "blocked": "could not stop it",
 }
+
+
+class Restore(NamedTuple):
+    """A restore or forced recovery of the registry: its `revision`, and for how many seconds this node has known it."""
+
+    revision: int
+    age: float
 
 
 @dataclass(frozen=True)
@@ -65,6 +73,8 @@ class Situation(ServiceRecords):
     """The last recovery, unless that was long ago."""
     declarations_revision: int = 0
     """Identifies the declared resources. It is 0 if there have never been any."""
+    restore: Restore | None = None
+    """The last restore, until its marker is deleted."""
 
     def allowed_nodes(self, default: Iterable[str] = ()) -> list[str]:
         """Return the service's `nodes` by preference, or the `default` if it may run on all."""
@@ -78,6 +88,46 @@ class Situation(ServiceRecords):
         if self.state.stopped:
             return "an operator stopped it"
         return SHUTDOWN if self.shutting_down and not self.state.paused else ""
+
+    @property
+    def longest_lease(self) -> float:
+        """The defined lease, or that of the last claim if it was longer."""
+        return max(self.definition.ttl, self.state.terms[0] if self.state.terms else 0.0)
+
+    @property
+    def has_lost_record(self) -> bool:
+        """Whether a host may still run the service under a lease that a restore has made the registry forget."""
+        return self.forgotten_lease_seconds > 0
+
+    @property
+    def forgotten_lease_seconds(self) -> float:
+        """For how much longer the service `has_lost_record`.
+
+        The reports cannot rule that out. The holder may be a node that was defined after the backup, or an earlier
+        host of a node that reports. So this lasts for one lease, or until a node that has waited as long makes a claim.
+        """
+        if self.restore is None or self.state.token > self.restore.revision:
+            return 0.0
+        return max(self.longest_lease - self.restore.age, 0.0)
+
+    @property
+    def is_holder_heard(self) -> bool:
+        """Whether the host that has taken the lock reports."""
+        return self.holder in self.members and not self._report(self.holder).disowns_lock
+
+    @property
+    def is_owner_heard(self) -> bool:
+        """Whether a node reports that can confirm the owner's stop."""
+        return self.state.owner in self.members and not self.is_left_on_former_host
+
+    @property
+    def is_left_on_former_host(self) -> bool:
+        """Whether the service may outlast its lease on a host whose name now belongs to another node."""
+        state = self.state
+        outlasts_lease = state.unguarded or state.owner in state.blocked
+        reporting_id = self.members.get(state.owner, Member()).definition_id
+        is_comparable = bool(state.owner_id and reporting_id)
+        return outlasts_lease and is_comparable and reporting_id != state.owner_id
 
     @cached_property
     def replication(self) -> Replication | None:
@@ -314,15 +364,30 @@ class Situation(ServiceRecords):
         silent = [other for other in self.awaited if other not in self.members]
         if silent and state.fingerprint != self.definition.fingerprint:
             return f"it has not been probed on {', '.join(silent)} yet"
+        if doubt := self._doubt_about_last_run(node, ignoring):
+            return doubt
+        if self.replication:
+            return self.replication.obstacle(node, [other for other in self.members if not self.unfit_host(other)])
+        return ""
+
+    def _doubt_about_last_run(self, node: str, ignoring: str) -> str:
+        """Return why the service may still be active on a host that has run it before, or ""."""
+        state = self.state
+        if self.is_left_on_former_host and self._phase(state.owner) != "found":
+            return f"it was left running during a pause, on an earlier node named {state.owner}"
         if state.active and state.owner not in (node, ignoring):
             will_be_fenced = state.owner not in self.members and self.can_fence(state.owner)
             if state.unguarded and not will_be_fenced:
                 return f"it was left running on {state.owner} during a pause, and {state.owner} has not stopped it"
             if state.owner in self.members:
                 return f"{state.owner} has not confirmed the stop yet"
-        if self.replication:
-            return self.replication.obstacle(node, [other for other in self.members if not self.unfit_host(other)])
-        return ""
+        return self.describe_lost_record() if self.has_lost_record else ""
+
+    def describe_lost_record(self) -> str:
+        """Return why the service waits while it `has_lost_record`."""
+        absent = [node for node in self.allowed_nodes(sorted(self.addresses)) if node not in self.members]
+        suspects = " or ".join(absent) or "a host that the restored data does not know"
+        return f"{suspects} may still run it, for its lease of {self.longest_lease:g} s from the registry's recovery"
 
     def _report(self, node: str) -> Status:
         return self.members[node].services.get(self.name, Status()) if node in self.members else Status()

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from ....errors import AlreadyDefined, Busy
+from ...interfaces.failover import RESTORED_KEY, SERVICES
 from ...interfaces.hold import HOLD_KEY, RESET_KEYS, Hold
 from ...interfaces.registry import RollbackResult
 from ..admin import generation
@@ -133,10 +134,18 @@ async def accept_rollback(etcd: Connection, seen: Progress, node: int, now: floa
     )
     header = Header(layout.FORMAT, new_generation, index - revision, epoch - revision)
     operations = [*generation_operations(etcd, header, index), *(etcd.delete(layout.KEYS + key) for key in RESET_KEYS)]
+    if hold is not None or await _has_services(etcd, revision):
+        operations.append(etcd.put(layout.KEYS + RESTORED_KEY, layout.encode({})))
     if hold is not None:
         operations.append(etcd.put(layout.KEYS + HOLD_KEY, layout.encode(hold)))
     await etcd.txn([etcd.modified_at(layout.CLUSTER, header_revision)], operations)
     return RollbackResult(new_generation, index)
+
+
+async def _has_services(etcd: Connection, revision: int) -> bool:
+    prefix = layout.KEYS + SERVICES
+    end = prefix.removesuffix("/") + "0"  # "0" is the character after the slash.
+    return any([page async for page in etcd.list_pages(revision, prefix, end)])
 
 
 def generation_operations(etcd: Connection, header: Header, index: int) -> list[Any]:

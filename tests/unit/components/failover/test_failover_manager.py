@@ -33,6 +33,7 @@ def test_a_node_that_cannot_probe_does_not_hold_up_the_others(tmp_path: Path, mo
         context.bus.call = AsyncMock(return_value={"items": []})
         context.bus.registry = AsyncMock(ls=AsyncMock(return_value=[]))
         context.local.state_dir, context.local.node_name = str(tmp_path), "n2"
+        context.local.definition_id = "definition"
         context.bus.lease.return_value = AsyncMock(when_lost=Mock(), put=lambda _, value: reports.put(value))
         mirror = Mirror(context.bus)
         mirror.definitions["web"] = WEB

@@ -34,6 +34,7 @@ def context(controllers: list[dict[str, Any]], tmp_path: Path, monkeypatch: pyte
     status = cluster_status()
     context = Mock(refresh=AsyncMock(return_value=Mock(node_name="n2")))
     context.local.state_dir, context.local.node_name, context.options.watchdog = str(tmp_path), "n2", None
+    context.local.definition_id = "definition"
     context.bus.call = AsyncMock(side_effect=lambda service, *_, **__: status if service == "dcm" else controllers)
     context.bus.registry = AsyncMock(ls=AsyncMock(return_value=[]))
     monkeypatch.setattr(covey, "resource_source", AsyncMock(return_value=None))
