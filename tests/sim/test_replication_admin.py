@@ -100,8 +100,10 @@ def test_a_former_primary_that_is_behind_its_own_replica_is_not_promoted(monkeyp
 
 @pytest.mark.slow
 @pytest.mark.parametrize("head_start", [0, 0.5, 2])
-def test_a_reverted_primary_whose_lock_has_outlasted_a_power_cut_is_not_promoted(head_start):
+@pytest.mark.parametrize("has_containers", [False, True])
+def test_a_reverted_primary_whose_lock_has_outlasted_a_power_cut_is_not_promoted(head_start, has_containers):
     world = redundant(3)
+    world.has_containers = has_containers
     for host in world.hosts.values():
         host.power_off()
     world.hosts["n1"].database.revert()
@@ -115,14 +117,17 @@ def test_a_reverted_primary_whose_lock_has_outlasted_a_power_cut_is_not_promoted
 
 
 @pytest.mark.slow
-def test_a_primary_whose_host_alone_reboots_quickly_keeps_its_lock():
+@pytest.mark.parametrize("has_containers", [False, True])
+def test_a_primary_that_returns_quickly_keeps_its_lock_unless_its_host_has_rebooted(has_containers):
     world = redundant(3)
+    world.has_containers = has_containers
     token = world.registry.contents.state.token
     world.hosts["n1"].power_off()
     world.run(2)
     world.heal()
     wait(world, lambda: primary(world))
-    assert (primary(world), world.registry.contents.state.token) == ("n1", token)
+    assert (world.registry.contents.state.token == token) == has_containers
+    assert lost(world) == []
 
 
 def test_a_replica_that_returns_to_a_reverted_primary_is_kept():

@@ -21,7 +21,7 @@ from covey.components.failover.component.machine import Decision, ServiceMachine
 from covey.components.failover.guard.replica import Replica
 from covey.components.failover.guard.runner import Runner
 from covey.components.failover.model.messages import Member, Order, Status
-from covey.components.failover.model.placement import Situation
+from covey.components.failover.model.placement import Restore, Situation
 from covey.components.failover.model.steps import Cancel, Effect, Kill, Step
 from covey.components.failover.model.worker_messages import Perform, Result
 from covey.components.failover.worker.instance import perform_on_instance
@@ -57,6 +57,8 @@ class Lock(NamedTuple):
     node: str
     token: int
     expires: float
+    boot: int = 0
+    """The boot of the host that has taken it."""
 
 
 class Registry:
@@ -201,6 +203,7 @@ class Daemon:
         self._obeyed: Order | None = None
         self._token: int | None = None
         self._renewed_at = self._contact_at = self._decided_at = self._resumed_at = self._world.now
+        self._started_at = self._world.now
         self._inputs: tuple[Any, ...] = ()
 
     def run(self) -> None:
@@ -244,6 +247,11 @@ class Daemon:
         if inputs == self._inputs and now < self._decided_at + 1:
             return
         self._inputs, self._decided_at = inputs, now
+        lock = self._registry.lock
+        has_my_name = self._token is None and view.holder == host.name
+        self._machine.is_lock_foreign = has_my_name and lock is not None and lock.boot != host.boot
+        if view.restore is not None:
+            view = dataclasses.replace(view, restore=view.restore._replace(age=now - self._started_at))
         decision = self._machine.decide(now, view, status, self._token)
         if mode := decision.mode or (self._order and self._order.mode):
             if self._order and self._order.paused and view.state.unguarded and view.state.owner == host.name:
@@ -286,7 +294,8 @@ class Daemon:
 
     def _hold(self, token: int) -> None:
         self._token, self._renewed_at = token, self._world.now
-        self._registry.set_lock(Lock(self._host.name, token, self._world.now + self._world.definition.ttl))
+        expires = self._world.now + self._world.definition.ttl
+        self._registry.set_lock(Lock(self._host.name, token, expires, self._host.boot))
 
 
 class Host:
@@ -296,10 +305,12 @@ class Host:
         self.name, self.world = name, world
         self.database = world.databases.instances[name]
         self.connected, self.overstays, self.version = True, False, VERSION
+        self.boot = 0
         self.guard: Guard | None = None
         self.daemon: Daemon | None = Daemon(self)
 
     def power_off(self) -> None:
+        self.boot += not self.world.has_containers
         self.guard = self.daemon = None
         self.database.crash()
 
@@ -317,6 +328,8 @@ class World:
     def __init__(self, seed: int, nodes: int, *, timelines: bool = True, in_use: bool = True, **settings: Any) -> None:
         names = tuple(f"n{number + 1}" for number in range(nodes))
         self.random, self.now = Random(seed), 0.0
+        self.has_containers = seed % 2 == 0
+        """Whether the hosts keep their boot ids through a loss of power."""
         self.journal: list[str] = []
         self.definition = Definition((DATABASE,), names, **{"failure_window": 30} | settings)
         addresses = {name: f"address-of-{name}" for name in names}
@@ -372,10 +385,13 @@ class World:
         registry = self.registry
         for host in self.hosts.values():
             host.daemon = None
-        lock = Lock(backup.holder, backup.state.token, self.now + self.definition.ttl)
+        lock = Lock(
+            backup.holder, backup.state.token, self.now + self.definition.ttl, self.hosts[backup.holder or "n1"].boot
+        )
         registry.set_lock(lock if backup.holder else None)
         registry.leases = dict.fromkeys(backup.members, self.now + MEMBER_LEASE_SECONDS)
-        registry.change(state=backup.state, members=backup.members, generation=0, held=held)
+        restore = Restore(registry.revision + 1, age=0.0)
+        registry.change(state=backup.state, members=backup.members, generation=0, held=held, restore=restore)
 
     def heal(self) -> None:
         """End all faults, and undo the commands that keep instances from running."""

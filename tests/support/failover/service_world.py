@@ -4,17 +4,19 @@ The model has one lock with a lease. Each node sees the registry with a delay, a
 The service is an address and a server. Only the server has processes, and its stop can hang, fail or have no effect.
 Edits add a proxy, or a resource that cannot start. With a selector, labels change too.
 A *frozen* host runs nothing while its clock goes on, like a paused virtual machine.
+A *former* host is cut off for good, and a new one has its name. Its guard goes on.
 """
 
 from __future__ import annotations
 
 from random import Random
+from typing import NamedTuple
 
 from covey.components.failover.component.machine import Decision, ServiceMachine
 from covey.components.failover.guard.runner import Runner
 from covey.components.failover.model.fencing import FenceMachine, Target, released_services
 from covey.components.failover.model.messages import Member, Mode, Order
-from covey.components.failover.model.placement import Situation
+from covey.components.failover.model.placement import Restore, Situation
 from covey.components.failover.model.steps import Kill, Outcome, Step
 from covey.components.interfaces.failover import VERSION, Definition, ResourceRef, State
 from covey.components.interfaces.label_states import LabelState
@@ -32,9 +34,20 @@ WEB = Definition((ADDRESS, SERVER), nodes=("n1", "n2", "n3"))
 EDITS = ((ADDRESS, SERVER), (ADDRESS, SERVER, PROXY), (ADDRESS, SERVER, BROKEN), (ADDRESS, PROXY, SERVER), (SERVER,))
 
 
+class Lock(NamedTuple):
+    """`taker` is the definition and the boot of the host that has taken it."""
+
+    node: str
+    token: int
+    expires: float
+    taker: tuple[str, int]
+
+
 class Host:
-    def __init__(self, name: str, world: World) -> None:
+    def __init__(self, name: str, world: World, definition_id: str = "first") -> None:
         self.name, self.world = name, world
+        self.definition_id = definition_id
+        self.boots = 0
         self.active: set[ResourceRef] = set()
         self.connected = self.daemon = True
         self.misreads = False
@@ -42,6 +55,7 @@ class Host:
         self.boot()
 
     def boot(self) -> None:
+        self.boots += 1
         self.runner = Runner(self.world.definition, Order("keep", 0, self.world.now + 5))
         self.wanted = self.world.definition
         self.effects: list[tuple[float, Step | Kill]] = []
@@ -50,7 +64,8 @@ class Host:
         self.restart()
 
     def restart(self) -> None:
-        self.machine = ServiceMachine(self.name)
+        self.machine = ServiceMachine(self.name, self.definition_id)
+        self.restore_seen_at: float | None = None
         self.mode: Mode | None = None
         self.token: int | None = None
         self.renewed = self.contact = self.world.now
@@ -122,7 +137,7 @@ class Host:
         if step.operation == "stop":
             if step.ref == SERVER and self.stop_fault:
                 return "stopped" if self.stop_fault == "has no effect" else "failed"
-            if not (unlucky and self.world.definition.fence):  # The removal of the address, too, can have no effect.
+            if not (unlucky and self.world.relies_on_fencing):  # The removal of the address, too, can have no effect.
                 self.active.discard(step.ref)
             return "stopped"
         return "running" if step.ref in self.active else "stopped"
@@ -133,12 +148,12 @@ class Host:
             self.token = None
         if self.connected:
             self.contact = now
-            if world.lock and world.lock[1] == self.token:
-                self.renewed, world.lock = now, (self.name, self.token, now + definition.ttl)
+            if world.lock and world.lock.token == self.token:
+                self.renew(world.lock)
             if world.random.random() < 0.6:
-                world.members[self.name] = (Member({"web": self.runner.status(now)}, version=world.version), now + 4)
+                world.members[self.name] = (self.report(), now + 4)
             if world.random.random() < 0.6:
-                self.view = world.situation()
+                self.read_registry()
         if self.view is None:
             return
         decision = self.machine.decide(now, self.view, self.runner.status(now), self.token)
@@ -156,24 +171,50 @@ class Host:
         if self.connected:
             self.act(decision, self.view)
 
+    def report(self) -> Member:
+        status = replace(self.runner.status(self.world.now), disowns_lock=self.machine.is_lock_foreign)
+        return Member({"web": status}, version=self.world.version, definition_id=self.definition_id)
+
+    def read_registry(self) -> None:
+        world = self.world
+        self.restore_seen_at = self.restore_seen_at or world.now
+        self.view = world.situation(self.restore_seen_at)
+        self.seen_lock = world.lock
+        has_my_name = self.token is None and self.view.holder == self.name
+        self.machine.is_lock_foreign = has_my_name and not self.has_taken(world.lock)
+
+    def has_taken(self, lock: Lock) -> bool:
+        return lock.taker == (self.definition_id, self.boots)
+
+    def renew(self, lock: Lock) -> None:
+        world = self.world
+        world.lock = lock._replace(expires=world.now + world.definition.ttl)
+        self.token, self.renewed = lock.token, world.now
+
     def act(self, decision: Decision, view: Situation) -> None:
         world = self.world
         if decision.action == "acquire" and not world.lock:
             world.tokens += 1
-            world.lock = (self.name, world.tokens, world.now + world.definition.ttl)
-            self.token, self.renewed = world.tokens, world.now
-        elif decision.action == "adopt" and world.lock and world.lock[0] == self.name:
-            world.lock = (self.name, world.lock[1], world.now + world.definition.ttl)
-            self.token, self.renewed = world.lock[1], world.now
+            self.renew(Lock(self.name, world.tokens, world.now, (self.definition_id, self.boots)))
+        elif decision.action == "adopt" and world.lock and world.lock.token == self.seen_lock.token:
+            self.renew(world.lock)
         elif decision.action == "release":
-            world.lock, self.token = None if world.lock and world.lock[1] == self.token else world.lock, None
+            world.lock, self.token = None if world.lock and world.lock.token == self.token else world.lock, None
         elif decision.action == "fence":
+            assert decision.node != self.name
             self.fence(decision.node)
-        elif decision.state is not None and world.state is view.state and world.definition is view.definition:
+        elif decision.state is not None and self.is_current(view):
             if view.definition.selector and decision.state.active and not view.state.is_owned_by(self.name):
                 is_start = decision.state.owner == self.name and self.runner.phase != "found"
                 assert not is_start or view.labels[self.name].caught_up, f"{self.name} has not caught up"
             world.state = decision.state
+
+    def is_current(self, view: Situation) -> bool:
+        """The comparisons of the agent's transaction."""
+        world = self.world
+        has_same_standby = (self.name in world.standby) == (self.name in view.standby)
+        has_same_keys = world.state is view.state and world.definition is view.definition
+        return has_same_keys and has_same_standby and world.held == view.held
 
     def fence(self, node: str) -> None:
         world = self.world
@@ -199,14 +240,26 @@ class World:
         self.journal: list[str] = []
         self.standby: frozenset[str] = frozenset()
         self.kills = self.fenced_after_failed_stop = 0
-        self.lock: tuple[str, int, float] | None = None
+        self.relies_on_fencing = bool(self.definition.fence)
+        """Whether there are faults against which only fencing helps."""
+        self.held = False
+        self.restore: tuple[int, float] | None = None
+        """The revision and the time of a restore, while its marker exists."""
+        self.former_hosts: list[Host] = []
+        self.lock: Lock | None = None
         self.members: dict[str, tuple[Member, float]] = {}
         self.labels = dict.fromkeys(WEB.nodes, LabelState(ROLE, ROLE))
         self.hosts = {name: Host(name, self) for name in WEB.nodes}
 
-    def situation(self) -> Situation:
+    @property
+    def active_hosts(self) -> list[Host]:
+        return [host for host in (*self.hosts.values(), *self.former_hosts) if host.active]
+
+    def situation(self, known_since: float = 0.0) -> Situation:
+        """Return what a node reads that has been in contact with the registry since some time."""
+        restore = self.restore and Restore(self.restore[0], self.now - max(self.restore[1], known_since))
         members = {name: member for name, (member, until) in self.members.items() if until > self.now}
-        holder = self.lock[0] if self.lock else ""
+        holder = self.lock.node if self.lock else ""
         return Situation(
             "web",
             self.definition,
@@ -216,14 +269,21 @@ class World:
             standby=self.standby,
             unfenceable={},
             labels=dict(self.labels),
+            held=self.held,
+            restore=restore,
         )
 
     def fault(self) -> None:
         host = self.random.choice([*self.hosts.values(), *(one for one in self.hosts.values() if one.active)])
         if SERVER in host.active and self.random.random() < 0.5:
             host.stop_fault = self.random.choice(["hangs", "fails", "has no effect"])
-            host.unkillable = bool(self.definition.fence) and self.random.random() < 0.5
-        match self.random.choice(self.faults):
+            host.unkillable = self.relies_on_fencing and self.random.random() < 0.5
+        self.inject(self.random.choice(self.faults), host)
+        if self.state.paused and self.random.random() < 0.4:
+            self.resume()
+
+    def inject(self, fault: str, host: Host) -> None:
+        match fault:
             case "partition":
                 host.connected = False
             case "kill":
@@ -254,8 +314,6 @@ class World:
                 self.labels = {name: LabelState(each.present, each.present) for name, each in self.labels.items()}
             case "switch":
                 self.select(None if self.definition.selector else ROLE)
-        if self.state.paused and self.random.random() < 0.4:
-            self.resume()
 
     def edit(self, *resources: ResourceRef) -> None:
         self.definition = replace(self.definition, resources=resources)
@@ -269,6 +327,7 @@ class World:
 
     def heal(self) -> None:
         self.standby = frozenset()
+        self.held = False
         if self.state.stopped:
             self.state = replace(self.state, stopped=False)
         for host in self.hosts.values():
@@ -279,19 +338,22 @@ class World:
 
     def run(self, seconds: float) -> None:
         for _ in range(int(seconds / TICK)):
-            self.now += TICK
-            if self.lock and self.lock[2] <= self.now:
-                self.lock = None
-            if self.stormy and self.random.random() < TICK / 6:
-                self.fault()
-            for host in self.hosts.values():
-                if host.is_frozen:
-                    continue
-                host.guard()
-                if host.daemon:
-                    host.component()
-                active = [name for name, one in self.hosts.items() if one.active]
-                assert len(active) < 2, f"active on {active} at {self.now:.1f} s"
+            self.tick()
+
+    def tick(self) -> None:
+        self.now += TICK
+        if self.lock and self.lock.expires <= self.now:
+            self.lock = None
+        if self.stormy and self.random.random() < TICK / 6:
+            self.fault()
+        for host in (*self.former_hosts, *self.hosts.values()):
+            if host.is_frozen:
+                continue
+            host.guard()
+            if host.daemon:
+                host.component()
+            active = [one.name for one in self.active_hosts]
+            assert len(active) < 2, f"active on {active} at {self.now:.1f} s"
 
 
 def storm(seed: int, *, with_labels: bool = False) -> World:

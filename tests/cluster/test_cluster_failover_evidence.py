@@ -1,0 +1,130 @@
+"""Real daemons take over, and report success, only on evidence. Node 1 is the only server.
+
+A node is *cut off* by killing its daemon. Its guard then runs the service until shortly before the lease ends.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+from covey.components.interfaces.failover import RESTORED_KEY
+from covey.testing import Node
+from support.failover.flags import Flags, failover, handed, remove_cgroups, run_on_second
+from support.registry.etcd import delete_etcd_data
+from support.waiting import block_until
+
+pytestmark = pytest.mark.cluster
+
+
+def cut_off(flags: Flags, node: Node) -> None:
+    node.kill()
+    flags.wait_absent(flags.cluster[1], node.name)
+
+
+def list_keys(node: Node, prefix: str) -> list[dict]:
+    return node.call("registry", "ls", prefix=prefix)["items"]
+
+
+def test_a_new_host_with_the_owners_name_waits_for_the_lease(start_flags) -> None:
+    flags = start_flags(2)
+    first, second = flags.cluster
+    run_on_second(flags)
+    cut_off(flags, second)
+    first.wait("n2 to be removed", lambda status: status["view"]["members"] == [1])
+    assert first.covey("node", "undefine", "n2", "--yes").code == 0
+
+    # The old host's resources are out of the new one's sight.
+    flags.power_off(second)
+    remove_cgroups(second.state)
+    shutil.rmtree(second.state)
+    second.start()
+    second.wait_up()
+    first.define(second)
+    row = flags.wait_for_row(first, lambda row: "an earlier node named n2" in row["reason"])
+    assert (row["state"], row["token"] is not None, flags.journal()) == ("unknown", True, [])
+    stop = first.covey("failover", "stop", "web", "--timeout", "1s")
+    assert "it is unknown whether web has stopped" in stop.err
+    failover(first, "start", "web", "--no-wait")
+
+    (lock,) = list_keys(first, "/app/locks/failover.web/")
+    first.call("registry", "delete", key=lock["key"])  # This stands in for the end of the long lease.
+    flags.wait(first, "running", "n2")
+    assert flags.journal() == ["start n2.a", "start n2.b"]
+
+
+def test_commands_say_what_is_unknown_while_the_owner_is_cut_off(start_flags) -> None:
+    flags = start_flags(2)
+    first, second = flags.cluster
+    run_on_second(flags, lease="8s", stop_timeout="1s")
+    second.kill()
+    stop = first.covey("failover", "stop", "web")
+    assert stop.code == 1 and "it is unknown whether web has stopped on n2" in stop.err
+    assert flags.journal() == ["stop n2.b", "stop n2.a"]
+    standby = first.covey("failover", "standby", "n2")
+    assert standby.code == 1 and "web may still be active there" in standby.err
+    pause = first.covey("failover", "pause", "web")
+    assert pause.code == 1 and "n2 has not learned that" in pause.err
+    removal = first.covey("failover", "undefine", "web", "--yes", "-o", "json")
+    assert (removal.code, removal.data) == (1, {"name": "web", "stopped": False})
+
+
+@pytest.mark.parametrize("recovery", ["restore", pytest.param("force", marks=pytest.mark.extended)])
+def test_after_a_recovery_a_service_waits_for_the_holder_that_the_registry_has_forgotten(
+    start_flags, recovery: str, tmp_path: Path
+) -> None:
+    flags = start_flags(2)
+    first, second = flags.cluster
+    failover(first, "define", flags.file(nodes=["n1", "n2"], lease="14s", stop_timeout="1s"))
+    flags.wait(first, "running", "n1")
+    flags.wait_standby(first, "n2")
+    failover(first, "stop", "web")
+    backup = str(tmp_path / "backup")
+    assert first.covey("registry", "backup", backup).code == 0
+    shutil.copytree(first.state, tmp_path / "state", ignore=shutil.ignore_patterns("run", "failover"))
+    failover(first, "start", "web")
+    failover(first, "move", "web", "--to", "n2")
+    flags.journal()
+
+    second.kill()
+    flags.power_off(first)
+    shutil.rmtree(first.state)
+    if recovery == "restore":
+        delete_etcd_data(first)
+        done = first.covey("registry", "restore", backup, "--node", str(first.file), "--hold", "--yes")
+    else:
+        shutil.copytree(tmp_path / "state", first.state)
+        done = first.covey("registry", "force", str(first.state), "--yes")
+    assert done.code == 0, done.err
+    first.start()
+    first.wait_ready()
+    if recovery == "restore":
+        held = first.covey("failover", "start", "web")
+        assert held.code == 1 and "is stored, but not carried out yet" in held.err
+        first.wait("n1 to report", lambda row: row["state"] == "waiting", ask=("failover", "why"), name="web")
+        (step,) = first.covey("cluster", "resume", "--yes", "-o", "json").data["services"]
+        assert "n2 may still run it, for its lease of 14 s" in step["note"]
+    failover(first, "start", "web")
+    assert flags.journal() == handed("n2", "n1")
+    block_until(lambda: not list_keys(first, RESTORED_KEY), "the marker to be deleted")
+
+
+def test_an_apply_waits_for_its_services_and_fails_if_one_starts_nowhere(start_flags) -> None:
+    flags = start_flags(2)
+    first, _ = flags.cluster
+    for node in ("n1", "n2"):
+        (flags.folder / f"refuse-start.{node}.b").touch()
+    failed = first.covey("cluster", "apply", flags.file(restarts=0), "--wait", "--timeout", "60s")
+    assert failed.code == 1 and "web has failed on every node that can run it: n1: " in failed.err
+    assert {"start n1.a", "start n2.a"} <= set(flags.journal())
+    repeated = first.covey("cluster", "apply", flags.file(restarts=0), "--wait")
+    assert repeated.code == 0 and "web has failed on every node" in repeated.err
+
+    corrected = flags.file(resources=[{"class": "Flag", "key": key} for key in ("a", "link")], nodes=["n2"])
+    assert first.covey("cluster", "apply", corrected, "--wait").code == 0
+    assert flags.active == ["n2.a", "n2.link"]
+
+    failover(first, "stop", "web")
+    stopped = first.covey("cluster", "apply", flags.file(), "--wait")
+    assert stopped.code == 0 and "the service web is stopped: an operator stopped it" in stopped.err
