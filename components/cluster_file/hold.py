@@ -154,5 +154,6 @@ class HoldHandlers:
             return []
         return [
             f"not online, and so not in the plan: {absent}. Such a node applies the declarations when it joins. "
-            "If it was undefined after the backup, run `covey node undefine` again"
+            "A failover service that was paused there after the backup may still run there. "
+            "If the node was undefined after the backup, run `covey node undefine` again"
         ]

@@ -27,13 +27,15 @@ mount -t tmpfs -o mode=755 tmpfs /mnt
 cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty /mnt
 mount --move /mnt /dev
 mount --bind -o ro /proc/sys /proc/sys
+cat /proc/sys/kernel/random/uuid > /dev/.boot_id
+mount --bind /dev/.boot_id /proc/sys/kernel/random/boot_id
 umount -R /sys
 mount -t sysfs -o ro sysfs /sys
 mount -t cgroup2 cgroup2 /sys/fs/cgroup
 exec sh "$@"
 """
 """Hides this machine's units, devices and kernel settings, so that a host starts only what the test installs and cannot
-change the machine."""
+change the machine. Each boot gets an id of its own."""
 
 TARGETS = ("sysinit", "basic", "shutdown", "multi-user", "network-online")
 
