@@ -199,7 +199,7 @@ def test_a_held_cluster_changes_and_starts_nothing_until_it_resumes(cluster: Clu
 
     outdated = first.call("dcm", "cluster_resume", plan=True, timeout=60)["digest"]
     assert first.call("failover", "stop", name="retired")["enabled"] is False
-    assert "cluster resume" in first.call("failover", "start", name="wanted")["reason"]
+    assert "cluster resume" in first.call("failover", "start", name="wanted", wait=False)["reason"]
     corrected = lamps(desk="red", kept="red", retired="red", wanted="blue", hall="green")
     assert "cluster resume" in apply(cluster, corrected, "--prune", "--undefine", "--yes").out
     assert "cluster resume" in first.call("resources", "rollout_status")["message"]
