@@ -38,6 +38,7 @@ from .backups import read_newest
 from .bulk import TRANSFER_TIMEOUT_SECONDS
 
 if TYPE_CHECKING:
+    from ...components.dcm.recovery.old_servers import OldServer
     from ...components.interfaces.registry import BackupTransfer, Consistency, Operation, RollbackResult
 
 ELECTION_WAIT_SECONDS = 5.0
@@ -51,6 +52,12 @@ STALE_WARNING = "this is a stale backup of one replica, and may lack writes that
 HAZARDS = (
     "declared resources return to the values in the backup, and failover services start as of the backup, even those "
     "that were stopped since; a node that ran one is fenced unless it returns, even if it was removed since"
+)
+
+SURVIVING_SERVER_HINT = (
+    "nothing was changed. To keep those writes, bring a majority of the servers online; if that is impossible, stop "
+    "covey on a surviving server and run `covey registry force` there. To go back to the backup, stop covey on the "
+    "old servers first, or pass --force. If the cluster has already been restored there, just start this node"
 )
 
 FEATURES_TIMEOUT_SECONDS = 3.0
@@ -223,7 +230,7 @@ def _format_incarnation(incarnation: list[int] | None) -> str:
 @node_file_option
 @number_option
 @click.option("--check", is_flag=True, help="Validate the backup, this host and any etcd, and only print the plan.")
-@click.option("--force", is_flag=True, help="Restore even if an old registry server still runs the cluster.")
+@click.option("--force", is_flag=True, help="Restore even if an old registry server answers as a member.")
 @hold_option
 @yes_option
 def restore(file: str, node_file: str, number: int | None, check: bool, force: bool, hold: bool, yes: bool) -> int:
@@ -231,7 +238,8 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
 
     Use this when all registry servers are lost. Make sure that none is still running, or there will be two clusters
     with the same name. If the configuration file has a `cluster.secret`, the old servers are asked, and the restore is
-    refused if one answers as a member of this cluster. A server that does not answer may still be running.
+    refused if one answers as a member of this cluster, even if it is offline or waits for a quorum. Its replica may be
+    newer than the backup: see `covey registry force`. A server that does not answer may still be running.
 
     Requires a stopped daemon, an empty state directory, and a configuration file and key (see `covey node init`). With
     a `cluster` section, a missing key is generated. This node replaces the node with the same number; other nodes
@@ -381,27 +389,33 @@ def _plan_recovery(config: Any, backup: Any, number: int | None, dry_run: bool) 
 
 
 def _check_old_servers(config: Any, host: Any, plan: Any, *, only_warn: bool) -> None:
-    """Raise Refused if an old registry server still runs the cluster, and warn about those that may."""
+    """Raise Refused if an old registry server answers as a member of the cluster, and warn about those that may be."""
     import asyncio
 
     from ...components.dcm.recovery.old_servers import probe_old_servers
 
     servers = asyncio.run(probe_old_servers(config, host, plan))
     danger = "two clusters, and each may run the same failover services"
-    if running := ", ".join(sorted(server.name for server in servers if server.state == "running")):
-        message = f"{plan.replica.cluster.name} is still running on {running}. A restore would make {danger}"
+    if survivors := _describe_surviving_servers(plan.replica.cluster.name, servers):
+        message = f"{survivors}. A restore would lose the writes since the backup, or make {danger}"
         if not only_warn:
-            raise Refused(
-                message,
-                "nothing was changed; stop covey there first, or pass --force. If the cluster has already been "
-                "restored there, just start this node",
-            )
+            raise Refused(message, SURVIVING_SERVER_HINT)
         print_warning(message)
     if unknown := "; ".join(f"{server.name} {server.reason}" for server in servers if server.state == "unknown"):
         print_warning(
             f"it is unknown whether old registry servers still run: {unknown}. Make sure that they stay stopped, or "
             f"there will be {danger}"
         )
+
+
+def _describe_surviving_servers(cluster_name: str, servers: Sequence[OldServer]) -> str:
+    """Name the old servers whose daemons still have the cluster's data, or return "" if there are none."""
+    clauses = []
+    if running := ", ".join(sorted(server.name for server in servers if server.state == "running")):
+        clauses.append(f"{cluster_name} is still running on {running}")
+    if inactive := ", ".join(sorted(server.name for server in servers if server.state == "inactive")):
+        clauses.append(f"{cluster_name} still has its data on {inactive}, where covey runs but is not online")
+    return "; ".join(clauses)
 
 
 def _print_next_steps(config: Any, node_file: str, host: Any, plan: Any) -> None:

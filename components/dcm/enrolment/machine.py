@@ -25,7 +25,7 @@ import msgspec
 from ....bus.backoff import backoff
 from ....errors import Busy, CoveyError
 from ..settings import ENROL_BACKOFF_SECONDS, ENROL_IDLE_SECONDS, ENROL_REFUSED_BACKOFF_SECONDS, HELLO_RESEND_SECONDS
-from .messages import Status
+from .messages import INACTIVE_MEMBER, Status
 
 MAX_RECENT_REASONS = 16
 """Reasons for waiting that are remembered, so that alternating between them does not reset the back-off."""
@@ -57,7 +57,7 @@ class LocalSnapshot(msgspec.Struct, frozen=True):
     def holds(self) -> str:
         """What cluster state the node has, as the predicate of a sentence; empty if it has none."""
         if self.defined:
-            return "is a member" if self.online else "is a member, but is not online in the cluster"
+            return "is a member" if self.online else INACTIVE_MEMBER
         if self.problem:
             return "cannot read its local state"
         if self.pending:

@@ -20,6 +20,12 @@ from ..join_token import ID_BYTES, NONCE_BYTES, SECRET_BYTES, Token
 
 MAX_ENDPOINTS = 16
 
+INACTIVE_MEMBER = "is a member, but is not online in the cluster"
+"""`Status.holds` of a defined node that is not online. Every release sends these words, and a restore compares them.
+
+They stand in for a field, because a node that dropped a new field of `Status` would find the greeting's proof wrong.
+"""
+
 Key = Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{64})?\Z")]
 """A public key; empty in mode open."""
 Nonce = Annotated[bytes, msgspec.Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]

@@ -18,6 +18,7 @@ from ....errors import SecretFileError
 from ..definitions import NodeDefinition
 from ..enrolment.addressing import LocalHost
 from ..enrolment.datagrams import Contact, contact_server
+from ..enrolment.messages import INACTIVE_MEMBER
 from ..network.resolver import lookup_host
 from ..settings import MAX_HELLO_ADDRESSES
 from .restore_backup import HostIdentity, RestorePlan
@@ -27,10 +28,13 @@ CONNECT_TIMEOUT_SECONDS = 2.0
 
 
 class OldServer(NamedTuple):
-    """A server that is `running` the cluster, has `left` it, or whose state is `unknown` for a `reason`."""
+    """A server that is `running` the cluster, has `left` it, or whose state is `unknown` for a `reason`.
+
+    The daemon of an `inactive` one runs and has the cluster's data, but waits for a quorum, is offline or has failed.
+    """
 
     name: str
-    state: Literal["running", "left", "unknown"]
+    state: Literal["running", "inactive", "left", "unknown"]
     reason: str = ""
 
 
@@ -60,7 +64,7 @@ async def probe_old_servers(config: Any, host: HostIdentity, plan: RestorePlan) 
                 targets.setdefault(server.host, []).extend(found)
 
     async def probe(name: str, addresses: list[Server]) -> OldServer:
-        if not secrets:
+        if section is None or not secrets:
             sign = "accepts connections on its peer port, but " if await _accepts_connections(addresses) else ""
             return OldServer(name, "unknown", sign + problem)
         if not addresses:
@@ -70,7 +74,7 @@ async def probe_old_servers(config: Any, host: HostIdentity, plan: RestorePlan) 
             contact_server(each.host, each.port + 1, local_host.source_for(each.host), "", secrets)
             for each in addresses
         )
-        return _classify(name, await asyncio.gather(*contacts), plan.replica.cluster.id)
+        return _classify(name, await asyncio.gather(*contacts), plan.replica.cluster.id, section.name)
 
     return await asyncio.gather(*(probe(name, addresses) for name, addresses in targets.items()))
 
@@ -105,13 +109,18 @@ async def _resolve(server: Server) -> list[str]:
     return []
 
 
-def _classify(name: str, responses: Sequence[Contact | str], cluster_id: str) -> OldServer:
-    """Judge a server by the responses at its addresses. A node names its cluster only while it is online."""
+def _classify(name: str, responses: Sequence[Contact | str], cluster_id: str, cluster_name: str) -> OldServer:
+    """Judge a server by the responses at its addresses. `cluster_name` is the one in the node files.
+
+    A node gives its cluster's id only while it is online. Otherwise the name and the secret must do as evidence.
+    """
     statuses = [response.status for response in responses if isinstance(response, Contact)]
     if not statuses:
         return OldServer(name, "unknown", str(responses[0]))
     if any(status.cluster_id == cluster_id for status in statuses):
         return OldServer(name, "running")
+    if any(status.holds == INACTIVE_MEMBER and status.name == cluster_name for status in statuses):
+        return OldServer(name, "inactive")
     if undecided := [status.holds for status in statuses if status.holds and not status.cluster_id]:
         return OldServer(name, "unknown", f"has a running daemon that {undecided[0]}")
     return OldServer(name, "left")

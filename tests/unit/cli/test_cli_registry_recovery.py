@@ -152,13 +152,29 @@ def answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Status
     return statuses
 
 
-@pytest.mark.parametrize(("host", "name"), [("127.9.0.1", "old1"), ("127.9.0.3", "127.9.0.3")])
-def test_restore_needs_force_while_an_old_server_runs(covey, backup_file, answers, tmp_path, host, name) -> None:
-    answers[host] = Status("", "run", "lab", "is a member", CLUSTER)
+ONLINE = Status("", "run", "lab", "is a member", CLUSTER)
+INACTIVE = Status("", "run", "lab", "is a member, but is not online in the cluster")
+"""Every release answers in these words."""
+
+
+@pytest.mark.parametrize(
+    ("host", "status", "message"),
+    [
+        ("127.9.0.1", ONLINE, "lab is still running on old1."),
+        ("127.9.0.3", ONLINE, "lab is still running on 127.9.0.3."),
+        ("127.9.0.1", INACTIVE, "lab still has its data on old1,"),
+        ("127.9.0.3", INACTIVE, "lab still has its data on 127.9.0.3,"),
+    ],
+)
+def test_restore_needs_force_while_an_old_server_runs(
+    covey, backup_file, answers, tmp_path, host, status, message
+) -> None:
+    answers[host] = status
     words = ["registry", "restore", str(backup_file), "--node", str(tmp_path / "n.yaml"), "--yes"]
     for options, exit_code in (([], 5), (["--check"], 0), (["--force"], 0)):
         result = covey(*words, *options)
-        assert (result.exit_code, f"lab is still running on {name}." in result.stderr) == (exit_code, True)
+        assert (result.exit_code, message in result.stderr) == (exit_code, True)
+        assert ("`covey registry force` there" in result.stderr) == (not options)
         assert (tmp_path / "n" / CLUSTER).exists() == ("--force" in options)
 
 
@@ -166,7 +182,8 @@ def test_restore_needs_force_while_an_old_server_runs(covey, backup_file, answer
     ("status", "warning"),
     [
         (None, "still run: old1 does not answer. Make sure that they stay stopped"),
-        (Status("", "run", "lab", "is a member, but is not online"), "old1 has a running daemon that is a member, but"),
+        (Status("", "run", "lab", "cannot read its local state"), "old1 has a running daemon that cannot read"),
+        (Status("", "run", "other", INACTIVE.holds), "old1 has a running daemon that is a member, but"),
         (Status("", "run", "lab", "is a member", "d" * 32), ""),
         (Status("", "run", "lab"), ""),
     ],
