@@ -590,6 +590,14 @@ class NotDefined(Refused):
     code = "dcm.not_defined"
 
 
+class Stranded(NotDefined):
+    """The cluster has no record of this node's definition, usually because it was restored from a backup that is older.
+    The node erases nothing by itself. `covey node verdict` on it shows how to add it again.
+    """
+
+    code = "dcm.stranded"
+
+
 class NodeOnline(Refused):
     """The operation requires the node to be offline. Run `covey node offline` first."""
 

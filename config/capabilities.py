@@ -164,6 +164,8 @@ class DcmCapability:
     """The method `is_rejoining`."""
     RESTART = Capability("0.7.0")
     """The daemon restarts on request, and has the methods `restart_check` and `daemon_id`."""
+    HOST_CLAIMS = Capability("0.8.0")
+    """`verdict` takes `claim`, and a member records the stranded hosts that call it."""
 
 
 class ResourcesCapability:

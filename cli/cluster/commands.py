@@ -77,6 +77,8 @@ def status() -> int:
         elif status.registry.phase in ("offline", "stale"):
             reason = status.registry.closed_because or "its servers are not responding"
             session.warnings.append(f"the registry is unavailable ({reason}): node states may be stale")
+        if status.node_state == "checking" and status.reason:
+            session.warnings.append(f"this node cannot join yet: {status.reason}; see `covey node verdict`")
         return await fetch_overview(session, status)
 
     def render(data: Overview) -> list[Block]:

@@ -13,6 +13,9 @@ SLOW_REGISTRY_BACKOFF_SECONDS = (0.5, 4.0)
 STATUS_QUERY_BACKOFF_SECONDS = (2.0, 30.0)
 """Back-off for asking other nodes about this node's definition, so a cluster-wide start does not starve elections."""
 
+CUT_OFF_QUERY_BACKOFF_SECONDS = (6.0, 30.0)
+"""The same back-off for a joined node that has lost its quorum. The first delay outlasts an ordinary election."""
+
 STATUS_QUERY_ENDPOINTS = 6
 """Endpoints queried per attempt, in rotation, starting with the registry servers."""
 

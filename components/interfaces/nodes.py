@@ -147,6 +147,19 @@ class NodeVerdict(Verdict, frozen=True):
     fix: str | None = None
 
 
+MAX_CLAIMED_ENDPOINTS = 4
+
+_ClaimedName = Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_.-]{1,80}\Z")]
+_ClaimedEndpoint = Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_.:%\[\]-]{1,80}\Z")]
+
+
+class HostClaim(msgspec.Struct, frozen=True):
+    """What an unauthenticated host says about itself. It is only ever shown, and the patterns keep it plain text."""
+
+    name: _ClaimedName
+    endpoints: Annotated[tuple[_ClaimedEndpoint, ...], msgspec.Meta(min_length=1, max_length=MAX_CLAIMED_ENDPOINTS)]
+
+
 class DefinitionStatus(Result, frozen=True):
     """A definition's status as reported by the member at `reported_by`. "gone" means that a tombstone exists.
 
@@ -389,7 +402,9 @@ class NodeMethods(Protocol):
     # rpc/trust.py
     async def join_message(self, *, body: bytes) -> bytes: ...
     async def define_message(self, *, body: bytes) -> bytes: ...
-    async def verdict(self, *, cluster_id: str, definition_id: str) -> DefinitionStatus: ...
+    async def verdict(
+        self, *, cluster_id: str, definition_id: str, claim: HostClaim | None = ...
+    ) -> DefinitionStatus: ...
     async def definition_gone(self, *, cluster_id: str) -> Erasure: ...
     async def node_prepare(self, *, ttl: float = ...) -> PreparedNode: ...
     async def node_tokens(self) -> TokenList: ...

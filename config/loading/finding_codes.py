@@ -158,6 +158,9 @@ FINDINGS: dict[str, str] = {
     "that every listed server runs with the same list and secret, that its name resolves, and that the firewall allows "
     "UDP and TCP to the join port (node port + 1). An undefined node needs `covey node readmit`, and a host that "
     "takes the place of a dead one `covey node replace`.",
+    "doctor.stranded": "A host acts as a node of this cluster, but the registry has no record of its definition. "
+    "Usually it was defined after the backup that was restored. Run `covey node offline --wait` and `covey node forget "
+    "CLUSTER` on it, and add it again. Such a host is not authenticated, so check that the host is yours.",
     "doctor.former_name": "Settings name a node that was undefined or renamed. The name stands for no node, and a "
     "later node of that name gets those settings. Remove it from them if none is to come.",
     "doctor.second_cluster": "Nodes with the same `cluster.name` and secret are in different clusters, which accept "

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from typing import Any
 
 import pytest
+from covey.bus.transport.keys import make_keys
 from covey.testing import Cluster, Node
 from support.dcm.enrolling_nodes import configure, formed, generating_keys, wipe
+from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
@@ -54,3 +58,100 @@ def test_a_restore_is_refused_while_a_server_waits_for_a_quorum(nodes: ClusterFa
     survivor.kill()
     wipe(lost)
     assert lost.covey(*restore).code == 0
+
+
+def find_stranded(member: Node) -> list[dict[str, Any]]:
+    return [finding for finding in member.call("dcm", "doctor", timeout=60) if finding["code"] == "doctor.stranded"]
+
+
+def check_own_report(stranded: Node) -> None:
+    def knows_why(status: Any) -> bool:
+        return status["node_state"] == "checking" and "restore" in status["reason"]
+
+    stranded.wait("it to learn why it cannot join", knows_why, 90)
+    assert "before the node was defined" in stranded.covey("cluster", "status").err
+    verdict = stranded.covey("node", "verdict", "-o", "json").data
+    assert verdict["code"] == "dcm.stranded" and "`covey node forget CLUSTER`" in verdict["fix"]
+
+
+def follow_advice(member: Node, stranded: Node, subject: str) -> None:
+    """Wait for the member's finding about `subject`, and run the commands that it gives for the stranded node."""
+    (finding,) = block_until(
+        lambda: [each for each in find_stranded(member) if subject in each["message"]], f"a finding about {subject}"
+    )
+    offline, forget, *_ = re.findall(r"`covey (.*?)`", finding["hint"])
+    for command in (offline, f"{forget} --yes"):
+        result = stranded.covey(*command.split())
+        assert result.code == 0, result.err
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("keeps_key", [False, True])
+def test_doctor_names_a_node_that_was_defined_with_a_token_after_the_backup(
+    nodes: ClusterFactory, keeps_key: bool
+) -> None:
+    """If the server has a new key, the node cannot talk to it, and only its address is known."""
+    cluster = nodes(2, isolation="inline")
+    server, later = cluster
+    for node in cluster:
+        node.start()
+    server.wait_up()
+    server.call("dcm", "cluster_define", name="prod")
+    server.wait_online()
+    restore = back_up(server)
+    later.wait_up()
+    server.define(later)
+    later.wait_online()
+    later.kill()
+    wipe(server)
+    if not keeps_key:
+        for file in cluster.folder.glob(f"{server.key.name}*"):
+            file.unlink()
+        make_keys(server.key)
+    assert server.covey(*restore).code == 0
+    server.start()
+    server.wait_online()
+    later.start()
+
+    if keeps_key:
+        check_own_report(later)
+        follow_advice(server, later, f"the host n2 at {later.address} ")
+    else:
+        follow_advice(server, later, later.address.partition(":")[0])
+    assert server.covey("node", "define", *later.joining()).code == 0
+    formed(server, "n1 n2", "n1")
+    assert not find_stranded(server)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("keeps_key", [False, True])
+def test_doctor_names_the_nodes_that_enrolled_after_the_backup(nodes: ClusterFactory, keeps_key: bool) -> None:
+    """One node restarts, and one runs throughout. The backup has an earlier definition of the third one's host."""
+    cluster = nodes(4, isolation="inline")
+    if not keeps_key:
+        generating_keys(cluster)
+    configure(cluster, servers=1)
+    server, restarted, running, reinstalled = cluster
+    for node in (server, reinstalled):
+        node.start()
+    formed(server, "n1 n4", "n1")
+    restore = back_up(server)
+    wipe(reinstalled)
+    for node in (restarted, running, reinstalled):
+        node.start()
+    for node in (restarted, running, reinstalled):
+        node.wait_online()
+    restarted.kill()
+    wipe(server)
+    assert server.covey(*restore).code == 0
+    for node in (server, restarted):
+        node.start()
+
+    for node in (restarted, running, reinstalled):
+        check_own_report(node)
+    codes = {finding["code"] for finding in running.call("dcm", "doctor", timeout=60)}
+    assert "doctor.identity" in codes and "doctor.no_quorum" not in codes
+    for node in (restarted, running, reinstalled):
+        follow_advice(server, node, f"the host {node.name} at {node.address} ")
+    formed(server, "n1 n2 n3 n4", "n1")
+    assert not find_stranded(server)

@@ -39,6 +39,7 @@ from ...dcm.lifecycle.rpc_context import RpcContext
 from ...dcm.lifecycle.watcher import Watcher
 from ...dcm.membership.cluster_handlers import ClusterHandlers
 from ...dcm.membership.define_driver import DefineDriver
+from ...dcm.membership.excluded_hosts import StrandedHostRecorder
 from ...dcm.membership.modify_handlers import ModifyHandlers
 from ...dcm.membership.removal_handlers import RemovalHandlers
 from ...dcm.membership.server_handlers import ServerHandlers
@@ -168,6 +169,7 @@ async def main(context: DcmContext) -> None:
             host.run(),
             definer.run(),
             watcher.run(),
+            StrandedHostRecorder(local_node).follow_refusals(),
             status.absences.run(),
             status.other_clusters.report_arrivals(),
             history.run(daemon),

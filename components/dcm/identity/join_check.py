@@ -64,6 +64,8 @@ DEFINE_HINT = "`covey node prepare` here, then `covey node define ADDRESS --toke
 
 REMEDIES = {
     "dcm.not_defined": f"to join a cluster, or rejoin after a reinstall: {DEFINE_HINT}",
+    "dcm.stranded": "to add it again, run `covey node offline --wait` and `covey node forget CLUSTER` here. It then "
+    f"enrols by itself if it has the cluster's secret; otherwise run {DEFINE_HINT}",
     "identity.unreadable": "fix the source that `identity:` names in its YAML, then run `covey node online`",
     "identity.clone": "if this is the right host, stop the other or swap the disks back, then run "
     "`covey node online`; to make it a separate node, start it with an empty state directory, a new "

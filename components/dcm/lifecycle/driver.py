@@ -22,7 +22,7 @@ from ....bus import wall_clock
 from ....bus.rpc.driver import Background, Driver
 from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import Signal
-from ....errors import CompareFailed, CoveyError, LocalDamaged, NotDefined, Overloaded, Timeout, WrongCluster
+from ....errors import CompareFailed, CoveyError, LocalDamaged, NotDefined, Overloaded, Stranded, Timeout, WrongCluster
 from ....plugins import debugger
 from ...interfaces.liveness import call_liveness
 from ...interfaces.nodes import DefinitionStatus, Verdict
@@ -77,10 +77,10 @@ log = logging.getLogger(__name__)
 JOINED_STATES: tuple[lifecycle_events.State, ...] = ("starting", "configuring", "online")
 
 NO_TOMBSTONE = (
-    "the cluster does not list this node but has no proof that it was undefined: nothing is erased",
-    "check whether the registry was restored from an older copy; if not, run `covey node forget` and redefine the node",
+    "the cluster does not list this node and has no proof that it was undefined, as after the restore of a backup from "
+    "before the node was defined: nothing is erased"
 )
-"""Message and hint for a node that has neither a registry entry nor a tombstone."""
+"""The reason why a *stranded* node cannot join: it has neither a registry entry nor a tombstone."""
 
 
 class Daemon:
@@ -468,7 +468,8 @@ class Daemon:
         except CoveyError as error:
             if isinstance(error, Timeout | Overloaded):
                 await self._slow_registry.wait()
-            return lifecycle_events.GlobalRead(original, local, None, global_known=False, failure=str(error))
+            code = error.code if isinstance(error, Stranded) else ""
+            return lifecycle_events.GlobalRead(original, local, None, global_known=False, failure=str(error), code=code)
         self._slow_registry.reset()
         self._global_config = config
         # If the join has moved on during the read, controllers may be running and must be restarted to apply it.
@@ -504,13 +505,13 @@ class Daemon:
         return read
 
     async def _require_tombstone(self, cluster_id: str, definition_id: str) -> None:
-        """Record the tombstone of a definition that the registry does not list. Raises NotDefined if there is none.
+        """Record the tombstone of a definition that the registry does not list. Raises Stranded if there is none.
 
         A registry that was restored from an older backup does not list the node either, which must not erase its data.
         """
         value, revision = await read_value(self.local_node.bus, decision_key(definition_id), cluster_id)
         if definition_state(value) != "gone":
-            raise NotDefined(*NO_TOMBSTONE)
+            raise Stranded(NO_TOMBSTONE)
         self._tombstone = DefinitionStatus(
             "gone", definition_id, revision=revision, replaced=bool(value.get("replaced"))
         )
@@ -521,18 +522,9 @@ class Daemon:
         """Ask other nodes whether the registry holds a tombstone for this node's definition."""
         local_node = self.local_node
         replica = local_node.require_replica()
-        cluster, node = replica.cluster, replica.node
-        local = stored_identity(cluster.id, node)
-        candidates = other_join_endpoints(node, replica.servers, NodeTable(local_node.nodes))
-        # Each attempt goes on where the last one ended, so that all nodes of a large cluster are asked in turn.
-        offset = self._endpoints_queried % len(candidates) if candidates else 0
-        endpoints = [*candidates[offset:], *candidates[:offset]][:STATUS_QUERY_ENDPOINTS]
-        self._endpoints_queried += len(endpoints)
+        local = stored_identity(replica.cluster.id, replica.node)
         problems: dict[str, CoveyError] = {}
-        status = await query_definition_status(local_node.bus, endpoints, cluster.id, node, problems)
-        if status is None:
-            endpoints = await self.find_members(cluster.id)
-            status = await query_definition_status(local_node.bus, endpoints, cluster.id, node)
+        status, endpoints = await self._ask_other_nodes(problems)
         if status is None and problems:
             failure, code = _explain_no_response(local_node.require_replica(), problems)
             original = local_node.host.original_id
@@ -550,8 +542,32 @@ class Daemon:
             self._tombstone = status
             return lifecycle_events.GlobalRead(original, local, None, failure=local_node.host.original_id_problem)
         # "unknown" is no proof of an undefine, so the check is made inconclusive and nothing is erased.
-        failure = str(NotDefined(*NO_TOMBSTONE))
-        return lifecycle_events.GlobalRead(original, local, None, global_known=False, failure=failure)
+        return lifecycle_events.GlobalRead(
+            original, local, None, global_known=False, failure=NO_TOMBSTONE, code=Stranded.code
+        )
+
+    async def _ask_other_nodes(self, problems: dict[str, CoveyError]) -> tuple[DefinitionStatus | None, list[str]]:
+        """Return the status of this node's definition, and the endpoints that were asked last."""
+        local_node = self.local_node
+        replica = local_node.require_replica()
+        cluster, node = replica.cluster, replica.node
+        candidates = other_join_endpoints(node, replica.servers, NodeTable(local_node.nodes))
+        # Each attempt goes on where the last one ended, so that all nodes of a large cluster are asked in turn.
+        offset = self._endpoints_queried % len(candidates) if candidates else 0
+        endpoints = [*candidates[offset:], *candidates[:offset]][:STATUS_QUERY_ENDPOINTS]
+        self._endpoints_queried += len(endpoints)
+        status = await query_definition_status(local_node.bus, endpoints, cluster.id, node, problems)
+        if status is None:
+            endpoints = await self.find_members(cluster.id)
+            status = await query_definition_status(local_node.bus, endpoints, cluster.id, node)
+        return status, endpoints
+
+    async def rejoin_if_stranded(self) -> None:
+        """Join again, and so repeat the identity check, if other nodes report that this definition is unknown."""
+        boot_id = self.machine.boot_id
+        status, _ = await self._ask_other_nodes({})
+        if status is not None and status.state == "unknown" and self.machine.boot_id == boot_id:
+            self.feed(lifecycle_events.Removed(new_id(), self.local_node.is_server, NO_TOMBSTONE))
 
     async def fetch_config_from(self, endpoints: list[str]) -> None:
         """Fetch the configuration from another node, in case the registry servers have moved."""

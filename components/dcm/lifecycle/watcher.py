@@ -14,12 +14,19 @@ from ....bus.rpc.retry_delay import RetryDelay
 from ....bus.rpc.wakeups import wait_for_event
 from ....errors import CoveyError
 from ...groups.messages import VOTED_TOPIC
+from ...liveness.messages import VIEW_TOPIC
 from ...registry.watch import RegistryBatch, RegistryWatch
 from ..node import lifecycle_events
 from ..node.cluster_queries import GLOBAL_PREFIXES, GlobalConfig, GlobalMirror, read_global, read_mirror
 from ..node.crash_points import reach_step
 from ..node.state import LocalNode, new_id
-from ..settings import BROKER_RETRY_SECONDS, DISK_RETRY_SECONDS, LONG_POLL_SECONDS, WATCH_BACKOFF_SECONDS
+from ..settings import (
+    BROKER_RETRY_SECONDS,
+    CUT_OFF_QUERY_BACKOFF_SECONDS,
+    DISK_RETRY_SECONDS,
+    LONG_POLL_SECONDS,
+    WATCH_BACKOFF_SECONDS,
+)
 from .driver import JOINED_STATES, Daemon
 from .own_labels import store_labels
 
@@ -36,12 +43,14 @@ class Watcher:
         self._daemon = daemon
         self._update_lock = asyncio.Lock()
         self._mirror: GlobalMirror | None = None
+        self._quorum_lost = asyncio.Event()
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._watch_registry())
             tasks.create_task(self._keep_labels_stored())
             tasks.create_task(self._watch_own_membership())
+            tasks.create_task(self._check_definition_without_quorum())
             tasks.create_task(self._watch_broker())
             tasks.create_task(self._follow_local_users())
             tasks.create_task(self._audit_refused_connections())
@@ -150,6 +159,24 @@ class Watcher:
             elif event.topic == "liveness.refused":
                 reason = _clone_reason(self._local_node.require_replica().node.number, self._local_node.name)
                 self._daemon.feed(lifecycle_events.CloneDetected(reason))
+            elif event.topic == VIEW_TOPIC and event.body.get("quorate"):
+                self._quorum_lost.clear()
+            elif event.topic == VIEW_TOPIC:
+                self._quorum_lost.set()
+
+    async def _check_definition_without_quorum(self) -> None:
+        """Find out whether a joined node lacks a quorum because it is stranded.
+
+        A restored cluster refuses the links of a node that it does not know, so no view ever tells that node to leave.
+        """
+        while await self._quorum_lost.wait():
+            retry = RetryDelay(*CUT_OFF_QUERY_BACKOFF_SECONDS)
+            await retry.wait()
+            while self._quorum_lost.is_set() and self._daemon.machine.state in JOINED_STATES:
+                with suppress(CoveyError):  # The node may leave the cluster at any point.
+                    await self._daemon.rejoin_if_stranded()
+                await retry.wait()
+            self._quorum_lost.clear()
 
     # --- the broker -------------------------------------------------------------------------------------------
 

@@ -15,7 +15,15 @@ from ....bus.rpc.service import Request, verb
 from ....config.utilities.timestamps import format_time
 from ....errors import CoveyError, Denied, NodeOnline, Refused
 from ...interfaces.dcm import call_dcm
-from ...interfaces.nodes import CancelledTokens, DefinitionStatus, Erasure, ForgottenCluster, PreparedNode, TokenList
+from ...interfaces.nodes import (
+    CancelledTokens,
+    DefinitionStatus,
+    Erasure,
+    ForgottenCluster,
+    HostClaim,
+    PreparedNode,
+    TokenList,
+)
 from ..definitions import NodeDefinition
 from ..endpoints import other_join_endpoints
 from ..lifecycle.rpc_context import RpcContext, resolve_cluster
@@ -23,6 +31,7 @@ from ..node.cluster_queries import query_definition_status
 from ..node.lifecycle_events import IDLE_STATES
 from ..settings import PEER_TIMEOUT_SECONDS, TOKEN_LIFETIME_SECONDS
 from .define_driver import DefineDriver
+from .excluded_hosts import StrandedHost, StrandedHostRecorder
 from .token_issuer import TokenIssuer
 from .undefine import Undefiner
 
@@ -52,6 +61,7 @@ class TrustHandlers:
         self._undefiner = undefiner
         self._enrolment = enrolment
         self._tokens = TokenIssuer(rpc.local_node)
+        self._stranded_hosts = StrandedHostRecorder(rpc.local_node)
 
     # --- for other DCMs ---------------------------------------------------------------------------------------
 
@@ -72,14 +82,22 @@ class TrustHandlers:
         return await self._definer.handle_message(body, "")
 
     @verb(anywhere=True)
-    async def verdict(self, request: Request, *, cluster_id: str, definition_id: str) -> DefinitionStatus:
-        """Return the status of the calling node's own definition. Read-only."""
+    async def verdict(
+        self, request: Request, *, cluster_id: str, definition_id: str, claim: HostClaim | None = None
+    ) -> DefinitionStatus:
+        """Return the status of the calling node's own definition. If that is unknown, record the node for `doctor`."""
         key = request.key
         try:
-            return await self._definer.resolver.definition_status(cluster_id, definition_id, key)
+            status = await self._definer.resolver.definition_status(cluster_id, definition_id, key)
         except Denied:
             await self._definer.audit_rejection("not_yours", key)
             raise
+        is_stranded = status.state == "unknown" and cluster_id == self._local_node.cluster_id
+        is_on_join_port = bool(key) and request.node == 0
+        is_from_node = is_on_join_port or request.role >= Role.COMPONENT  # A user's call must write nothing.
+        if is_stranded and is_from_node and claim is not None:
+            await self._stranded_hosts.record_claim(StrandedHost(key, claim))
+        return status
 
     @verb(anywhere=True)
     async def definition_gone(self, request: Request, *, cluster_id: str) -> Erasure:

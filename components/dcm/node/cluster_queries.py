@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from operator import attrgetter
 from typing import Any, Unpack
 
@@ -20,7 +20,7 @@ from ....errors import BadArguments, CoveyError, KeyNotFound, Malformed
 from ...interfaces.dcm import call_dcm
 from ...interfaces.hold import HOLD_KEY, Hold
 from ...interfaces.liveness import ViewMember, call_liveness
-from ...interfaces.nodes import DefinitionStatus
+from ...interfaces.nodes import MAX_CLAIMED_ENDPOINTS, DefinitionStatus, HostClaim
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, WriteResult, call_registry
 from ...registry.mirror import RegistryMirror
 from ...registry.watch import RegistryBatch, read_listing
@@ -227,9 +227,8 @@ async def query_definition_status(
     unknown: DefinitionStatus | None = None
     for target in targets:
         endpoint = target.partition("#")[0]
-        dcm = call_dcm(bus, node=target, timeout=PEER_TIMEOUT_SECONDS)
         try:
-            status = await dcm.verdict(cluster_id=cluster_id, definition_id=node.definition_id)
+            status = await _call_verdict(bus, target, cluster_id, node)
         except CoveyError as error:
             log.info("cannot get the status of this node's definition from %s: %s", endpoint, error)
             if problems is not None:
@@ -242,6 +241,15 @@ async def query_definition_status(
         if (status.state, status.definition_id) == ("unknown", node.definition_id):
             unknown = status
     return unknown
+
+
+async def _call_verdict(bus: Client, target: str, cluster_id: str, node: NodeDefinition) -> DefinitionStatus:
+    """Ask one member for a definition's status. The claim lets its `doctor` name a node that it does not know."""
+    dcm = call_dcm(bus, node=target, timeout=PEER_TIMEOUT_SECONDS)
+    claim = HostClaim(node.name, tuple(node.endpoints()[:MAX_CLAIMED_ENDPOINTS]))
+    with suppress(BadArguments):  # The member may lack `DcmCapability.HOST_CLAIMS`.
+        return await dcm.verdict(cluster_id=cluster_id, definition_id=node.definition_id, claim=claim)
+    return await dcm.verdict(cluster_id=cluster_id, definition_id=node.definition_id)
 
 
 async def find_running_clone(

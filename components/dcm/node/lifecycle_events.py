@@ -90,7 +90,7 @@ class Switch(Input, frozen=True):
 
 
 class Removed(Input, frozen=True):
-    """A committed view no longer contains this boot of the node."""
+    """A committed view no longer contains this boot of the node, or the cluster no longer knows the node at all."""
 
     boot_id: str
     server: bool

@@ -14,6 +14,7 @@ from ....bus.rpc.long_polls import MAX_LONG_POLLS
 from ....bus.server import open_files
 from ....bus.transport.traffic import host_of
 from ....config.utilities.suggestions import format_some
+from ....errors import Stranded
 from ...dcm.identity.join_check import REMEDIES
 from ...dcm.membership.preflight import (
     check_clock,
@@ -44,8 +45,9 @@ NEW_ADDRESSES_HINT = (
 NO_KNOWN_SERVER_HINT = (
     "none of the registry servers that this node knows responds: if they are down, start them. If they were replaced "
     "while it was away, it finds the new ones once it has their secret in the `cluster:` section of its node file; "
-    "without a secret, run `covey node offline` and `covey node prepare` here, and then `covey node undefine` and "
-    "`covey node define` on a member. Use `covey registry force` on a server only if the cluster is lost for good"
+    "without a secret, run `covey node offline` and `covey node prepare` here, and then on a member "
+    "`covey node undefine`, if it lists this node, and `covey node define`. Use `covey registry force` on a server "
+    "only if the cluster is lost for good"
 )
 
 
@@ -157,6 +159,9 @@ def _check_registry(survey: Survey) -> Iterator[Finding]:
     status = survey.status
     if survey.own_number == 0 or status.node_state in ("offline", "failed", "undefined"):
         # A node that is not in contact with the cluster knows nothing about it.
+        return
+    if any(health.number == survey.own_number and health.identity == Stranded.code for health in survey.health):
+        # The cluster that told this node so has a quorum, and advice on recovering it would do harm.
         return
     registry = status.registry
     recovery = _recovery_hint(survey)

@@ -122,7 +122,8 @@ class DoctorHandlers:
         if is_working_member:
             pending.append(check_server_releases(bus, survey))
         if is_working_member and not brief:
-            pending.append(check_node_names(bus, self._local_node.nodes, survey.status.view.members))
+            cluster_name = survey.status.name or "CLUSTER"
+            pending.append(check_node_names(bus, cluster_name, self._local_node.nodes, survey.status.view.members))
             pending.append(check_settings_limits(bus))
             pending.append(check_group_limits(bus))
         return [finding for findings in await asyncio.gather(*pending) for finding in findings]

@@ -2,24 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from ....bus.rpc.client import Client
 from ....config.utilities.suggestions import format_some
 from ....errors import CoveyError
 from ...dcm.definitions import NodeDefinition
-from ...dcm.membership.excluded_hosts import ExcludedHost, read_excluded_hosts
+from ...dcm.membership.excluded_hosts import (
+    ExcludedHost,
+    StrandedHost,
+    read_excluded_hosts,
+    read_refused_addresses,
+    read_stranded_hosts,
+)
 from ...dcm.membership.replacement import WAITING_PREFIX, Successor, read_successors
 from ...dcm.node.name_uses import read_settings_by_name
 from ...interfaces.health import Finding
 
 
-async def check_node_names(bus: Client, nodes: Mapping[int, NodeDefinition], members: Collection[int]) -> list[Finding]:
+async def check_node_names(
+    bus: Client, cluster_name: str, nodes: Mapping[int, NodeDefinition], members: Collection[int]
+) -> list[Finding]:
     """Return the findings, given the `members` of the view. This needs a quorum."""
     try:
         settings = await read_settings_by_name(bus)
         waiting = await read_successors(bus, WAITING_PREFIX)
         excluded = await read_excluded_hosts(bus)
+        stranded = await read_stranded_hosts(bus, [node for node in nodes.values() if node.number in members])
+        refused = await read_refused_addresses(bus, nodes.values(), stranded)
     except CoveyError as error:
         message = f"the node names in the settings could not be checked: {error.message}"
         return [Finding("doctor.former_name", "warning", None, message, "see `covey cluster dump`")]
@@ -32,7 +42,26 @@ async def check_node_names(bus: Client, nodes: Mapping[int, NodeDefinition], mem
     for successor in waiting:
         if node := by_definition.get(successor.predecessor):
             findings.append(_describe_waiting_host(successor, node, is_online=node.number in members))
-    return findings + [_describe_excluded_host(host, name) for host, name in excluded.items()]
+    findings += [_describe_excluded_host(host, name) for host, name in excluded.items()]
+    return findings + list(_describe_stranded_hosts(stranded, refused, cluster_name))
+
+
+def _describe_stranded_hosts(
+    hosts: Iterable[StrandedHost], refused: Sequence[str], cluster_name: str
+) -> Iterator[Finding]:
+    """Warn of each host that has made a claim, and of the `refused` addresses together: a host may have several."""
+    hint = (
+        "if such a host was defined after the backup, run `covey node offline --wait` and `covey node forget "
+        f"{cluster_name}` on it. It then enrols by itself if it has the cluster's secret; otherwise run `covey node "
+        "prepare` on it, and `covey node define ADDRESS --token TOKEN` here. To leave it out, stop covey on it"
+    )
+    for host in hosts:
+        subject = f"the host {host.claim.name} at {' and '.join(host.claim.endpoints)}"
+        message = f"{subject} claims to be a node, but the registry has no record of that, as after a restore"
+        yield Finding("doctor.stranded", "warning", None, message, hint)
+    if refused:
+        message = f"hosts that the recovered registry does not list try to connect as nodes, from {', '.join(refused)}"
+        yield Finding("doctor.stranded", "warning", None, message, hint)
 
 
 def _describe_excluded_host(host: ExcludedHost, name: str) -> Finding:

@@ -167,7 +167,11 @@ async def test_an_undefined_node_disappears_from_every_nodes_table(folder: Path,
 
 
 async def test_a_node_that_is_missing_without_a_tombstone_erases_nothing(folder: Path, port: int) -> None:
-    """This happens after a restore from an older backup. The node waits and reports the reason and the remedy."""
+    """This happens after a restore from an older backup. The node waits, and both sides report the remedy."""
+
+    async def find_stranded() -> list[Any]:
+        return [each for each in await one.call("dcm", "doctor", timeout=60) if each["code"] == "doctor.stranded"]
+
     async with running(folder, 1, port, mode=MODE) as one:
         cluster = await define_cluster(one)
         async with running(folder, 2, port, mode=MODE) as two:
@@ -186,10 +190,14 @@ async def test_a_node_that_is_missing_without_a_tombstone_erases_nothing(folder:
             )
             assert status["node_state"] == "checking"
             assert (folder / "n2" / cluster).exists()
+            assert (await two.call("dcm", "node_verdict"))["code"] == "dcm.stranded"
+            (finding,) = await retry_until(find_stranded, bool)
+            assert finding["message"].startswith("the host n2 at 127.") and "`covey node forget lab`" in finding["hint"]
             # The operator follows the hint.
             await two.call("dcm", "node_offline", wait=True, timeout=20)
             await two.call("dcm", "node_forget", which="lab", timeout=20)
             await define(one, two, 2, port)
+            await retry_until(find_stranded, lambda findings: not findings)
 
 
 async def test_only_a_cluster_that_is_gone_can_be_forgotten(folder: Path, port: int) -> None:
