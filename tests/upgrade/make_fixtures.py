@@ -1,6 +1,6 @@
 """Write the files that the files test_released_*.py open. Run it with the interpreter of a release:
 
-    PYTHONPATH=tests .venv/release-407499e/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/407499e
+    PYTHONPATH=tests .venv/release-c20a2d8/bin/python tests/upgrade/make_fixtures.py tests/upgrade/fixtures/c20a2d8
 
 It needs etcd, PostgreSQL, and pytest in that environment. The nodes have generated identities and no controllers for
 hardware, so that no host data is stored. Their keys, passwords and secrets are throwaway values that protect nothing.
@@ -19,6 +19,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
+import covey
 import msgspec
 from covey.cli.node.systemd_unit import render_packaged_unit
 from covey.components.dcm.enrolment.messages import make_hello
@@ -28,7 +29,10 @@ from support.nodes.backup_package import KEY, SECOND
 from support.registry.etcd import running_etcd
 from upgrade.make_actor_fixtures import record_actor_state
 from upgrade.make_declared_fixtures import record_declared_state
+from upgrade.make_queue_fixtures import record_queues
 from upgrade.make_replicated_fixtures import record_replicated_service
+from upgrade.make_retained_fixtures import record_retained_events
+from upgrade.make_rollback_fixtures import record_rollback
 from upgrade.recording import (
     archive_stopped_node,
     check_anonymous,
@@ -149,8 +153,9 @@ async def record_log_tail(node: Node, file: Path) -> None:
     tap = asyncio.create_task(asyncio.to_thread(run, node, "tap", rule, "--write", file, "--for", "3s"))
     await asyncio.to_thread(node.wait, "the recording to start", lambda _: file.exists())
     async with node.connect() as bus:
-        await bus.call("registry", "delete", key="/app/site/deleted")
-        await bus.publish("app.deployed", {"version": 7})
+        with covey.headers({"tenant": "acme"}):
+            await bus.call("registry", "delete", key="/app/site/deleted")
+            await bus.publish("app.deployed", {"version": 7})
         await bus.call("registry", "put", key="/app/site/last", value=42)
     await tap
 
@@ -245,5 +250,8 @@ if __name__ == "__main__":
     record_etcd_engine(directory)
     record_declared_state(directory / "declared")
     record_actor_state(directory / "actor")
+    record_rollback(directory / "rollback")
+    record_queues(directory / "queues")
+    record_retained_events(directory / "retained")
     record_replicated_service(directory / "replicated")
     (directory / "covey.service").write_text(render_packaged_unit())

@@ -7,8 +7,9 @@ import tarfile
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import covey
 from covey.controllers.builtin.postgresql.directory import CLONE, PROBE, DataDirectory
-from covey.testing import Cluster
+from covey.testing import Cluster, Node
 from support.waiting import block_until
 from upgrade.databases import SERVICE, Databases
 from upgrade.recording import check_anonymous, record_keys, recording_guard_protocol, run, without_owner, write_json
@@ -31,6 +32,14 @@ def record_interrupted_clone(data: Path, file: Path) -> None:
     record_data_directory(data, file)
 
 
+def record_move(node: Node, file: Path) -> None:
+    """Move the primary to n2, and save the first state of the service that exempts n2 from its declarations."""
+    with covey.connect_sync(node.state) as bus, bus.registry.watch(f"/failover/state/{SERVICE}") as changes:
+        next(changes)  # The watch has begun once it has yielded the present state.
+        run(node, "failover", "move", SERVICE, "--to", "n2")
+        write_json(file, next(change.value for change in changes if change.value.get("exempt")))
+
+
 def record_replicated_service(target: Path) -> None:
     """Move the primary from n1 to n2, so that the guard of n2 has had the orders of a replica and of a primary."""
     target.mkdir()
@@ -45,7 +54,7 @@ def record_replicated_service(target: Path) -> None:
             first.file.with_name("cluster.yaml").write_text(json.dumps(content))
             run(first, "cluster", "apply", "cluster.yaml", "--yes")
             databases.wait_until_redundant(first, "n1")
-            run(first, "failover", "move", SERVICE, "--to", "n2")
+            record_move(first, target / "moving.json")
             databases.wait_until_redundant(first, "n2")
 
             record_keys(first, target / "failover.json", "/failover/", "/failover-history/", "/failover-rosters")

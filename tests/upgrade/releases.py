@@ -10,7 +10,8 @@ V0_3 = "60d644b"  # Added declared resources, the settings history, webhooks, sc
 V0_4 = "60786a9"  # Added files, rollouts, the hold, applications, fence devices, silences and replicated services.
 V0_5 = "27fcddd"  # Added parked changes, turns for removals, and format 2 of the journal and of a database's identity.
 V0_6 = "407499e"  # Added labels, owners, actors, paced links, and format 3 of the journal and of saved files.
-RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6)
+V0_7 = "c20a2d8"  # Added job queues, headers, the journal of retained events, and format 4 of the journal.
+RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7)
 
 FIXTURES = Path(__file__).parent / "fixtures"
 

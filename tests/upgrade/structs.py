@@ -21,15 +21,16 @@ from msgspec import inspect
 
 ENCODED = {
     "bus.capture.flight_recorder": "Entry",
-    "bus.capture.record": "Record",
+    "bus.capture.record": "Record RecordedPeriods",
     "bus.capture.tap": "TapOptions",
-    "bus.messages": "Header NodeInfo Peer SubnetRoute WorkerOptions Hello Welcome ErrorBody Subscribe Resolve"
+    "bus.messages": "Envelope NodeInfo Peer SubnetRoute WorkerOptions Hello Welcome ErrorBody Subscribe Resolve"
     " Subscribed",
     "bus.peers.session": "Counters",
     "bus.rpc.component_context": "Local",
     "bus.server.grants": "Grant",
-    "bus.server.json_gateway": "_Options",
+    "bus.server.json_gateway": "_Options _EventOptions",
     "bus.server.locator": "_Status",
+    "bus.server.retained_files": "Changes",
     "bus.transport.trust": "Refusal",
     "components.backups.interface": "Schedule ScheduleReport",
     "components.cluster_file.controller_settings": "NodeTrial",
@@ -42,6 +43,7 @@ ENCODED = {
     "components.diagnostics.doctor.checks": "Finding Health",
     "components.dcm.identity.join_check": "Verdict",
     "components.dcm.lifecycle.crash_records": "_Crash",
+    "components.dcm.membership.excluded_hosts": "ExcludedHost",
     "components.dcm.messages": "NodeReport Knock Admitted Prepare Prepared Commit Committed Abort Aborted"
     " Declined Resolve Resolved",
     "components.dcm.plugins.dependencies": "DependencyGraphs",
@@ -65,10 +67,12 @@ ENCODED = {
     "components.interfaces.failover": "Definition State Fenced",
     "components.interfaces.health": "ProbeResult",
     "components.interfaces.hold": "Hold",
+    "components.interfaces.queue": "NewJob Added Outcome Exchanged JobDetails JobList Changed Stats",
     "components.liveness.departures": "Departure",
     "components.liveness.messages": "ViewDelta RejoinDelay ViewChanged Heartbeat HeartbeatAck ProbeKey Alert Reprobe"
     " Join JoinRefused JoinDelayed Configured Leave Removed ViewsAnnounced",
     "components.liveness.path_states": "PathObservation",
+    "components.queue.records": "Data Record Submission",
     "components.registry.admin.backup": "BackupHeader",
     "components.registry.etcd.layout": "Header PrimaryRecord Successor Outcome EntryHeader LeaseRecord StoredServer",
     "components.registry.etcd.progress": "Progress",
@@ -89,10 +93,12 @@ ENCODED = {
     "components.alerts.conditions.sent_alerts": "_Start SenderReport",
     "components.alerts.health.lost_senders": "_FirstListing",
     "components.declared.model.declaration": "Declaration",
+    "components.declared.model.endings": "Endings",
     "components.declared.node.journal": "_File",
     "components.declared.rollouts.stored": "Applied",
     "components.declared.model.removals": "Removals",
     "components.declared.rollouts.state": "Change Report Progress",
+    "components.declared.store.leftovers": "Leftovers",
     "components.resources.messages": "RequestVersions ClassVersions VersionsBroadcast ChangeRequest",
     "components.alerts.definitions": "Condition Response Record",
     "components.alerts.messages": "Undecided",

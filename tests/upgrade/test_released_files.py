@@ -26,7 +26,7 @@ from support.failover.flags import kill_guard, remove_cgroups
 from support.nodes.backup_package import KEY, put_backup
 from support.registry.etcd import needs_etcd, running_etcd
 from support.waiting import block_until
-from upgrade.releases import FIXTURES, RELEASES, V0_2, V0_3, since
+from upgrade.releases import FIXTURES, RELEASES, V0_2, V0_3, V0_7, since
 
 pytestmark = [pytest.mark.cluster, pytest.mark.system]
 
@@ -277,6 +277,8 @@ def test_a_recording_is_read(release: Path) -> None:
     assert (reply["kind"], reply["id"], reply["body"]["succeeded"]) == ("reply", request["id"], True)
     assert (event["topic"], event["body"]) == ("app.deployed", {"version": 7})
     assert end["summary"]["undecodable"] == 0
+    if release.name in since(V0_7):
+        assert request["headers"] == event["headers"] == {"tenant": "acme"}
 
 
 @releases_since(V0_2)

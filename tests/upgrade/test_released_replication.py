@@ -17,12 +17,8 @@ from covey.components.failover.model import messages
 from covey.components.interfaces import failover
 from covey.controllers.builtin.postgresql.directory import DataDirectory
 from support.postgresql import needs_postgresql
-from upgrade.releases import FIXTURES, V0_4, since
+from upgrade.releases import FIXTURES, V0_4, V0_7, since
 from upgrade.test_released_declarations import is_whole, read_json
-
-pytestmark = pytest.mark.parametrize(
-    "release", [FIXTURES / name / "replicated" for name in since(V0_4)], ids=since(V0_4)
-)
 
 VALUE_TYPES = {
     failover.SERVICES: failover.Definition,
@@ -30,6 +26,11 @@ VALUE_TYPES = {
     failover.MEMBERS: messages.Member,
     messages.HISTORY: list[messages.Event],
 }
+
+
+@pytest.fixture(params=since(V0_4))
+def release(request: pytest.FixtureRequest) -> Path:
+    return FIXTURES / request.param / "replicated"
 
 
 @pytest.fixture
@@ -58,6 +59,14 @@ def test_registry_values_keep_their_meaning(release: Path, prefix: str) -> None:
     values = [value for key, value in read_json(release / "failover.json").items() if key.startswith(prefix)]
     assert values
     assert is_whole(msgspec.convert(values, list[VALUE_TYPES[prefix]]), values)
+
+
+@pytest.mark.parametrize("release", since(V0_7), indirect=True)
+def test_a_move_in_progress_keeps_its_exemption(release: Path) -> None:
+    stored = read_json(release / "moving.json")
+    state = msgspec.convert(stored, failover.State)
+    assert is_whole(state, stored)
+    assert state.is_exempt("n2")
 
 
 def test_a_replicated_service_keeps_its_fingerprint(release: Path) -> None:

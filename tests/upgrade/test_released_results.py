@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +18,12 @@ from covey.components.failover.interface import call_failover
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.groups import call_groups
 from covey.components.interfaces.liveness import call_liveness
+from covey.components.interfaces.queue import call_queue
 from covey.components.interfaces.registry import call_registry
 from covey.components.interfaces.resources import call_resources
 from covey.testing import Node
-from upgrade.releases import V0_2, since
-from upgrade.test_released_files import all_releases, contains, node, unpack
+from upgrade.releases import V0_2, V0_7, since
+from upgrade.test_released_files import all_releases, contains, node, releases_since, unpack
 
 pytestmark = pytest.mark.long
 
@@ -49,6 +50,8 @@ ARGUMENTS: dict[tuple[str, str], dict[str, Any]] = {
     ("resources", "condition_show"): {"name": "kept"},
     ("resources", "response_show"): {"name": "note"},
     ("failover", "why"): {"name": "web"},
+    ("covey-queue", "job"): {"queue": "shop.mail", "id": "failed"},
+    ("covey-queue", "jobs"): {"queue": "shop.mail"},
 }
 """For the queries that need arguments. The others are called without any."""
 
@@ -92,6 +95,22 @@ async def check_queries(bus: covey.Client, interface: covey.Interface[Any]) -> A
             yield verb, "" if contains(plain, recorder.result) else f"{recorder.result} became {plain}"
 
 
+def check_results(node: Node, interfaces: Iterable[covey.Interface[Any]], expected: set[str]) -> None:
+    """The node must answer at least the `expected` queries, and every result must decode whole."""
+
+    async def check_all() -> dict[str, str]:
+        async with node.connect() as bus:
+            return {
+                f"{interface.service}.{verb}": problem
+                for interface in interfaces
+                async for verb, problem in check_queries(bus, interface)
+            }
+
+    problems = asyncio.run(check_all())
+    assert problems.keys() >= expected
+    assert not any(problems.values()), "\n".join(f"{name}: {text}" for name, text in problems.items() if text)
+
+
 @all_releases
 def test_the_results_of_a_release_decode_whole(node: Node, release: Path) -> None:
     unpack(node, release / "state.tar.gz", release / "n1.yaml")
@@ -103,15 +122,13 @@ def test_the_results_of_a_release_decode_whole(node: Node, release: Path) -> Non
         expected |= {"resources.ls", "failover.ls"}
         node.wait("the resources", lambda listing: listing["items"], ask=("resources", "ls"), cls="Job")
         node.wait("the services", lambda services: services, ask=("failover", "ls"))
+    check_results(node, CALLERS, expected)
 
-    async def check_all() -> dict[str, str]:
-        async with node.connect() as bus:
-            return {
-                f"{interface.service}.{verb}": problem
-                for interface in CALLERS
-                async for verb, problem in check_queries(bus, interface)
-            }
 
-    problems = asyncio.run(check_all())
-    assert problems.keys() >= expected
-    assert not any(problems.values()), "\n".join(f"{name}: {text}" for name, text in problems.items() if text)
+@releases_since(V0_7)
+def test_the_results_of_a_released_queue_decode_whole(node: Node, release: Path) -> None:
+    unpack(node, release / "queues/state.tar.gz", release / "queues/n1.yaml")
+    node.python = f"{sys.prefix}/release-{release.name}/bin/python"
+    node.start()
+    node.wait("the dispatcher", bool, ask=("covey-queue", "stats"))
+    check_results(node, [call_queue], {"covey-queue.job", "covey-queue.jobs", "covey-queue.stats"})

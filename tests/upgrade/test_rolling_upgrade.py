@@ -38,7 +38,7 @@ from upgrade.mixed_cluster import (
     run_released,
     upgrade,
 )
-from upgrade.releases import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_6, before, since
+from upgrade.releases import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_6, V0_7, before, since
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
@@ -441,8 +441,9 @@ def test_declarations_pending_webhooks_history_and_schedules_survive_a_rolling_u
             node.call("resources", "set", cls="Job", key=KEY, values={"Keep": 86_400}, of_node=node.number)
             wait_for_declared_value(node)
             rows = node.covey("cluster", "history", "-o", "json").data
-            for row in rows:
-                row.pop("rollout", None)  # This field came with 0.7.0.
+            if release in before(V0_7):  # The field `rollout` came with 0.7.0.
+                for row in rows:
+                    row.pop("rollout", None)
             assert rows == history
 
         receiver.status = 200

@@ -1,0 +1,68 @@
+"""Record a node that has a job in each state, with headers. See make_fixtures.py."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import covey
+from covey.testing import Cluster, Node
+from upgrade.recording import archive_stopped_node, check_anonymous, record_keys, run, write_json, write_node_file
+
+QUEUE = "shop.mail"
+WORKER = "worker-1"
+YEAR_SECONDS = 365 * 86_400
+
+STATES = {
+    "done": "done",
+    "failed": "failed",
+    "retried": "delayed",
+    "running": "running",
+    "delayed": "delayed",
+    "ready": "ready",
+    "ready/100%": "ready",
+}
+"""The state of each job by its id, in the order of their arrival. The last id must be escaped in a registry key."""
+
+
+def add_jobs(node: Node) -> None:
+    with covey.connect_sync(node.state) as bus:
+        for job_id in STATES:
+            body = {"to": "grüße, 世界", "job": job_id}
+            delay = YEAR_SECONDS if job_id == "delayed" else 0
+            with covey.headers({"tenant": "acme", "job": job_id}):
+                bus.queue(QUEUE).put(body, id=job_id, delay=delay, attempts=3, timeout=3600)
+
+
+def work_on_jobs(node: Node) -> None:
+    """Take the first four jobs, and report an outcome for three. Unlike `work`, these calls can leave one running."""
+    node.call("covey-queue", "exchange", queue=QUEUE, worker=WORKER, sequence=1, take=4)
+    error = {"code": "failed", "message": "the mailbox is full"}
+    outcomes = [
+        {"id": "done", "claim": 1, "result": {"sent": [1, 2.5, None]}},
+        {"id": "failed", "claim": 1, "error": error, "final": True},
+        {"id": "retried", "claim": 1, "error": error, "retry_after": YEAR_SECONDS},
+    ]
+    running = [{"id": "running", "claim": 1}]
+    node.call("covey-queue", "exchange", queue=QUEUE, worker=WORKER, sequence=2, running=running, outcomes=outcomes)
+
+
+def record_queues(target: Path) -> None:
+    target.mkdir()
+    with closing(Cluster(1)) as cluster:
+        node = cluster[1]
+        write_node_file(node)
+        node.start()
+        node.wait_ready()
+        add_jobs(node)
+        work_on_jobs(node)
+        run(node, "registry", "backup", target / "registry.backup")
+        record_keys(node, target / "registry.json", "/queues/")
+        jobs = {job_id: node.call("covey-queue", "job", queue=QUEUE, id=job_id) for job_id in STATES}
+        assert node.stop() == 0
+        assert {job_id: job["state"] for job_id, job in jobs.items()} == STATES, "the worker's lease has expired"
+        write_json(target / "jobs.json", jobs)
+        shutil.copy(node.file, target)
+        check_anonymous(node, *target.iterdir())
+        archive_stopped_node(node, target / "state.tar.gz")

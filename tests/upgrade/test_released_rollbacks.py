@@ -1,0 +1,81 @@
+"""What a release has kept to undo its changes still serves that purpose. make_rollback_fixtures.py writes it."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import stat
+import subprocess
+import zlib
+from contextlib import chdir, closing
+from pathlib import Path
+
+import msgspec
+import pytest
+from covey.components.declared.model.endings import ENDINGS_KEY, Endings
+from covey.components.declared.node.journal import decode_records
+from covey.components.declared.store.leftovers import LEFTOVERS_KEY, Leftovers
+from covey.controllers.api.base import Node as ControllerNode
+from covey.controllers.builtin.file.changes import Changer
+from covey.controllers.builtin.file.store import Store
+from covey.testing import Cluster
+from support.nodes.backup_package import SECOND, put_backup
+from upgrade.releases import FIXTURES, V0_7, since
+from upgrade.test_released_declarations import is_whole, read_json
+from upgrade.test_released_files import check_output, unpack
+
+pytestmark = pytest.mark.parametrize("release", [FIXTURES / name / "rollback" for name in since(V0_7)], ids=since(V0_7))
+
+
+def test_the_journal_is_read_whole(release: Path) -> None:
+    data = (release / "declared.journal").read_bytes()
+    records = decode_records(data)
+    assert is_whole(records, msgspec.msgpack.decode(data)["records"])
+    by_name = {record.name.split()[0]: record for by_id in records.values() for record in by_id.values()}
+    assert by_name["key"].selector == {"role": "web"}
+    assert by_name["adopted"].overwritten == {"Text": "'theirs'"}
+    assert by_name["left"].is_released and by_name["left"].managed_since == 4
+    assert by_name["data"].matched_digests and by_name["deleted"].copy_digests
+
+
+def test_the_endings_and_the_leftovers_are_read_whole(release: Path) -> None:
+    stored = read_json(release / "registry.json")
+    assert is_whole(msgspec.convert(stored[ENDINGS_KEY], Endings), stored[ENDINGS_KEY])
+    leftovers = msgspec.convert(stored[LEFTOVERS_KEY], Leftovers)
+    assert is_whole(leftovers, stored[LEFTOVERS_KEY])
+    assert is_whole(leftovers.declarations(), json.loads(zlib.decompress(base64.b64decode(leftovers.packed))))
+
+
+def test_a_mode_whose_validation_was_interrupted_is_undone(release: Path, tmp_path: Path) -> None:
+    subprocess.run(["tar", "-xpf", release / "state.tar.gz", "-C", tmp_path], check=True)
+    state, key = tmp_path / "n1", tmp_path / "host/key"
+    # The record names the user who has made it, and only a file with that owner shows the change.
+    owed = (release / "owed.json").read_text().replace('"uid":0,"gid":0', f'"uid":{os.getuid()},"gid":{os.getgid()}')
+    (state / "files/owed.json").write_text(owed)
+    assert stat.S_IMODE(key.stat().st_mode) == 0o600
+    with chdir(tmp_path):
+        Changer(ControllerNode(1, "n1", state=str(state)), Store(state / "files")).recover()
+    assert stat.S_IMODE(key.stat().st_mode) == 0o644
+
+
+@pytest.mark.system
+@pytest.mark.cluster
+def test_the_rollback_of_a_release_is_repeated_with_undefine(release: Path) -> None:
+    with closing(Cluster(1, isolation="inline", fresh=True)) as cluster, chdir(cluster.folder):
+        node = cluster[1]
+        put_backup(cluster.folder / "site", SECOND)
+        node.environment["PYTHONPATH"] = str(cluster.folder / "site")
+        unpack(node, release / "state.tar.gz", release / "n1.yaml")
+        try:
+            node.start()
+            node.wait_ready()
+            check_output(node, release / "class.json", "resource", "class", "Note")
+            check_output(node, release / "history.json", "cluster", "history")
+            assert Path("notes/left").exists()
+            result = node.covey("cluster", "rollback", "3", "--undefine", "--yes", "--wait")
+            assert result.code == 0, result
+            assert [path.name for path in Path("notes").iterdir()] == ["adopted"]
+            assert node.stop() == 0
+        finally:
+            cluster.show()
