@@ -1,0 +1,80 @@
+"""Job queues keep working while their cluster is upgraded, whichever version dispatches, adds or runs a job."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import covey
+import pytest
+from covey.testing import PATIENCE, Node
+from upgrade.mixed_cluster import CURRENT, PYTHONS, form_with_three_servers, make_primary, nodes_of, upgrade
+from upgrade.releases import V0_7, since
+
+pytestmark = [pytest.mark.long, pytest.mark.cluster]
+
+WORKER = """
+import sys, covey
+
+def echo(body, job: covey.RunningJob):
+    return [body, dict(job.headers)]
+
+with covey.connect_sync() as bus, bus.queue(sys.argv[1]).work(echo):
+    sys.stdin.read()
+"""
+
+PRODUCER = """
+import sys, covey
+
+state, name, *queues = sys.argv[1:]
+with covey.connect_sync(state) as bus, covey.headers({"tenant": name}):
+    bus.queue("backlog").put(name, id=name)
+    for queue in queues:
+        assert bus.queue(queue).put(name).result(60) == [name, {"tenant": name}]
+"""
+"""Adds a job that nobody runs yet, and gets a result from the worker of each of the queues."""
+
+
+@contextmanager
+def running_worker(version: str, node: Node) -> Iterator[None]:
+    """Run a worker with the library of a version, for the queue that is named after that version."""
+    command = [PYTHONS[version], "-Pc", WORKER, version]
+    with subprocess.Popen(command, env=node.environment, stdin=subprocess.PIPE) as process:
+        try:
+            yield
+            process.communicate(timeout=PATIENCE)
+            assert process.returncode == 0
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("release", since(V0_7))
+def test_a_rolling_upgrade_keeps_every_job_with_its_headers_and_its_place(release: str) -> None:
+    versions = (release, CURRENT)
+    backlog: list[str] = []
+
+    def add_jobs(version: str, node: Node) -> None:
+        backlog.append(name := f"job-{len(backlog)}")
+        subprocess.run([PYTHONS[version], "-Pc", PRODUCER, node.state, name, *versions], check=True)
+
+    with nodes_of(*[release] * 3, isolation="inline") as cluster:
+        first, second, third = nodes = form_with_three_servers(cluster)
+        with running_worker(release, first), running_worker(CURRENT, third):
+            add_jobs(release, first)
+            for upgraded in (second, first, third):
+                upgrade(upgraded)
+                cluster.wait_voting(1, 2, 3)
+                for primary in nodes:
+                    make_primary(primary)
+                    for version, node in zip(versions, (node for node in nodes if node is not primary), strict=True):
+                        add_jobs(version, node)
+
+        received = []
+
+        def receive(body: str, job: covey.RunningJob) -> None:
+            received.append((body, dict(job.headers)))
+
+        with covey.connect_sync(first.state) as bus, bus.queue("backlog").work(receive):
+            bus.queue("backlog").job(backlog[-1]).result(PATIENCE)
+        assert received == [(name, {"tenant": name}) for name in backlog]
