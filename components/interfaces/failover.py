@@ -659,7 +659,10 @@ class Service(Result, frozen=True, kw_only=True):
     pending_restart: Maybe[list[str]] = UNSET
     """The resources whose settings have changed since they were started."""
     stalled: Maybe[bool] = UNSET
-    """Whether it counts as down while it is *starting* or *stopping*, because it has failed or is too slow."""
+    """Whether it counts as down while it is *starting* or *stopping*, because it has failed or is too slow.
+
+    An *unknown* service is stalled if its node reports, but waits for a lock from before its boot or its definition.
+    """
     instances: Maybe[list[ServiceInstance]] = UNSET
     replication: Maybe[ServiceReplication] = UNSET
     moved: Maybe[str] = UNSET
@@ -709,11 +712,12 @@ class StartOutcome(Result, frozen=True):
     """How far a service has got with its present definition. `detail` is a sentence about that.
 
     *failed*: it has failed on every node that could run it. *unplaced*: no node can run it for another reason.
+    *unreported*: no node can run it yet, and reports are outstanding.
     *other*: it waits for an operator, runs with a fault, or is in an unknown state.
     """
 
     name: str
-    outcome: Annotated[str, one_of("running", "starting", "failed", "unplaced", "other")]
+    outcome: Annotated[str, one_of("running", "starting", "failed", "unplaced", "unreported", "other")]
     detail: str
 
 

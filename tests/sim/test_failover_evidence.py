@@ -6,9 +6,11 @@ import os
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from unittest.mock import Mock
 
 import covey
 import pytest
+from covey.components.alerts.health.listings import service_listing
 from covey.components.failover.component import explain, outcomes
 from covey.components.failover.model.placement import Situation
 from covey.components.interfaces.failover import VERSION, State
@@ -232,6 +234,10 @@ def test_a_rebooted_owner_waits_for_its_lease_and_a_restarted_daemon_does_not() 
     world.hosts["n2"].power_off()
     world.heal()
     assert observe(world, LEASE_SECONDS - 1) == []
+    online = Mock(state="online")
+    online.name = "n2"
+    (listed,) = service_listing([explain.row(world.situation())], {}, [online]).rows
+    assert listed.values["Down"] is True
     assert observe(world, 10) == ["start n1.address", "start n1.server"]
 
 

@@ -103,7 +103,7 @@ def service_listing(
         replication = service.replication or None
         is_stalled = service.stalled is True or bool(replication and replication.commits_wait)
         is_down = is_stalled or _DOWN_BY_SERVICE_STATE.get(service.state, True)
-        if has_silent_holder(service) and node in online_or_joining:
+        if has_silent_holder(service) and node in online_or_joining and not is_stalled:
             is_down = None  # Its guard may well be running it. If no report follows, the lease ends this state.
         values = {
             "State": service.state,

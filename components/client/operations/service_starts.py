@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Collection
 from contextlib import suppress
 
@@ -18,8 +19,12 @@ CALL_TIMEOUT_SECONDS = 10.0
 GLANCE_TIMEOUT_SECONDS = 2.0
 """The time for a look at services that the apply has not changed."""
 
-SETTLE_SECONDS = 7.0
-"""For how long after the rollout the reports may predate it. A node looks for missing resources every 5 s."""
+PATIENCE_SECONDS = {"starting": math.inf, "unreported": 40.0, "failed": 7.0, "unplaced": 7.0}
+"""For how long an outcome is not yet final.
+
+A node may take 35 s for its first report, and one that has blocked failover never sends any. Reports may also predate
+the rollout, since a node looks for new settings and missing resources every 5 s.
+"""
 
 
 async def wait_for_starts(operation: Operation, applied: Applied) -> None:
@@ -44,7 +49,7 @@ async def wait_for_starts(operation: Operation, applied: Applied) -> None:
 
 async def _wait_while_starting(operation: Operation, names: Collection[str]) -> list[StartOutcome]:
     clock = asyncio.get_running_loop().time
-    settled_at = clock() + min(SETTLE_SECONDS, operation.remaining_seconds / 2)
+    started_at = clock()
 
     async def fetch() -> list[StartOutcome]:
         try:
@@ -53,7 +58,7 @@ async def _wait_while_starting(operation: Operation, names: Collection[str]) -> 
             raise NoQuorum(error.message) from None
 
     def describe_pending(outcomes: list[StartOutcome]) -> str:
-        pending = ("starting",) if clock() >= settled_at else ("starting", "failed", "unplaced")
+        pending = [outcome for outcome, seconds in PATIENCE_SECONDS.items() if clock() < started_at + seconds]
         return "; ".join(one_line(each.detail) for each in outcomes if each.name in names and each.outcome in pending)
 
     try:

@@ -236,9 +236,11 @@ def _start_details(node: str, status: Status) -> Iterator[str]:
 
 
 def _is_stalled(situation: Situation) -> bool:
-    """Whether a service counts as down although it is only starting or stopping."""
+    """Whether a service counts as down although it is only starting or stopping, or its node is online."""
     state, node, _ = summary(situation)
     status = situation.status(node)
+    if state == "unknown" and status is not None:
+        return status.disowns_lock
     if state not in ("starting", "stopping") or status is None:
         return False
     if status.stalled:

@@ -196,6 +196,8 @@ def assess_start(situation: Situation, formers: Iterable[Situation] = ()) -> Sta
         return StartOutcome(name, "failed", f"the service {name} has failed on every node that can run it: {failures}")
     if state == "stopped":
         return StartOutcome(name, "unplaced", detail)
+    if not (situation.holder or situation.choice):
+        return StartOutcome(name, "unreported", detail)
     awaits_stuck_service = any(explain.summary(former).state in ("blocked", "paused", "unknown") for former in formers)
     is_held_up = awaits_stuck_service or explain.is_owner_lost(situation)
     return StartOutcome(name, "other" if is_held_up else "starting", detail)
@@ -210,10 +212,8 @@ def _is_changing_over(situation: Situation, node: str) -> bool:
 def _failures_of_all_candidates(situation: Situation) -> str:
     """Return why the service has failed on each node that is otherwise fit to run it, or "" if one has yet to try."""
     failures = []
-    for node in situation.allowed_nodes(sorted({*situation.members, *situation.awaited})):
+    for node in situation.allowed_nodes(sorted(situation.members)):
         status = situation.status(node)
-        if status is None and node in situation.awaited and node not in situation.standby:
-            return ""  # It is online, and its first report is still to come.
         if status is None or situation.exclusion(node):
             continue
         if (status.failed and not status.fence_problem) or status.retry:
