@@ -118,7 +118,8 @@ class SystemdHost:
     def boot(self) -> None:
         """Start systemd and wait for the boot script. Raises OSError if control groups cannot be created."""
         (self.directory / "up").unlink(missing_ok=True)
-        groups = self._cleanup.enter_context(control_groups(f"cv{os.getpid()}{self.name}"))
+        # A cluster that this process keeps for later tests may have a host of the same name.
+        groups = self._cleanup.enter_context(control_groups(f"cv{os.getpid()}{self.name}-{secrets.token_hex(4)}"))
         join_groups = "".join(f"echo $$ > {group}/cgroup.procs; " for group in groups)
         command = [
             *("setpriv", "--pdeathsig=KILL"),  # The host must not outlive a test process that is killed.
