@@ -154,6 +154,6 @@ class HoldHandlers:
             return []
         return [
             f"not online, and so not in the plan: {absent}. Such a node applies the declarations when it joins. "
-            "A failover service that was paused there after the backup may still run there. "
+            "It may still run a failover service that was paused or had a longer lease there after the backup. "
             "If the node was undefined after the backup, run `covey node undefine` again"
         ]

@@ -66,6 +66,7 @@ def test_commands_say_what_is_unknown_while_the_owner_is_cut_off(start_flags) ->
     assert standby.code == 1 and "web may still be active there" in standby.err
     pause = first.covey("failover", "pause", "web")
     assert pause.code == 1 and "n2 has not learned that" in pause.err
+    assert "n2 has not learned that" in first.covey("failover", "why", "web").out
     removal = first.covey("failover", "undefine", "web", "--yes", "-o", "json")
     assert (removal.code, removal.data) == (1, {"name": "web", "stopped": False})
 
@@ -104,7 +105,7 @@ def test_after_a_recovery_a_service_waits_for_the_holder_that_the_registry_has_f
         assert held.code == 1 and "is stored, but not carried out yet" in held.err
         first.wait("n1 to report", lambda row: row["state"] == "waiting", ask=("failover", "why"), name="web")
         (step,) = first.covey("cluster", "resume", "--yes", "-o", "json").data["services"]
-        assert "n2 may still run it, for its lease of 14 s" in step["note"]
+        assert "n2 may run it until 14 s, its lease, after" in step["note"]
     failover(first, "start", "web")
     assert flags.journal() == handed("n2", "n1")
     block_until(lambda: not list_keys(first, RESTORED_KEY), "the marker to be deleted")

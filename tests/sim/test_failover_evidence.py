@@ -241,6 +241,19 @@ def test_a_rebooted_owner_waits_for_its_lease_and_a_restarted_daemon_does_not() 
     assert observe(world, 10) == ["start n1.address", "start n1.server"]
 
 
+@pytest.mark.parametrize(("command", "node"), [("stop", "n1"), ("move", "n1"), ("standby", "n2")])
+def test_a_command_fails_at_once_if_a_pause_has_left_the_service_on_a_silent_node(command, node) -> None:
+    world = running_on_n2()
+    world.inject("pause", world.hosts["n2"])
+    world.run(3)
+    world.hosts["n2"].connected = False
+    world.run(5)
+    world.resume()
+    world.inject(command, world.hosts[node])
+    world.tick()
+    assert world.results == {f"{command} failed": 1}
+
+
 def test_an_owner_that_has_kept_its_lock_through_a_restore_is_not_interrupted() -> None:
     world = running_on_n2()
     world.inject("back up", world.hosts["n2"])

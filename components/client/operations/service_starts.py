@@ -43,8 +43,11 @@ async def wait_for_starts(operation: Operation, applied: Applied) -> None:
         hint = f"see `covey failover why {each.name}`"
         if each.outcome == "failed" and each.name in changed:
             raise Failed(f"the settings were applied, but {one_line(each.detail)}", hint)
-        if each.outcome == "failed" or (each.outcome != "running" and each.name in changed):
+        if each.outcome != "running" and each.name in changed:
             operation.warnings.append(f"{one_line(each.detail)}; {hint}")
+        elif each.outcome == "failed":
+            caveat = "its entry has not changed, so this did not wait for another attempt"
+            operation.warnings.append(f"{one_line(each.detail)}; {caveat}; {hint}")
 
 
 async def _wait_while_starting(operation: Operation, names: Collection[str]) -> list[StartOutcome]:

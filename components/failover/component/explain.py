@@ -426,7 +426,12 @@ def sentences(
 def _explain_pause(situation: Situation, node: str) -> Iterator[str]:
     name = situation.name
     paused_for = situation.state.paused_for
-    yield f"{name} is paused and was left running on {node}." if node else f"{name} is paused and was not running."
+    if not node:
+        yield f"{name} is paused and was not running."
+    elif situation.state.unguarded:
+        yield f"{name} is paused and was left running on {node}."
+    else:
+        yield f"{name} is paused, but {node} has not learned that, and stops it when its lease ends."
     restart = f"{paused_for} has restarted or " if paused_for else ""
     yield f"It is not monitored, stopped or moved until {restart}you run `covey failover resume {name}`."
 
@@ -448,7 +453,12 @@ def _explain_outage(situation: Situation, state: str, reason: str) -> Iterator[s
     name = situation.name
     is_unknown = state == "unknown"
     full_stop = "" if reason.endswith("?") else "."
-    yield f"{name} is {'in an unknown state' if is_unknown else 'not running'}: {reason}{full_stop}"
+    if is_unknown:
+        yield f"{name} is in an unknown state: {reason}{full_stop}"
+    elif situation.is_left_unattended or situation.has_lost_record:
+        yield f"{name} is not started: {reason}{full_stop}"
+    else:
+        yield f"{name} is not running: {reason}{full_stop}"
     if situation.replication and state == "stopped":
         yield from copies.explain_forced_promotion(situation, situation.replication)
     yield from backlogs.explain_forced_start(situation)

@@ -43,7 +43,7 @@ def steps_after_hold(situation: Situation) -> Iterator[ServiceStep]:
     if chosen:
         condition = "on the first matching node that has applied its declarations" if awaits_rollout else ""
         must_wait = situation.has_lost_record and chosen not in active
-        wait = f"it waits while {situation.describe_lost_record()}" if must_wait else ""
+        wait = f"{situation.describe_lost_record()}, so it starts no earlier" if must_wait else ""
         note = _join(wait, condition, _note_on_start(replace(situation, restore=None), chosen))
         yield ServiceStep(name, "adopt" if chosen in active else "start", chosen, note)
     elif (fencing := _note_on_later_fencing(situation)) or not active:

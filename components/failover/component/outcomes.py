@@ -85,6 +85,7 @@ def check_started(situation: Situation) -> bool:
     (state, _, reason) = explain.summary(situation)
     if state in ("blocked", "paused", "stopped") and not is_being_fenced(situation):
         raise covey.Failed(f"{situation.name} is not running: {reason}", _see_why(situation))
+    _check_attended(situation)
     return has_started(situation)
 
 
@@ -102,6 +103,7 @@ def has_arrived(situation: Situation, node: str) -> bool:
         raise covey.Failed(error.message, _see_why(situation)) from None
     if has_started(situation) and situation.state.target != node:
         raise covey.Failed(f"{situation.name} is running on {where} instead", _see_why(situation))
+    _check_attended(situation)
     return False
 
 
@@ -134,7 +136,7 @@ def has_left(situation: Situation, node: str) -> bool:
     is_stuck = state in ("blocked", "paused") or (state == "unknown" and where == node)
     if is_stuck:
         raise covey.Failed(f"{node} is in standby, but {name} may still be active there: {reason}", _see_why(situation))
-    awaits_takeover = bool(situation.choice) and not situation.held
+    awaits_takeover = bool(situation.choice) and not (situation.held or situation.is_left_unattended)
     if not awaits_takeover:
         _check_confirmable(situation, f"{node} is in standby")
     return False
@@ -153,18 +155,25 @@ def is_left_running(situation: Situation) -> bool:
     has_missed_pause = state.paused and state.active and not (state.unguarded or state.blocked)
     if has_missed_pause and not situation.is_owner_heard:
         message = f"{situation.name} is paused, but {state.owner} has not learned that before its lease expired"
-        raise covey.Failed(f"{message}, so the service has probably stopped", _see_why(situation))
+        hint = f"`covey failover resume {situation.name}` lets another node take over"
+        raise covey.Failed(f"{message}, so the service has probably stopped", hint)
     return True
 
 
-def _check_confirmable(situation: Situation, achieved: str) -> None:
+def _check_attended(situation: Situation) -> None:
+    """Raise Failed if no lease or fencing will let the service start."""
+    if situation.is_left_unattended:
+        _check_confirmable(situation, f"{situation.name} is not started")
+
+
+def _check_confirmable(situation: Situation, known: str) -> None:
     """Raise Failed if the owner has stayed silent for its whole lease. Until then, it may only be rejoining."""
     name = situation.name
     owner = situation.state.owner
     has_lease = bool(situation.holder) or situation.has_lost_record
     if situation.state.active and not (situation.is_owner_heard or has_lease):
         raise covey.Failed(
-            f"{achieved}, but it is unknown whether {name} has stopped on {owner}, which does not report",
+            f"{known}, and it is unknown whether {name} has stopped on {owner}, which does not report",
             f"bring {owner} back, or make sure that it is off and run `covey failover clear {name} --force`",
         )
 

@@ -129,6 +129,16 @@ class Situation(ServiceRecords):
         is_comparable = bool(state.owner_id and reporting_id)
         return outlasts_lease and is_comparable and reporting_id != state.owner_id
 
+    @property
+    def is_left_unattended(self) -> bool:
+        """Whether a pause has left the service on a host that neither reports nor can be fenced."""
+        state = self.state
+        if not (state.active and state.unguarded) or self.is_owner_heard:
+            return False
+        if self.is_left_on_former_host:
+            return self._phase(state.owner) != "found"  # The host may be the same, and then adopts the service.
+        return not self.can_fence(state.owner)
+
     @cached_property
     def replication(self) -> Replication | None:
         """What is known about the instances, if the service is replicated."""
@@ -373,7 +383,7 @@ class Situation(ServiceRecords):
     def _doubt_about_last_run(self, node: str, ignoring: str) -> str:
         """Return why the service may still be active on a host that has run it before, or ""."""
         state = self.state
-        if self.is_left_on_former_host and self._phase(state.owner) != "found":
+        if self.is_left_on_former_host and self.is_left_unattended:
             return f"it was left running during a pause, on an earlier node named {state.owner}"
         if state.active and state.owner not in (node, ignoring):
             will_be_fenced = state.owner not in self.members and self.can_fence(state.owner)
@@ -387,7 +397,7 @@ class Situation(ServiceRecords):
         """Return why the service waits while it `has_lost_record`."""
         absent = [node for node in self.allowed_nodes(sorted(self.addresses)) if node not in self.members]
         suspects = " or ".join(absent) or "a host that the restored data does not know"
-        return f"{suspects} may still run it, for its lease of {self.longest_lease:g} s from the registry's recovery"
+        return f"{suspects} may run it until {self.longest_lease:g} s, its lease, after the registry's recovery"
 
     def _report(self, node: str) -> Status:
         return self.members[node].services.get(self.name, Status()) if node in self.members else Status()
