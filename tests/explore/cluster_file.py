@@ -51,8 +51,12 @@ def _setting(name: str, **values: Any) -> Document:
     return {"class": "Setting", "values": {"Name": name, "Value": 1, **values}}
 
 
+def fence_command(site: Site) -> list[str]:
+    return ["sh", str(site.folder / "fence.sh"), "{node}"]
+
+
 def initial_file(site: Site, webhook_url: str) -> Document:
-    fence = ["sh", str(site.folder / "fence.sh"), "{node}"]
+    fence = fence_command(site)
     prefix = site.addresses(NODES[0])[0].rpartition(".")[0]
     return {
         "covey": 1,

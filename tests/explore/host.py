@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-UNITS = ("address", "db", "app", "cache", "spare", "broken")
+UNITS = ("address", "db", "app", "cache", "spare", "kiosk", "broken")
 """The resources of the class Unit. `broken` starts nowhere."""
 
 JOBS = ("relay",)

@@ -45,6 +45,31 @@ REPRODUCTIONS = {
         """,
         {},
     ),
+    "rebuilt-owner": Reproduction(
+        """
+        rebuild_running_owner action=move fence=false
+        """,
+        {},
+    ),
+    "held-restore-without-owner": Reproduction(
+        """
+        restore_without_owner node=n1 backup=before-move hold=true action=null fence=false returns=after-lease
+        """,
+        {},
+    ),
+    "restore-without-owner": Reproduction(
+        """
+        restore_without_owner node=n1 backup=before-move hold=false action=standby fence=false returns=within-lease
+        """,
+        {},
+    ),
+    "commands-without-owner": Reproduction(
+        """
+        command_without_owner node=n4 action=stop delay=60 fence=false
+        command_without_owner node=n4 action=undefine delay=60 fence=false
+        """,
+        {},
+    ),
     "service-edits": Reproduction(
         """
         edit_services edit=toggle-class

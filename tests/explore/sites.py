@@ -38,7 +38,11 @@ T = TypeVar("T")
 
 SERVERS = ("n1", "n2", "n3")
 CONTROLLERS = {"simulated": "explore.controller:SimulatedHost", "directory": "explore.directory:SharedDirectory"}
-NODES = (*SERVERS, "n4")
+SPARE_NODE = "n4"
+NODES = (*SERVERS, SPARE_NODE)
+NEW_HOST = "n5"
+"""A host that is off, until a step lets it enrol under the spare node's name while the old host still runs."""
+
 CLUSTER_NAME = "lab"
 OTHER_CLUSTERS = ("dusk", "night")
 """The short-lived clusters that steps define beside the explored one."""
@@ -53,6 +57,10 @@ GUARD_EXIT_SECONDS = 40
 _running_node: ContextVar[str] = ContextVar("running_node", default="-")
 
 
+def node_of(host: str) -> str:
+    return SPARE_NODE if host == NEW_HOST else host
+
+
 class Site(ABC):
     """The files of four nodes that enrol with a shared secret, and the means to run them."""
 
@@ -62,7 +70,7 @@ class Site(ABC):
     def __init__(self) -> None:
         if "TMPDIR" not in os.environ and os.access(MEMORY, os.W_OK):
             tempfile.tempdir = MEMORY  # A real sync would hold the virtual clock back.
-        self._cluster = Cluster(len(NODES))
+        self._cluster = Cluster(len(NODES) + 1)
         self.folder = self._cluster.folder
         self.nodes = {node.name: node for node in self._cluster}
         self._started: set[str] = set()
@@ -90,7 +98,7 @@ class Site(ABC):
         node = self.nodes[name]
         return {
             "node": {
-                "name": name,
+                "name": node_of(name),
                 "state_dir": name,
                 "identity": {"value": f"machine-{name}"},
                 "adapters": node.adapters,

@@ -123,7 +123,7 @@ class World:
         """When the first step began."""
         self.steps_begun = 0
         self.log = logging.getLogger("explore")
-        self.hosts = {name: Host(node.state) for name, node in site.nodes.items()}
+        self.hosts = {name: Host(site.nodes[name].state) for name in NODES}
         self.buses: dict[str, Connection] = {}
         self.areas: list[Area] = []
         self.violations: dict[str, Violation] = {}

@@ -20,9 +20,11 @@ from .keys import Keys
 from .labels import Labels
 from .locks import Locks
 from .logs import Logs
+from .lost_owners import LostOwners
 from .moves import Moves
 from .nodes import Nodes
 from .one_use_names import OneUseNames
+from .outcomes import Outcomes
 from .owners import Owners
 from .plans import Plans
 from .procedures import Procedures
@@ -48,6 +50,8 @@ AREAS = (
     Hazards,
     Interruptions,
     ShortPauses,
+    LostOwners,
+    Outcomes,
     Replicas,
     Labels,
     Declared,

@@ -10,6 +10,7 @@ from ..steps import step
 from ..terminal import Outcome
 from ..world import TARGETS, Area, World
 from .declared import Declared
+from .outcomes import Outcomes
 from .services import Services, units_of
 
 VALUES = {
@@ -155,8 +156,11 @@ class Commands(Area):
             services.announced.begin(cause, units_of(services.definitions.get(named)))
         elif command.stops == "node":
             services.announced.begin(cause, services.units_on(named))
+        claim = world.area(Outcomes).claim_of(words)
         with world.area(Declared).touched.during(NODES if words[0] == "resource" else ()):
             outcome = await world.covey(" ".join(words), on)
+        if claim is not None:
+            world.area(Outcomes).judge(claim, outcome)
         if outcome.is_refused:
             world.disturbed.cancel(cause)
             services.announced.cancel(cause)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+from collections.abc import Sequence
 
-from ..sites import CLUSTER_NAME, NODES, SERVERS
+from ..sites import CLUSTER_NAME, NODES, SERVERS, SPARE_NODE
 from ..steps import step
+from ..terminal import Outcome
 from ..world import Area, World
 from .commands import Commands
 from .edits import Edits
@@ -16,20 +18,18 @@ from .holds import Holds
 from .nodes import Nodes
 from .services import Entry, Services
 
-SPARE_NODE = "n4"
-
 
 class Procedures(Area):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._backups: list[str] = []
 
-    async def _prepare(self) -> bool:
+    async def prepare(self) -> bool:
         """Repair everything, as an operator would before a long procedure, and return whether the cluster is ready."""
         await self.world.repair()
         return await self.world.area(Nodes).wait_until_ready(60)
 
-    async def _follow(self, *lines: str, on: str | None = None) -> bool:
+    async def follow(self, *lines: str, on: str | None = None) -> bool:
         """Run commands that must succeed in a healthy cluster."""
         for line in lines:
             if (outcome := await self.world.insist(line, on)).code != 0:
@@ -37,7 +37,7 @@ class Procedures(Area):
                 return False
         return True
 
-    def _erase_state(self, node: str, keep: str = "") -> None:
+    def erase_state(self, node: str, keep: str = "") -> None:
         """A node forgets the actions that it owes, but a new host's server starts with the present settings."""
         for path in self.world.site.nodes[node].state.iterdir():
             if path.name != keep:
@@ -48,7 +48,7 @@ class Procedures(Area):
 
     @step("membership", commands=["node undefine", "node readmit"], seconds=(1, 30))
     async def undefine_and_readmit(self, seconds: float) -> None:
-        if await self._prepare():
+        if await self.prepare():
             self.world.tags.add("node-undefined")
             self.world.dismissed.mark([SPARE_NODE])
             with self.world.disturbed.during([SPARE_NODE]), self.world.moved.during([SPARE_NODE]):
@@ -56,14 +56,14 @@ class Procedures(Area):
                     return
                 await asyncio.sleep(seconds)
                 await self._plan_with_former_name()
-                await self._follow(f"node readmit {SPARE_NODE}", f"cluster wait-for members={len(NODES)}", on="n1")
+                await self.follow(f"node readmit {SPARE_NODE}", f"cluster wait-for members={len(NODES)}", on="n1")
 
     @step("membership", seconds=(20, 90))
     async def reuse_undefined_name(self, seconds: float) -> None:
         """A new host has the name of the undefined spare node. It must wait for `readmit`, and doctor must say so."""
         world = self.world
         faults = world.area(Faults)
-        if not await self._prepare():
+        if not await self.prepare():
             return
         world.tags.add("node-undefined")
         world.dismissed.mark([SPARE_NODE])
@@ -72,7 +72,7 @@ class Procedures(Area):
             if (await world.covey(f"node undefine {SPARE_NODE} --yes", "n1")).is_refused:
                 return
             await faults.turn_off(SPARE_NODE)
-            self._erase_state(SPARE_NODE)
+            self.erase_state(SPARE_NODE)
             self._edit_node_file(identity={"value": f"machine-{world.now():.3f}"})
             await faults.boot(SPARE_NODE)
             await asyncio.sleep(seconds)
@@ -80,7 +80,7 @@ class Procedures(Area):
                 world.report("enrolled-without-readmit", f"a new host has become {SPARE_NODE}")
             if readmit not in (await world.covey("doctor", "n2")).stdout:
                 world.report("waiting-host-unnamed", f"doctor does not suggest `covey {readmit}`")
-            await self._follow(readmit, f"cluster wait-for members={len(NODES)}", on="n1")
+            await self.follow(readmit, f"cluster wait-for members={len(NODES)}", on="n1")
             if readmit in (await world.covey("doctor", "n2")).stdout:
                 world.report("readmitted-host-named", f"doctor still suggests `covey {readmit}`")
 
@@ -96,12 +96,12 @@ class Procedures(Area):
     async def replace_host(self, seconds: float) -> None:
         """A host with another name and id gets the spare node's address, and waits until it is given the place."""
         world, faults = self.world, self.world.area(Faults)
-        if not await self._prepare():
+        if not await self.prepare():
             return
         world.tags.add("node-undefined")
         with world.disturbed.during([SPARE_NODE]), world.moved.during([SPARE_NODE]):
             await faults.turn_off(SPARE_NODE)
-            self._erase_state(SPARE_NODE)
+            self.erase_state(SPARE_NODE)
             self._edit_node_file(name="fresh", identity={"value": f"machine-{world.now():.3f}"})
             await asyncio.sleep(seconds)
             await faults.boot(SPARE_NODE)
@@ -114,13 +114,13 @@ class Procedures(Area):
             self._edit_node_file(name=SPARE_NODE)
             await faults.turn_off(SPARE_NODE)
             await faults.boot(SPARE_NODE)
-            await self._follow(f"cluster wait-for members={len(NODES)}", on="n1")
+            await self.follow(f"cluster wait-for members={len(NODES)}", on="n1")
 
     @step("membership", seconds=(1, 30))
     async def change_address(self, seconds: float) -> None:
         """The spare node restarts with other addresses, and later with its own again."""
         world, faults = self.world, self.world.area(Faults)
-        if not await self._prepare():
+        if not await self.prepare():
             return
         own = list(world.site.nodes[SPARE_NODE].adapters)
         with world.disturbed.during([SPARE_NODE]):
@@ -128,7 +128,7 @@ class Procedures(Area):
                 await world.site.stop(SPARE_NODE)
                 self._edit_node_file(adapters=adapters)
                 await faults.boot(SPARE_NODE)
-                await self._follow(f"cluster wait-for members={len(NODES)}", on=SPARE_NODE)
+                await self.follow(f"cluster wait-for members={len(NODES)}", on=SPARE_NODE)
                 if (shown := await world.insist(f"node show {SPARE_NODE}", "n1")).data["addresses"] != adapters:
                     world.report("address-not-followed", f"{SPARE_NODE} has {adapters}, and n1 shows {shown.data}")
                 await asyncio.sleep(seconds)
@@ -142,7 +142,7 @@ class Procedures(Area):
     async def cut_power_as_planned(self, on: str, late: str) -> None:
         """The cluster is taken offline and turned off. One host boots a minute after the others."""
         world, faults, services = self.world, self.world.area(Faults), self.world.area(Services)
-        if not await self._prepare():
+        if not await self.prepare():
             return
         first_entry = len(services.entries())
         with world.disturbed.during(NODES):
@@ -160,7 +160,7 @@ class Procedures(Area):
             if is_clean and late in fenced:
                 world.report("fenced-after-shutdown", f"{late} was fenced for being late")
             await faults.boot(late)
-            await self._follow("cluster online --wait", on=late)
+            await self.follow("cluster online --wait", on=late)
 
     def _check_shutdown(self, entries: list[Entry]) -> None:
         world, stopped_on = self.world, {}
@@ -176,15 +176,15 @@ class Procedures(Area):
     @step("membership", node=NODES)
     async def replace_disk(self, node: str) -> None:
         """A host comes back with an empty state directory, and enrols again."""
-        if await self._prepare():
+        if await self.prepare():
             faults = self.world.area(Faults)
             self.world.tags.add("node-undefined")
             with self.world.disturbed.during([node]), self.world.moved.during([node]):
                 await faults.turn_off(node)
-                self._erase_state(node)
+                self.erase_state(node)
                 await asyncio.sleep(20)
                 await faults.boot(node)
-                await self._follow(f"cluster wait-for members={len(NODES)}", f"cluster wait-for servers={len(SERVERS)}")
+                await self.follow(f"cluster wait-for members={len(NODES)}", f"cluster wait-for servers={len(SERVERS)}")
 
     @step(
         "membership",
@@ -194,35 +194,35 @@ class Procedures(Area):
     async def visit_other_cluster(self, seconds: float) -> None:
         """The spare node founds a second cluster, to which a server moves for a while."""
         world, visitor = self.world, "n3"
-        if not await self._prepare():
+        if not await self.prepare():
             return
         pools = {"covey": 1, "pools": {"batch": {"nodes": [visitor], "clusters": {CLUSTER_NAME: 0, "night": 1}}}}
         (world.site.folder / "pools.yaml").write_text(json.dumps(pools))
         both = [SPARE_NODE, visitor]
         with world.disturbed.during(both), world.moved.during(both), world.dismissed.during(both):
-            await self._follow("node offline --wait", "cluster define night --wait", on=SPARE_NODE)
+            await self.follow("node offline --wait", "cluster define night --wait", on=SPARE_NODE)
             token = (await world.covey("node prepare", visitor)).data["token"]
-            await self._follow(f"node define {world.site.nodes[visitor].address} --token {token}", on=SPARE_NODE)
+            await self.follow(f"node define {world.site.nodes[visitor].address} --token {token}", on=SPARE_NODE)
             await world.covey("cluster balance pools.yaml --apply", "n1")
             await asyncio.sleep(seconds)
             await world.insist(f"node move --to {CLUSTER_NAME}", visitor)
-            await self._follow("cluster undefine night --yes --force", f"node move --to {CLUSTER_NAME}", on=SPARE_NODE)
+            await self.follow("cluster undefine night --yes --force", f"node move --to {CLUSTER_NAME}", on=SPARE_NODE)
 
     @step("membership", commands=["node modify"], node=NODES, seconds=(1, 30))
     async def rename_node(self, node: str, seconds: float) -> None:
         """Rename a node, and then take that back. Services may move, since definitions name their nodes."""
-        if await self._prepare():
+        if await self.prepare():
             with self.world.disturbed.during([node]), self.world.dismissed.during([node]):
                 if (await self.world.covey(f"node modify {node} --name renamed --force")).code == 0:
                     await asyncio.sleep(seconds)
-                    await self._follow(f"node modify renamed --name {node} --force")
+                    await self.follow(f"node modify renamed --name {node} --force")
 
     @step("membership", commands=["cluster modify"], seconds=(1, 30))
     async def rename_cluster(self, seconds: float) -> None:
-        if await self._prepare() and await self._follow("cluster modify --name renamed"):
+        if await self.prepare() and await self.follow("cluster modify --name renamed"):
             self.world.area(Services).cluster_renamed = True
             await asyncio.sleep(seconds)
-            await self._follow(f"cluster modify --name {CLUSTER_NAME}")
+            await self.follow(f"cluster modify --name {CLUSTER_NAME}")
 
     # --- recovery ---
 
@@ -238,27 +238,17 @@ class Procedures(Area):
 
         The cluster is resumed after `hold` seconds, or if that is null by a later step. With 0, it is not held.
         """
-        world, faults, holds = self.world, self.world.area(Faults), self.world.area(Holds)
+        world, holds = self.world, self.world.area(Holds)
         source = self._backups[-1] if self._backups else "backups"
         if (
-            not await self._prepare()
+            not await self.prepare()
             or not await world.read_settings()
             or not any(world.site.folder.glob("**/*.backup"))
         ):
             return
         before = world.settings
         with self.world.disturbed.during(NODES):
-            await asyncio.gather(*map(faults.turn_off, NODES))
-            for each in NODES:
-                self._erase_state(each, keep="sent-alerts")
-            options = "--yes" if hold == 0 else "--yes --hold"
-            outcome = await world.covey(f"registry restore {source} --node {node}.yaml {options}", node)
-            assert outcome.code == 0, outcome
-            if outcome.data.get("hold"):
-                holds.begin()
-            await self._resume_after_recovery(node)
-        await world.read_settings()
-        world.area(Edits).note_mistakes()
+            outcome = await self.restore(source, node, hold != 0, NODES)
         if hold:
             await asyncio.sleep(hold)
             await holds.resume(is_comparable=True)
@@ -267,26 +257,42 @@ class Procedures(Area):
         if restored and restored != before.get("resources") and not has_warned:
             world.report("unconfirmed-change/restore", "a restore changed declared resources without a warning")
 
+    async def restore(self, source: str, node: str, hold: bool, hosts: Sequence[str]) -> Outcome:
+        """Erase the state of these hosts, restore a backup on one of them, and let the others enrol."""
+        world = self.world
+        await asyncio.gather(*map(world.area(Faults).turn_off, hosts))
+        for each in hosts:
+            self.erase_state(each, keep="sent-alerts")
+        options = "--yes --hold" if hold else "--yes"
+        outcome = await world.covey(f"registry restore {source} --node {node}.yaml {options}", node)
+        assert outcome.code == 0, outcome
+        if outcome.data.get("hold"):
+            world.area(Holds).begin()
+        await self._resume_after_recovery(node, hosts)
+        await world.read_settings()
+        world.area(Edits).note_mistakes()
+        return outcome
+
     @step("recovery", commands=["registry force"], node=SERVERS)
     async def force_recovery(self, node: str) -> None:
         """The other servers are given up, but come back later."""
         faults = self.world.area(Faults)
-        if await self._prepare():
+        if await self.prepare():
             with self.world.disturbed.during(NODES):
                 await asyncio.gather(*map(faults.turn_off, NODES))
-                await self._follow(f"registry force {node} --yes", on=node)
-                await self._resume_after_recovery(node)
+                await self.follow(f"registry force {node} --yes", on=node)
+                await self._resume_after_recovery(node, NODES)
 
-    async def _resume_after_recovery(self, first: str) -> None:
+    async def _resume_after_recovery(self, first: str, hosts: Sequence[str]) -> None:
         world, faults = self.world, self.world.area(Faults)
         world.recovered.mark(NODES)
         await faults.boot(first)
-        await asyncio.gather(*map(faults.boot, NODES))
+        await asyncio.gather(*map(faults.boot, hosts))
         for _ in range(40):  # Once the node is online, this fails unless the backup has the spare node undefined.
             if "dcm.not_online" not in str((await world.insist(f"node readmit {SPARE_NODE}", first)).error):
                 break
             await asyncio.sleep(3)
-        await self._follow(f"cluster wait-for members={len(NODES)}", on=first)
+        await self.follow(f"cluster wait-for members={len(hosts)}", on=first)
         await world.insist(f"registry define-server --wait {' '.join(set(SERVERS) - {first})}", first)
         world.area(Commands).forget_undos()
         world.recovered.mark(NODES)

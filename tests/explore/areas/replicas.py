@@ -16,6 +16,7 @@ from ..steps import step
 from ..world import Area, Unsettled, World
 from .commands import Commands
 from .faults import DURATIONS, Faults
+from .outcomes import Outcomes
 from .services import MAX_BACKOFF_SECONDS, Services
 
 SERVICE = "books"
@@ -53,6 +54,7 @@ class Replicas(Area):
             self._ledger = import_module("covey_ledger")
             self._ledger.create(SERVERS[0], [0], "primary")
             world.spawn(self._write())
+            world.area(Outcomes).primaries[SERVICE] = self._primaries
         if await world.read_settings() and not self._is_defined:
             (world.site.folder / "books.yaml").write_text(json.dumps({"covey": 1, "failover": {SERVICE: DEFINITION}}))
             async with self._writing:
@@ -72,6 +74,9 @@ class Replicas(Area):
     @property
     def _copies(self) -> dict[str, Any]:
         return {node: self._ledger.copies[node] for node in SERVERS}
+
+    def _primaries(self) -> set[str]:
+        return {node for node, copy in self._copies.items() if copy.role == "primary"}
 
     def _resolve(self, copy: str) -> str:
         return self._writer if copy == "@writer" else copy

@@ -87,6 +87,10 @@ class Services(Area):
         self._read_journal()
         return self._entries
 
+    def hosts_running(self, unit: str) -> set[str]:
+        self._read_journal()
+        return set(self._owners[unit])
+
     def has_mistakes_since(self, time: float) -> bool:
         return any(self.edited[kind].since(time) for kind in ("misspelt-program", "unstartable-resource"))
 
@@ -167,7 +171,7 @@ class Services(Area):
     def _on_start(self, entry: Entry) -> None:
         owners = self._owners[entry.subject]
         owners.add(entry.host)
-        if len(owners) > 1 and self.units_beside(entry.subject):
+        if len(owners) > 1:
             self.world.report("two-owners", f"{entry.subject} runs on {' and '.join(sorted(owners))}")
 
     def _on_fence(self, name: str) -> None:
