@@ -47,6 +47,7 @@ REPRODUCTIONS = {
     ),
     "rebuilt-owner": Reproduction(
         """
+        rebuild_running_owner action=null fence=false
         rebuild_running_owner action=move fence=false
         """,
         {},

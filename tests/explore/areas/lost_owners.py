@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from ..cluster_file import fence_command
@@ -30,8 +30,8 @@ OTHER_NODE = "n2"
 LEASE_SECONDS = 90
 """Long enough for a restore, although the virtual clock runs on during each command."""
 
-TAKEOVER_SECONDS = 10
-"""The time from the guard's stop until the lease has expired and the other nodes have acted."""
+TAKEOVER_SECONDS = 30
+"""How long a step waits for another host after the owner's stop. A restore starts the wait for the lease anew."""
 
 ACTIONS = ("stop", "move", "standby", "undefine")
 OPTIONAL_ACTIONS = (None, None, None, *ACTIONS)
@@ -48,7 +48,9 @@ class LostOwners(Area):
     )
     async def command_without_owner(self, node: str, action: str, delay: float, fence: bool) -> None:
         """After the longest `delay`, the lease expires before the command times out."""
-        if await self._define(node, fence) and await self._move_to(node):
+        if not await self._define(node, fence):
+            return
+        if await self._move_to(node):
             async with self._cut_off(node):
                 await asyncio.sleep(delay)
                 await self._act(action, node)
@@ -59,7 +61,9 @@ class LostOwners(Area):
     async def rebuild_running_owner(self, action: str | None, fence: bool) -> None:
         """The owner is given up, and a new host enrols under its name. In the end, the old host is reinstalled."""
         world, procedures = self.world, self.world.area(Procedures)
-        if await self._define(SPARE_NODE, fence) and await self._move_to(SPARE_NODE):
+        if not await self._define(SPARE_NODE, fence):
+            return
+        if await self._move_to(SPARE_NODE):
             world.tags.add("node-undefined")
             both = [SPARE_NODE, NEW_HOST]
             with world.disturbed.during(both), world.moved.during(both), world.dismissed.during(both):
@@ -93,9 +97,10 @@ class LostOwners(Area):
         world, procedures = self.world, self.world.area(Procedures)
         name = f"{SERVICE}-{world.now():.3f}.saved"  # No other step is to restore it.
         backed_up_owner = OTHER_NODE if backup == "before-move" else SPARE_NODE
+        if not await self._define(SPARE_NODE, fence):
+            return
         if (
-            await self._define(SPARE_NODE, fence)
-            and await self._move_to(backed_up_owner)
+            await self._move_to(backed_up_owner)
             and await procedures.follow(f"registry backup {name}")
             and await self._move_to(SPARE_NODE)
         ):
@@ -124,15 +129,20 @@ class LostOwners(Area):
             service["fence"] = fence_command(world.site)
         await self._undefine()  # A restore or a rollback may have brought an earlier one back.
         path = world.area(Edits).write({"covey": 1, "failover": {SERVICE: service}})
-        outcome = await world.covey(f"failover define {path}")
-        return await world.read_settings() and outcome.code == 0
+        return (await world.covey(f"failover define {path}")).code == 0 and await self._is_defined()
 
     async def _clean_up(self) -> None:
-        await self.world.repair()  # A command cannot be undone once its service is gone.
+        """The service must run again once the faults have ended. It is then removed."""
+        await self.world.repair()
+        if await self._is_defined():
+            await self.world.area(Procedures).follow(f"failover start {SERVICE}")
         await self._undefine()
 
+    async def _is_defined(self) -> bool:
+        return await self.world.read_settings() and SERVICE in self.world.area(Services).definitions
+
     async def _undefine(self) -> None:
-        if await self.world.read_settings() and SERVICE in self.world.area(Services).definitions:
+        if await self._is_defined():
             await self._run(f"failover undefine --yes {SERVICE}")
             await self.world.read_settings()
 
@@ -161,11 +171,15 @@ class LostOwners(Area):
         await faults.repair()
 
     async def _outlast_lease(self, owner: str) -> None:
-        world = self.world
-        deadline = world.now() + LEASE_SECONDS
-        while world.hosts[owner].runs(UNIT) and world.now() < deadline:  # noqa: ASYNC110
+        """Wait for the owner's stop, and then for a takeover, which a command may have ruled out."""
+        services = self.world.area(Services)
+        await self._wait_until(lambda: owner not in services.hosts_running(UNIT), LEASE_SECONDS)
+        await self._wait_until(lambda: bool(services.hosts_running(UNIT)), TAKEOVER_SECONDS)
+
+    async def _wait_until(self, condition: Callable[[], bool], seconds: float) -> None:
+        deadline = self.world.now() + seconds
+        while not condition() and self.world.now() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(1)
-        await asyncio.sleep(TAKEOVER_SECONDS)
 
     async def _free_name(self) -> None:
         lines = f"node undefine {SPARE_NODE} --yes", f"node readmit {SPARE_NODE}"
