@@ -13,11 +13,13 @@ import sys
 import tempfile
 import time
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 import psutil
 from covey.components.daemon.process.inline import run_node
@@ -191,12 +193,14 @@ class InProcess(Site):
         self.disks = Disks(self._clock.loop)
         self._daemons: dict[str, tuple[asyncio.Task[None], asyncio.Event]] = {}
         self._commands = 0
+        self._power_losses = Counter[str]()
         put_ledger(self.folder / "site")
 
     def run(self, main: Coroutine[Any, Any, T]) -> T:
         async def run_with_guards() -> T:
-            async with hosted_guards():
-                return await main
+            with self._own_boot_ids():
+                async with hosted_guards():
+                    return await main
 
         sys.path.insert(0, self.python_path[0])
         try:
@@ -204,6 +208,20 @@ class InProcess(Site):
                 return self._clock.loop.run_until_complete(run_with_guards())
         finally:
             sys.path.remove(self.python_path[0])
+
+    @contextmanager
+    def _own_boot_ids(self) -> Iterator[None]:
+        """Give each host a new boot id after a power loss, so that it does not adopt the locks of its last boot."""
+
+        def read_boot_id() -> str:
+            name = _running_node.get()
+            return f"{name}-boot-{self._power_losses[name]}"
+
+        with (
+            patch("covey.read_host_boot_id", read_boot_id),
+            patch("covey.components.interfaces.failover.read_host_boot_id", read_boot_id),
+        ):
+            yield
 
     @contextmanager
     def running_command(self) -> Iterator[None]:
@@ -252,7 +270,7 @@ class InProcess(Site):
             await asyncio.sleep(0.5)
         shutil.rmtree(state, ignore_errors=True)
         image.rename(state)
-        _forget_started_services(state)
+        self._power_losses[name] += 1
 
 
 class Daemons(Site):
