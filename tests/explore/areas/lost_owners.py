@@ -133,7 +133,7 @@ class LostOwners(Area):
 
     async def _clean_up(self) -> None:
         """The service must run again once the faults have ended. It is then removed."""
-        await self.world.repair()
+        await self.world.area(Procedures).prepare()
         if await self._is_defined():
             await self.world.area(Procedures).follow(f"failover start {SERVICE}")
         await self._undefine()
