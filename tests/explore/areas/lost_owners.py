@@ -2,6 +2,7 @@
 
 The steps define a service of their own, because other checks expect a takeover within `GRACE_SECONDS`.
 `Services` reports a second owner, and `Outcomes` a command that succeeds too early.
+They need the virtual clock, on which the wait for a lease is cheap.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ class LostOwners(Area):
     @step(
         "failover",
         weight=3,
+        site="inline",
         node=("n1", "n3", SPARE_NODE, SPARE_NODE),
         action=ACTIONS,
         delay=(0, 10, LEASE_SECONDS - 30),
@@ -57,7 +59,7 @@ class LostOwners(Area):
                 await self._outlast_lease(node)
         await self._clean_up()
 
-    @step("membership", weight=2, action=OPTIONAL_ACTIONS, fence=(False, False, True))
+    @step("membership", weight=2, site="inline", action=OPTIONAL_ACTIONS, fence=(False, False, True))
     async def rebuild_running_owner(self, action: str | None, fence: bool) -> None:
         """The owner is given up, and a new host enrols under its name. In the end, the old host is reinstalled."""
         world, procedures = self.world, self.world.area(Procedures)
@@ -83,6 +85,7 @@ class LostOwners(Area):
     @step(
         "recovery",
         weight=2,
+        site="inline",
         node=SERVERS,
         backup=("before-move", "before-move", "after-move"),
         hold=(False, True),
