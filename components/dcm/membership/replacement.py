@@ -18,10 +18,11 @@ import msgspec
 
 from ....bus.rpc.client import Client
 from ....errors import NodeOnline, Refused
+from ...interfaces.failover import State
 from ...interfaces.registry import call_registry
 from ...registry.client import read_prefix
 from ..definitions import NodeDefinition
-from ..node.cluster_queries import is_reachable, online_members
+from ..node.cluster_queries import is_reachable, online_members, read_hold
 from ..node.name_uses import FailoverUses, read_settings_by_name
 from ..node_transactions import escape_key_part
 from ..settings import ENROL_REFUSED_BACKOFF_SECONDS, WRITE_TIMEOUT_SECONDS
@@ -87,9 +88,7 @@ async def require_replaceable(bus: Client, node: NodeDefinition) -> None:
         raise NodeOnline(f"{name} is online, so it cannot be replaced", hint)
     failover = await FailoverUses.read(bus, name)
     if services := failover.unconfirmed:
-        hint = f"if you are sure that the host is down, run `covey failover clear {services[0]} --force`"
-        if not failover.states[services[0]].paused:  # The node of a paused service is neither fenced nor succeeded.
-            hint = f"wait for a takeover, or run `covey failover fence {name}`; {hint}"
+        hint = advise_on_unconfirmed(failover, is_held=await read_hold(bus) is not None)
         raise Refused(f"{name} may only be cut off, and has not confirmed the stop of {', '.join(services)}", hint)
     if failover.is_being_fenced:
         raise Refused(f"{name} is being fenced", "try again when that has ended")
@@ -97,3 +96,21 @@ async def require_replaceable(bus: Client, node: NodeDefinition) -> None:
         raise Refused(
             f"{name} still holds the lock of {', '.join(failover.locks)}", "try again when its lease has expired"
         )
+
+
+def advise_on_unconfirmed(failover: FailoverUses, *, is_held: bool) -> str:
+    """Return the ways to release a node from the services whose stop it has not confirmed."""
+    states = [failover.states[service] for service in failover.unconfirmed]
+    clear = f"if you are sure that the host is down, run `covey failover clear {failover.unconfirmed[0]} --force`"
+    if any(state.paused for state in states):  # The node of a paused service is not fenced.
+        return clear
+    fence = f"run `covey failover fence {failover.node}`"
+    if is_held or not all(map(_moves_when_lease_expires, states)):
+        return f"{fence}; {clear}"
+    return f"wait for a takeover, or {fence}; {clear}"
+
+
+def _moves_when_lease_expires(state: State) -> bool:
+    """Return whether another node may start a service that is not paused, once its owner's lease has expired."""
+    may_outlast_lease = state.unguarded or bool(state.blocked)
+    return not state.stopped and not may_outlast_lease
