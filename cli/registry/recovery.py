@@ -266,14 +266,14 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
     section = config.registry.model_dump(mode="json")
     host, plan = _plan_recovery(config, loaded, number, dry_run=check)
     data = {"file": file, "consistency": loaded.header.consistency, **_plan_summary(plan, config, node_file)}
-    _check_old_servers(config, host, plan, only_warn=check or force)
+    _check_old_servers(config, host, plan, force=force, dry_run=check)
     if check:
         check_install(section, plan.replica.cluster.id)
         _warn_about_hold(loaded, plan, hold)
         return print_local_result(data | {"hold": hold}, lambda data: [*_render_plan(data), "nothing was changed"])
     hold = _confirm_restore(data, hold, yes)
     if not yes:  # An old server may have started while the prompt was waiting.
-        _check_old_servers(config, host, plan, only_warn=force)
+        _check_old_servers(config, host, plan, force=force, dry_run=False)
     _warn_about_hold(loaded, plan, hold)
     command = f"registry restore{' --hold' * hold} (backup of {loaded.header.taken_at})"
     record = Restore(timestamp(), f"{_user_name()}@{host.name}", command)
@@ -388,8 +388,11 @@ def _plan_recovery(config: Any, backup: Any, number: int | None, dry_run: bool) 
     return host, restore_backup.plan_restore(backup, host, number)
 
 
-def _check_old_servers(config: Any, host: Any, plan: Any, *, only_warn: bool) -> None:
-    """Raise Refused if an old registry server answers as a member of the cluster, and warn about those that may be."""
+def _check_old_servers(config: Any, host: Any, plan: Any, *, force: bool, dry_run: bool) -> None:
+    """Raise Refused if an old registry server answers as a member of the cluster, and warn about those that may be.
+
+    With `force` or `dry_run`, the refusal is only a warning.
+    """
     import asyncio
 
     from ...components.dcm.recovery.old_servers import probe_old_servers
@@ -398,9 +401,12 @@ def _check_old_servers(config: Any, host: Any, plan: Any, *, only_warn: bool) ->
     danger = "two clusters, and each may run the same failover services"
     if survivors := _describe_surviving_servers(plan.replica.cluster.name, servers):
         message = f"{survivors}. A restore would lose the writes since the backup, or make {danger}"
-        if not only_warn:
+        if force:
+            print_warning(message)
+        elif dry_run:
+            print_warning(f"{message}. Without --check, the restore would be refused")
+        else:
             raise Refused(message, SURVIVING_SERVER_HINT)
-        print_warning(message)
     if unknown := "; ".join(f"{server.name} {server.reason}" for server in servers if server.state == "unknown"):
         print_warning(
             f"it is unknown whether old registry servers still run: {unknown}. Make sure that they stay stopped, or "

@@ -171,11 +171,12 @@ def test_restore_needs_force_while_an_old_server_runs(
 ) -> None:
     answers[host] = status
     words = ["registry", "restore", str(backup_file), "--node", str(tmp_path / "n.yaml"), "--yes"]
-    for options, exit_code in (([], 5), (["--check"], 0), (["--force"], 0)):
+    for options, exit_code in (([], 5), (["--check"], 0), (["--check", "--force"], 0), (["--force"], 0)):
         result = covey(*words, *options)
+        assert ("the restore would be refused" in result.stderr) == (options == ["--check"])
         assert (result.exit_code, message in result.stderr) == (exit_code, True)
         assert ("`covey registry force` there" in result.stderr) == (not options)
-        assert (tmp_path / "n" / CLUSTER).exists() == ("--force" in options)
+        assert (tmp_path / "n" / CLUSTER).exists() == (options == ["--force"])
 
 
 @pytest.mark.parametrize(
