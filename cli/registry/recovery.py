@@ -430,8 +430,12 @@ def _print_next_steps(config: Any, node_file: str, host: Any, plan: Any) -> None
     if len(plan.replica.nodes.nodes) > 1 and (plan.replaces is None or plan.replaces.key != host.key):
         enrols = config.cluster and config.cluster.enrol
         print_note("then start the other nodes, which do not know this host's key")
+        if enrols:
+            print_note("a node that the backup lists rejoins by itself, even if it still has its state directory")
+            print_note("a former server that kept its state directory then needs `covey registry define-server NODE`")
+        condition = "stays out of this cluster" if enrols else "still has a state directory"
         print_note(
-            "if any still has a state directory: run `covey node offline --wait` on all of those, and then "
+            f"if any {condition}: run `covey node offline --wait` on all of those, and then "
             f"`covey node forget {plan.replica.cluster.name}` on each"
         )
         print_note("they then enrol by themselves" if enrols else "finally, define them again with `covey node define`")

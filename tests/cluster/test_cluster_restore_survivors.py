@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Callable
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -155,3 +158,63 @@ def test_doctor_names_the_nodes_that_enrolled_after_the_backup(nodes: ClusterFac
         follow_advice(server, node, f"the host {node.name} at {node.address} ")
     formed(server, "n1 n2 n3 n4", "n1")
     assert not find_stranded(server)
+
+
+@contextmanager
+def suspended(node: Node) -> Iterator[None]:
+    """Make a node silent, as if it were cut off. The daemon is first, because it would restart a process that hangs."""
+    children = [pid for pid in node.processes() if pid != node.pid]
+    for pid in (node.pid, *children):
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for pid in (*children, node.pid):
+            os.kill(pid, signal.SIGCONT)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("returns", ["last", "first", "offline"])
+def test_a_server_that_was_cut_off_during_a_restore_rejoins(nodes: ClusterFactory, returns: str) -> None:
+    """The backup lists the survivor, which knows none of the new keys. Its newer replica gives way to the backup."""
+    cluster = nodes(3, isolation="inline")
+    generating_keys(cluster)
+    configure(cluster, servers=3)
+    restored, wiped, survivor = cluster
+    for node in cluster:
+        node.start()
+    formed(restored, "n1 n2 n3", "n1 n2 n3")
+    restored.call("registry", "put", key="/app/value", value="old")
+    restore = back_up(restored)
+    survivor.call("registry", "put", key="/app/value", value="new")
+    definition_id = survivor.call("dcm", "node_show")["definition_id"]
+    if returns == "offline":
+        assert survivor.covey("node", "offline", "--wait").code == 0
+
+    with suspended(survivor):
+        wipe(restored)
+        wipe(wiped)
+        result = restored.covey(*restore, "--hold")
+        assert result.code == 0, result.err
+        restored.start()
+        if returns != "first":
+            wiped.start()
+            formed(restored, "n1 n2", "n1 n2")
+        restored.wait_online()
+        assert restored.covey("cluster", "resume", "--yes").code == 0
+
+    if returns == "offline":
+        survivor.wait("it to learn of the new servers", lambda status: len(status["registry"]["servers"]) < 3, 90)
+        refused = survivor.covey("node", "forget", "prod", "--yes")
+        assert refused.code == 5 and "`covey node online`" in refused.err, refused.err
+        assert survivor.covey("node", "online").code == 0
+    if returns == "first":
+        formed(restored, "n1 n3", "n1")
+        wiped.start()
+    formed(restored, "n1 n2 n3", "n1 n2")
+    assert survivor.call("dcm", "node_show")["definition_id"] == definition_id
+
+    assert "`covey registry define-server NODE`" in result.err
+    assert restored.covey("registry", "define-server", survivor.name).code == 0
+    formed(survivor, "n1 n2 n3", "n1 n2 n3")
+    assert survivor.call("registry", "get", key="/app/value", consistency="stale")["value"] == "old"

@@ -531,9 +531,7 @@ class Daemon:
             return lifecycle_events.GlobalRead(original, local, None, global_known=False, failure=failure, code=code)
         # The node is still defined but cannot reach the registry, so its list of servers may be out of date.
         if status is not None and status.state == "defined":
-            await self.fetch_config_from(
-                [endpoint for endpoint in endpoints if endpoint.partition("#")[0] == status.reported_by]
-            )
+            await self._fetch_config_from_reporter(status, endpoints)
         if status is None or status.state not in ("gone", "unknown"):
             # A clone of the primary's disk takes itself for the primary and never reaches a registry.
             return await self._check_for_clone()
@@ -562,12 +560,22 @@ class Daemon:
             status = await query_definition_status(local_node.bus, endpoints, cluster.id, node)
         return status, endpoints
 
-    async def rejoin_if_stranded(self) -> None:
-        """Join again, and so repeat the identity check, if other nodes report that this definition is unknown."""
+    async def recheck_definition(self) -> None:
+        """Ask other nodes about the definition of this joined node, which has no quorum, and act on their response."""
         boot_id = self.machine.boot_id
-        status, _ = await self._ask_other_nodes({})
-        if status is not None and status.state == "unknown" and self.machine.boot_id == boot_id:
+        status, endpoints = await self._ask_other_nodes({})
+        if status is None or self.machine.boot_id != boot_id:
+            return
+        if status.state == "unknown":
+            # The node is stranded. Joining again repeats the identity check, which reports that.
             self.feed(lifecycle_events.Removed(new_id(), self.local_node.is_server, NO_TOMBSTONE))
+        elif status.state == "defined":
+            # The reporter reaches a quorum, whose servers may have keys that this node does not know yet.
+            await self._fetch_config_from_reporter(status, endpoints)
+
+    async def _fetch_config_from_reporter(self, status: DefinitionStatus, endpoints: list[str]) -> None:
+        """Fetch the configuration from the one of `endpoints` that has reported `status`."""
+        await self.fetch_config_from([each for each in endpoints if each.partition("#")[0] == status.reported_by])
 
     async def fetch_config_from(self, endpoints: list[str]) -> None:
         """Fetch the configuration from another node, in case the registry servers have moved."""

@@ -165,16 +165,17 @@ class Watcher:
                 self._quorum_lost.set()
 
     async def _check_definition_without_quorum(self) -> None:
-        """Find out whether a joined node lacks a quorum because it is stranded.
+        """Find out whether a joined node lacks a quorum because it is stranded, or knows only outdated keys.
 
-        A restored cluster refuses the links of a node that it does not know, so no view ever tells that node to leave.
+        After a restore, the cluster may not know the node's key, or the node the servers' keys. No link comes up in
+        either case, so no view ever tells that node to leave.
         """
         while await self._quorum_lost.wait():
             retry = RetryDelay(*CUT_OFF_QUERY_BACKOFF_SECONDS)
             await retry.wait()
             while self._quorum_lost.is_set() and self._daemon.machine.state in JOINED_STATES:
                 with suppress(CoveyError):  # The node may leave the cluster at any point.
-                    await self._daemon.rejoin_if_stranded()
+                    await self._daemon.recheck_definition()
                 await retry.wait()
             self._quorum_lost.clear()
 

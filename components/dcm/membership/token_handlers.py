@@ -143,9 +143,10 @@ class TrustHandlers:
                 raise NodeOnline(f"this node is {state} in {name}", "`covey node offline` first")
             status = await self._query_status(cluster_id)
             if status is not None and status.state == "defined":
+                hint = "to leave it, run `covey node undefine` on one of its nodes"
                 raise Refused(
                     f"cannot forget {name}: it still exists and lists this node, according to {status.reported_by}",
-                    "`covey node undefine` on one of its nodes",
+                    f"to rejoin it, run `covey node online` here; {hint}" if current else hint,
                 )
             if status is None and (endpoint := await self._find_online_peer(cluster_id)):
                 raise Refused(
