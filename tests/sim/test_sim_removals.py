@@ -13,6 +13,7 @@ from covey.components.declared.model.removal_table import Decision, Origin
 from covey.components.declared.node import undo
 from covey.components.declared.node.changes import PlannedChange
 from covey.components.declared.node.declared_class import DeclaredClass
+from covey.components.declared.node.entries import RemovalResult
 from covey.components.declared.node.record import Record
 from covey.components.resources.local.absences import Absences
 from support.declared.removals.cluster import connect_plans
@@ -232,6 +233,11 @@ FAULTS = {
     "a removal is skipped": (
         (PlannedChange, "_removal_request", returning(None)),
         (FULL_HOST, steps("declare drop", BUCKET)),
+        "done",
+    ),
+    "a removal is believed": (
+        (RemovalResult, "find_contradiction", returning("")),
+        (FULL_HOST, steps("declare break_call drop", BUCKET)),
         "done",
     ),
     "an original is not restored": (

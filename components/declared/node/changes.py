@@ -15,6 +15,7 @@ from ....controllers.api.abilities import SavePoint
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.conformance import checked_changes
 from ....controllers.schema.content import is_content_reference
+from ....controllers.schema.file_declarations import is_absence
 from ....controllers.schema.values import format_value
 from ....errors import BadAttribute, CoveyError, OtherKey
 from ...resources.messages import ChangeRequest
@@ -22,10 +23,10 @@ from ..model.declaration import Secrets, resolve
 from ..model.removal_table import MISSED_RELEASE, Decision, Origin, Reason, ability_of, decide, has_missed_release
 from ..model.units import units_in_use
 from .declared_class import DeclaredClass
-from .entries import Assessment, Entry, Observation
+from .entries import Assessment, Entry, Observation, RemovalResult
 from .record import Record
-from .states import Changing, Failed, Restore, SetBack, Settled, State, Undefine, Undo
-from .transitions import ChangeBegun, ChangeWithdrawn, ResourceChanged
+from .states import Changing, Failed, Ineffective, Restore, SetBack, Settled, State, Undefine, Undo
+from .transitions import ChangeBegun, ChangeWithdrawn, RemovalSeen, ResourceChanged
 
 
 class PlannedChange:
@@ -42,6 +43,7 @@ class PlannedChange:
         self._declared = declared
         self._previous_state: State | None = None
         self._has_saved_original = False
+        self._removal_result: RemovalResult | None = None
         self.has_kept_edits = False
         """Set once the resource has returned from its copy, and was left as it is."""
 
@@ -99,7 +101,8 @@ class PlannedChange:
         if self._declared.is_guarded(self.entry):
             has_copy_from_first_try = isinstance(record.undo, Restore)
             return not has_copy_from_first_try
-        is_retry = isinstance(record.state, Changing) and record.state.change.version == self.entry.version
+        state = record.state
+        is_retry = isinstance(state, Changing | Ineffective) and state.change.version == self.entry.version
         return self._may_hold_data and not is_retry
 
     @property
@@ -327,6 +330,18 @@ class PlannedChange:
         """Note why the controller has left the resource of a tombstone in place. The removal is over all the same."""
         self._declared.keep_record(self.entry).note = f"stays: {reason}"
 
+    def note_removal_result(self, before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> None:
+        """Note what a call of this removal has made of the attributes, which are None without a resource.
+
+        A discovery must confirm that. Only writable attributes count, since the others may change by themselves.
+        """
+        if after is None or is_absence(self.entry.declaration.cls, after):
+            self._removal_result = RemovalResult()
+            return
+        writable = {name: value for name, value in (before or {}).items() if self._declared.is_writable(name)}
+        replaced = {name: value for name, value in writable.items() if after.get(name) not in (None, value)}
+        self._removal_result = RemovalResult(exists=True, replaced=replaced)
+
     def learn_normal_forms(self, names: Collection[str], returned: Mapping[str, Any], at: str) -> None:
         """Note in which other form the controller has returned the attributes `names`. This precedes `finish`.
 
@@ -359,6 +374,7 @@ class PlannedChange:
         if error is None:
             entry.applied = True
             entry.changed_at = now
+            entry.removal_result = self._removal_result
             if self._uses_present_secrets:
                 entry.note_secrets_used(observation)
         if record := self._declared.records.get(entry.id):  # There may be none if `begin` was skipped or withdrawn.
@@ -400,6 +416,8 @@ class PlannedChange:
             # The attributes that a rollback has dropped get their earlier values only once for each version.
             record.given_back = self.entry.version if self.entry.declaration.gives_back else ""
             record.handle(now, ResourceChanged())
+            if action == "undefine" and self._removal_result is None:  # The resource was gone already, or stays.
+                record.handle(now, RemovalSeen())
 
 
 def secret_problem(declared: DeclaredClass, entry: Entry, secrets: Secrets) -> CoveyError | None:

@@ -12,10 +12,19 @@ from ....errors import BadAttribute
 from ..model.compatibility import is_built_in_file, is_reversible
 from ..model.declaration import Declaration, Target, declared_key, interpret
 from ..model.units import Units, parse_quantities, with_units
-from .entries import Entry, Wait
+from .entries import Entry, RemovalResult, Wait
 from .record import Record
 from .states import Applying, Failure, Settled
-from .transitions import ChangeFailed, Closed, ErrorNoted, Opened, RemovedByHand, RetryAllowed
+from .transitions import (
+    ChangeFailed,
+    Closed,
+    ErrorNoted,
+    Opened,
+    RemovalSeen,
+    RemovedByHand,
+    RetryAllowed,
+    is_unverified,
+)
 
 _NO_RECORD = Record(name="")
 
@@ -414,17 +423,23 @@ class DeclaredClass:
         elif resource_id not in self.names_by_id:
             self.needs_plan = True  # Only a plan marks it as released, so that a later declaration adopts it.
 
-    def note_replaced_by_hand(self, now: float, resource_id: str) -> None:
+    def note_replaced_by_hand(self, now: float, resource_id: str, *, is_defined: bool) -> None:
         """Note that somebody has removed or defined a resource by hand, in case it has a pending tombstone.
 
-        The resource that the tombstone means is gone either way, so the tombstone counts as carried out. Only its
-        actions still run.
+        The resource that the tombstone means is gone either way, so the tombstone counts as carried out, and its
+        actions still run. A discovery must confirm a removal, but would mistake a defined resource for the old one.
         """
         entry = self.entry_of(resource_id)
-        if entry is None or not entry.declaration.tombstone or self.record_of(entry).removed == entry.version:
+        if entry is None or not entry.declaration.tombstone:
             return
-        self.keep_record(entry).handle(now, RemovedByHand(entry.version, entry.declaration.triggers))
-        entry.error = None
+        record = self.keep_record(entry)
+        if record.removed != entry.version:
+            record.handle(now, RemovedByHand(entry.version, entry.declaration.triggers))
+            entry.error = None
+        entry.changed_at = now
+        entry.removal_result = RemovalResult()
+        if is_defined and is_unverified(record.state):
+            record.handle(now, RemovalSeen())
 
     def forget_secrets(self, resource_id: str) -> None:
         """Have the secrets of a resource sent again, since somebody else may have replaced its sensitive values."""

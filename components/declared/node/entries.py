@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 
 from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.file_declarations import is_absence
 from ....controllers.schema.key_notation import key_text
 from ....errors import CoveyError
 from ...resources.rpc.failover_rules import ManagedResource
@@ -121,6 +122,25 @@ class Assessment:
         return self.state in ("missing", "different")
 
 
+class RemovalResult(NamedTuple):
+    """What a removal has done, according to its controller. The default is that the resource is gone.
+
+    A resource `exists` after the restoration of its original, which has then `replaced` these values by others.
+    """
+
+    exists: bool = False
+    replaced: Mapping[str, Any] = {}
+
+    def find_contradiction(self, cls: str, actual: Mapping[str, Any] | None) -> str:
+        """Return how the discovered attributes `actual` contradict this result, or ""."""
+        if actual is None or is_absence(cls, actual):
+            return "does not exist" if self.exists else ""
+        if not self.exists:
+            return "still exists"
+        unchanged = [name for name, value in self.replaced.items() if name in actual and actual[name] == value]
+        return f"still has the same {', '.join(unchanged)}" if unchanged else ""
+
+
 @dataclass
 class Entry:
     """A declaration, and what this run of the node knows about it. New values get a new entry."""
@@ -162,6 +182,8 @@ class Entry:
     """The contents of the `watched_files` with which the resource was last set or found to match."""
     changed_at: float = -math.inf
     """When a change of the resource has last succeeded."""
+    removal_result: RemovalResult | None = None
+    """What a discovery must show after this run has carried out the tombstone."""
 
     # The attempts to change the resource.
     attempts: int = 0

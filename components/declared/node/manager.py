@@ -271,7 +271,7 @@ class DeclaredResources:
             return []
         declared = reconciler.declared
         if change.what in ("define", "undefine"):
-            declared.note_replaced_by_hand(now(), outcome.id)
+            declared.note_replaced_by_hand(now(), outcome.id, is_defined=change.what == "define")
             reconciler.wake.set()
         self._surroundings.observe_for(change.cls, declared)  # This updates the class's description in `declared`.
         warning = reports.manual_change_warning(declared, change, outcome)

@@ -16,11 +16,13 @@ import math
 from ....errors import Failed
 from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, FAILING_OBSTACLES, MATCHES, assess, unsent_secrets
 from .declared_class import DeclaredClass
-from .entries import PATIENT_ATTEMPTS, Assessment, Entry, Observation, Standing, Work
+from .entries import CLOCK_TICK_SECONDS, PATIENT_ATTEMPTS, Assessment, Entry, Observation, RemovalResult, Standing, Work
 from .record import Record
 from .states import Applying, Changing, Ineffective, Settled, Verifying
 from .transitions import (
+    ChangeBegun,
     DifferenceTolerated,
+    RemovalSeen,
     ResourceChanged,
     ValuesMissed,
     ValuesSeen,
@@ -53,6 +55,8 @@ class _Planner:
         self._declared = declared
         self._observation = observation
         self._work = work
+        self._changed_at = max((entry.changed_at for entry in declared.entries.values()), default=-math.inf)
+        """When a resource of the class was last changed."""
 
     def plan_entry(self, name: str, entry: Entry) -> tuple[Standing, str]:
         """Schedule what one declaration needs, and return its standing with the reason."""
@@ -60,10 +64,16 @@ class _Planner:
         entry.action = ""
         if record.has_failed:
             return self._leave_failed(entry, record)
-        assessment = assess(self._declared, entry, self._observation)
         self._note_adoption(entry)
         if self._is_settling(entry):
             return ("failed", record.error) if record.error else ("busy", "")
+        if self._has_unseen_removal(entry, record):
+            if self._awaits_discovery_after_changes():
+                return "busy", ""
+            self._verify_removal(entry, record)
+            if record.has_failed:
+                return "failed", record.describe_failure()
+        assessment = assess(self._declared, entry, self._observation)
         is_past_step_1 = isinstance(record.state, Applying) and not isinstance(record.state, Changing)
         if is_past_step_1:
             assessment = self._verify(entry, record, assessment)
@@ -165,6 +175,41 @@ class _Planner:
             return "busy", ""  # Another version has failed, and this one follows its undo.
         return "failed", record.describe_failure()
 
+    def _has_unseen_removal(self, entry: Entry, record: Record) -> bool:
+        """Return whether the call of a removal has succeeded, and a discovery can and must still confirm that."""
+        return record.removed == entry.version and is_unverified(record.state) and not self._observation.problem
+
+    def _awaits_discovery_after_changes(self) -> bool:
+        """Ask for a discovery that follows all changes of the class, and return whether it is still to come.
+
+        One that only follows a resource's own removal is not enough, since a concurrent call may have undone that.
+        """
+        since = self._changed_at + CLOCK_TICK_SECONDS
+        if since > self._now:
+            self._work.plan_at(since)
+        elif self._observation.listed_at < since:
+            self._work.discover(since)
+        return self._observation.listed_at < since
+
+    def _verify_removal(self, entry: Entry, record: Record) -> None:
+        """Judge a removal by the last discovery. One without effect is made again, or undone if it is guarded."""
+        assert record.change is not None
+        result = entry.removal_result or RemovalResult()
+        contradiction = result.find_contradiction(entry.declaration.cls, self._observation.attributes(entry.id))
+        if not contradiction:
+            record.handle(self._now, RemovalSeen())
+            return
+        # The result may show only after the actions, such as a reload. `_verify` asks for the discovery after them.
+        has_actions = bool(record.actions or record.change.on_change)
+        if has_actions and self._observation.listed_at < record.attempts.observe_at:
+            return
+        record.removed = ""
+        if entry.removal_result is None:
+            # An earlier run has made the call, which may have restored an original. Only a repetition can tell.
+            record.handle(self._now, ChangeBegun((), record.undo, is_new=False))
+        else:
+            self._note_ineffective(entry, record, f"a discovery after the removal shows that it {contradiction}")
+
     def _verify(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
         """Judge a change by the discovery that follows its actions. Return the assessment to act on meanwhile.
 
@@ -223,20 +268,21 @@ class _Planner:
             record.handle(self._now, ValuesSeen())
 
     def _reject_values(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
-        """Count a change as failed because it has had no effect, and return the assessment for its retry.
-
-        An unguarded change becomes `Ineffective` and is made again. A guarded one is undone.
-        """
+        """Count a change as failed because its values are missing, and return the assessment for its retry."""
         message = f"a discovery after the change shows that it {assessment.message}"
         if assessment.state == "different":
             message += f"; {NORMAL_FORM_HINT}"
+        self._note_ineffective(entry, record, message)
+        return assess(self._declared, entry, self._observation)
+
+    def _note_ineffective(self, entry: Entry, record: Record, message: str) -> None:
+        """Note that a change has had no effect. An unguarded one is then made again, and a guarded one is undone."""
         entry.applied = False
         entry.error = Failed(message)
         if record.undo is None:
             record.handle(self._now, ValuesMissed(message))
         else:
             self._declared.note_error(self._now, record, message)
-        return assess(self._declared, entry, self._observation)
 
     def _schedule(self, name: str, entry: Entry, assessment: Assessment) -> None:
         """Make a change due, or ask for the time or the discovery that it needs first."""

@@ -103,7 +103,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     normal_at: str = ""
     """When the controller returned those forms."""
     removed: str = ""
-    """The version of the tombstone that has been carried out."""
+    """The version of the tombstone that has been carried out. It is cleared if a discovery contradicts that."""
     note: str = ""
     """Why that tombstone has left the resource in place."""
     key_change: str = ""

@@ -17,7 +17,7 @@ from ....controllers.api.base import requested_pause
 from ....controllers.runtime.interface import call_controller
 from ....controllers.runtime.rpc import CALL_TIMEOUT_SECONDS
 from ....controllers.schema.key_notation import names_resource
-from ....controllers.schema.queries import AssignedResource
+from ....controllers.schema.queries import AssignedResource, Row
 from ....errors import Busy, CoveyError, Failed, Refused, ResourceStays, ServiceDied
 from ...interfaces.resources import DeclaredCorrection
 from ...resources.local.changes import was_unavailable
@@ -174,11 +174,11 @@ class ChangeSender:
         if request is None:
             return False
         try:
-            await self._surroundings.runner.request(request)
+            row = await self._surroundings.runner.request(request)
         except ResourceStays as error:
             log.warning("resources/%s is defined without its earlier data: %s", change.name, error.message)
             return False
-        return not self._surroundings.observe(self._cls).is_gone(change.entry.id)
+        return _is_restored(request, row)
 
     async def _require_same_settings(self, change: PlannedChange, observation: Observation) -> None:
         """Raise Refused if the controller has other settings than when a user confirmed the removal.
@@ -204,14 +204,20 @@ class ChangeSender:
         if runner.check_change:  # Failover's rules for a manual change apply here too.
             await runner.check_change(request)
         try:
-            await runner.request(request)
+            await self._request_removal(change, request)
         except ResourceStays as error:  # The controller declines, and that ends the removal without a failure.
             change.note_staying(error.message)
             # The resource is not covey's to remove, but what covey has changed about it still goes back, if its
             # original was saved.
             if request.what == "undefine" and (restore_original := change.original_request()):
                 with suppress(ResourceStays):
-                    await runner.request(restore_original)
+                    await self._request_removal(change, restore_original)
+
+    async def _request_removal(self, change: PlannedChange, request: ChangeRequest) -> None:
+        """Send the `undefine` or `restore` of a removal, and note what it claims to have done. Raises CoveyError."""
+        before = self._surroundings.observe(self._cls).attributes(change.entry.id)
+        row = await self._surroundings.runner.request(request)
+        change.note_removal_result(before, row.attributes if _is_restored(request, row) else None)
 
     async def _is_spared(self, change: PlannedChange) -> bool:
         """Return whether to skip a deletion, because it comes from a rollback that must not delete this resource.
@@ -295,3 +301,8 @@ class ChangeSender:
         details = {"class": self._cls, "declarations": [source_name(name) for name in names], **more}
         unknown_uid = -1  # The Resource Manager makes the change, and no user.
         await audit(self._surroundings.bus, SERVICE, unknown_uid, action, outcome, details)
+
+
+def _is_restored(request: ChangeRequest, row: Row) -> bool:
+    """Return whether a request is a `restore` that has left a resource. The row of one that is gone has no age."""
+    return request.what == "restore" and row.age_s is not None

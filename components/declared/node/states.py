@@ -29,6 +29,7 @@ These are the other ways between the states:
 - If the declaration of an unguarded change is replaced or dropped, its verification is left out, so `Verifying` and
   `Ineffective` lead to `Passed`. One that is dropped in `Changing` is not retried, and only its actions still run.
 - A removal by hand leads from any state to `RunningActions`, or without actions to `Verifying`.
+- A removal is verified by the first discovery that shows its result, even if its actions have yet to run.
 """
 
 from __future__ import annotations

@@ -97,6 +97,10 @@ class ValuesSeen(Event):
     """A discovery shows the declared values."""
 
 
+class RemovalSeen(Event):
+    """A discovery shows the result of a removal, or there is none to show. Only the actions are left."""
+
+
 @dataclass(frozen=True)
 class ValuesMissed(Event):
     """The discovery after a change shows other values."""
@@ -233,6 +237,10 @@ def _within_step(state: Applying, event: Event) -> State | None:
             return _first_step(change, steps._replace(check=None))
         case Verifying() | Ineffective(), ValuesSeen() | DifferenceTolerated():
             return Passed(change)
+        case RunningActions() | Checking() | Verifying(), RemovalSeen():
+            # The actions were left out while the removal had no effect.
+            actions = _with_on_change(steps.actions, change) if steps.missed else steps.actions
+            return _first_step(change, steps.without_verification()._replace(actions=actions))
         case Verifying(), ValuesMissed(message):
             return Ineffective(change, message)
         case Verifying(), VerificationWaived():

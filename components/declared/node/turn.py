@@ -27,7 +27,7 @@ from ..model.declaration import Declaration, RolloutPolicy
 from .record import Record
 from .reports import turn_warnings
 from .states import Applying, Changing, Failed, Failure, GivenUp, Passed, Undoing
-from .transitions import ResourceChanged, TurnPassed, is_unverified
+from .transitions import RemovalSeen, ResourceChanged, TurnPassed, is_unverified
 from .workload import Workload
 
 UNKNOWN_GRACE_SECONDS = 8.0
@@ -207,7 +207,11 @@ class LocalTurn:
             is_unchanged = entry.changed_at < self._started_at
             if name in self.turn.repeated and is_unchanged and entry.declaration.on_change:
                 # Opening the record makes the check due, and `ResourceChanged` adds the actions.
-                workload.class_of(name).open(now, entry).handle(now, ResourceChanged())
+                record = workload.class_of(name).open(now, entry)
+                was_verified = not is_unverified(record.state)
+                record.handle(now, ResourceChanged())
+                if entry.declaration.tombstone and was_verified:  # A resource that exists now is another one.
+                    record.handle(now, RemovalSeen())
             elif policy and policy.check and not workload.record_of(name).check:
                 workload.class_of(name).open(now, entry)
 

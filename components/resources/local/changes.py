@@ -78,6 +78,8 @@ class PendingChange(msgspec.Struct):
     warnings: tuple[str, ...] = ()
     returned: dict[str, Any] = {}
     announced: bool = False
+    is_gone: bool = False
+    """Whether the controller has responded that the resource no longer exists."""
 
     @property
     def resource_id(self) -> str:
@@ -307,6 +309,7 @@ class ChangeQueue:
         """Apply the controller's result to the local state, from which the writer updates the registry."""
         is_restore = change.query.what == "restore"
         if change.query.what == "undefine" or (is_restore and message.attributes is None):
+            change.is_gone = True
             supervisor.handle_undefined(now, change.path, message.at)
             supervisor.expect(now, change.query.cls, change.path, None)
             return
@@ -356,6 +359,8 @@ class ChangeQueue:
         polled = supervisor.poller.resources.get(change.path) if supervisor is not None else None
         identity = (change.query.cls, change.resource_id, change.key, self._node)
         warnings = list(change.warnings)
+        if change.query.what == "restore":  # Its caller compares the controller's response with a later discovery.
+            return Row(*identity, change.key | change.returned, None if change.is_gone else 0.0, warnings=warnings)
         if polled is None:
             return Row(*identity, dict(change.key), None, warnings=warnings)
         attributes = change.key | polled.attributes

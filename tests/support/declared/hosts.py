@@ -164,7 +164,10 @@ class Host:
             self.world.note_change(self, name)
             change.begin(now, observation)
             if request := change.request(observation.secrets):
+                before = observation.attributes(change.entry.id)
                 self._change(request)
+                if change.entry.declaration.tombstone:
+                    change.note_removal_result(before, observation.attributes(change.entry.id))
             change.finish(now, observation, None)
         if work.discover_since is not None:
             self.world.now += 1e-4

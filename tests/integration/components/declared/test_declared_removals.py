@@ -1,8 +1,6 @@
 """A node does what the plan takes from the removal table, for a file, a restorable plugin and a cluster-scoped one."""
 
 import base64
-import importlib
-import sys
 import zlib
 
 import pytest
@@ -18,115 +16,11 @@ from covey.errors import Refused
 from covey.testing import clock, cluster
 from msgspec import convert, msgpack
 from support.capabilities import hide_feature
-from support.nodes.fake_packages import put_package
+from support.declared.stores import CLASSES, column, site
 
-__all__ = ["clock", "cluster"]  # fixtures
+__all__ = ["clock", "cluster", "site"]  # fixtures
 
 pytestmark = pytest.mark.slow
-
-PLUGIN = """
-import covey
-
-objects = {"Account": {}, "Bucket": {}}
-copies = {}
-limits = {"Name": {}, "Content": {}}
-
-
-class Buckets(covey.Controller):
-    cls = "Bucket"
-    scope = "cluster"
-
-    def describe(self):
-        text = {"type": "string", "kind": "persistent"}
-        attributes = {"Name": text | limits["Name"], "Content": text | {"writable": True} | limits["Content"]}
-        version = 1 + sum(map(bool, limits.values()))
-        described = {"version": version, "scope": self.scope, "key": ["Name"], "attributes": attributes}
-        return {"covey": 5, "classes": {self.cls: described}}
-
-    async def discover(self):
-        items = objects[self.cls].items()
-        return [covey.Found(self.cls, key={"Name": name}, Content=each["Content"]) for name, each in items]
-
-    async def define(self, resource, values):
-        objects[self.cls][resource.key["Name"]] = dict(values)
-
-    async def set(self, resource, values):
-        objects[self.cls][resource.key["Name"]].update(values)
-
-    async def undefine(self, resource):
-        objects[self.cls].pop(resource.key["Name"], None)
-
-
-class Accounts(Buckets, covey.Restorable):
-    cls = "Account"
-    scope = "node"
-
-    async def save(self, resource, point):
-        copies[resource.key["Name"], point] = dict(objects[self.cls].get(resource.key["Name"], {}))
-
-    async def restore(self, resource, point):
-        if copy := copies[resource.key["Name"], point]:
-            await self.define(resource, copy)
-            return {"Content": copy["Content"]}
-        await self.undefine(resource)
-"""
-
-CLASSES = ("File", "Account", "Bucket")
-
-
-class Site:
-    """One node, on which each class has a resource `found`. Lists are in the order of `CLASSES`."""
-
-    def __init__(self, cluster, root):
-        self.root = root
-        self.plugin = importlib.import_module("stores")
-        self.objects = self.plugin.objects
-        (root / "found").write_text("theirs")
-        for by_name in self.objects.values():
-            by_name["found"] = {"Content": "theirs"}
-        self.node = cluster(1, controllers={"file": {}, "accounts": {}, "buckets": {}})[1]
-        self.node.clock.advance("2s")
-        self.first = self.apply(self.entries("other", classes=["File"]))["current_version"]
-
-    def entries(self, name, content="ours", classes=CLASSES, **keys):
-        entries = {}
-        for cls in classes:
-            key = {"Path": str(self.root / name)} if cls == "File" else {"Name": name}
-            entries[f"{cls}-{name}"] = {"class": cls, "values": key | {"Content": content}, **keys}
-        return entries
-
-    def run(self, method, **arguments):
-        """Confirm the removal of everything that is released, as an older client does, and return the result."""
-        rows = self.node.call("dcm", method, plan=True, **arguments)["node_changes"]
-        released = [(row["class"], row["key"], row["nodes"][0]) for row in rows if row["action"] == "release"]
-        result = self.node.call("dcm", method, undefine=released, **arguments)
-        self.node.clock.advance("6s")
-        return result
-
-    def apply(self, resources):
-        return self.run("cluster_apply", text=yaml.safe_dump({"covey": 1, "resources": resources}), prune=True)
-
-    def roll_back(self, version):
-        return self.run("cluster_rollback", version=version)
-
-    def contents(self, name):
-        path = self.root / name
-        others = [by_name.get(name, {}).get("Content") for by_name in self.objects.values()]
-        return [path.read_text() if path.exists() else None, *others]
-
-
-@pytest.fixture
-def site(cluster, tmp_path, monkeypatch):
-    controllers = {"accounts": "stores:Accounts", "buckets": "stores:Buckets"}
-    put_package(tmp_path, "covey-stores", {"stores/__init__.py": PLUGIN}, controllers)
-    monkeypatch.syspath_prepend(tmp_path)
-    yield Site(cluster, tmp_path)
-    del sys.modules["stores"]
-
-
-def column(result, name, field="removal"):
-    rows = {row["name"]: row for row in result["node_changes"]}
-    return [rows.get(f"{cls}-{name}", {}).get(field) for cls in CLASSES]
 
 
 def test_a_rollback_deletes_only_what_covey_has_created(site):

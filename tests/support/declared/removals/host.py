@@ -1,6 +1,7 @@
 """A host with modelled controllers, under the real planner, previews and sender."""
 
 import math
+from enum import Enum
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -42,6 +43,12 @@ class Stored(NamedTuple):
 
 
 FOUND = Stored("found", "640", "found")
+
+
+class Fault(Enum):
+    """How the call of a removal goes wrong."""
+
+    NO_EFFECT = "it returns without effect"
 
 
 class Clock:
@@ -88,10 +95,12 @@ class Host:
         self.is_online = True
         self.selected = []
         self.report = None
+        self.has_had_fault = False
         self.bus = self.runner = self
         self._clock = clock
         self._on_change = on_change
         self._copies = {}
+        self._faults = {}
         self._removed_file = None
         self._listed = dict(resources)
         self._listed_at = dict.fromkeys(CLASSES, clock())
@@ -222,15 +231,33 @@ class Host:
         self._copies[cls, point] = self.resources[cls]
         return [""]
 
+    def break_next_call(self, cls, fault):
+        """Have the next call that a `Fault` concerns go wrong."""
+        self._faults[cls] = fault
+
     async def request(self, request):
         cls = request.cls
+        fault = self._take_fault(request)
+        result = self._listed[cls] = self._carry_out(request, self.resources[cls])
+        self._absences.forget(cls)
+        if fault:
+            self.has_had_fault = True
+            self._hidden_until[cls] = -math.inf  # An empty listing would confirm a removal.
+        else:
+            self._store(cls, result)
+        return SimpleNamespace(attributes=self._attributes(cls), age_s=0.0 if result else None)
+
+    def _take_fault(self, request):
+        entry = self.convergence.workload.classes[request.cls].entry_of(request.id)
+        is_removal = entry is not None and entry.declaration.tombstone and entry.action == "undefine"
+        return self._faults.pop(request.cls, None) if is_removal else None
+
+    def _store(self, cls, after):
         before = self.resources[cls]
-        after = self.resources[cls] = self._listed[cls] = self._carry_out(request, before)
+        self.resources[cls] = after
         if cls == "File" and after is None:
             self._removed_file = before
-        self._absences.forget(cls)
         self._on_change(self, cls, before, after)
-        return SimpleNamespace(attributes=self._attributes(cls))
 
     def _carry_out(self, request, stored):
         if request.what == "undefine":

@@ -25,7 +25,7 @@ from covey.components.sections.owners import entry_path
 from covey.errors import Refused
 
 from support.declared.removals.cluster import Cluster
-from support.declared.removals.host import FOUND, KEY, Host
+from support.declared.removals.host import FOUND, KEY, Fault, Host
 from support.declared.world import Broken
 
 UNTIL_SETTLED = 100
@@ -35,7 +35,7 @@ TYPO = {"role": "Web"}
 RESTORABLE = ("File", "Page")
 OTHER = {"web": "db", "db": "web"}
 APPLIES = {"declare": 4, "drop": 6, "mistype": 2, "narrow": 1, "rename": 1, "list_too": 2}
-EVENTS = {"hide": 3, "restart": 1, "power": 1, "write": 2, "roll_back": 2}
+EVENTS = {"hide": 3, "restart": 1, "power": 1, "write": 2, "roll_back": 2, "break_call": 4}
 
 
 class Before(NamedTuple):
@@ -95,6 +95,10 @@ class RemovalWorld:
 
     def run(self, rounds):
         is_settled = self._call(self.cluster.run(rounds))
+        while is_settled and self.cluster.is_halted and (faulty := [host for host in self.hosts if host.has_had_fault]):
+            faulty[0].has_had_fault = False
+            self.cluster.start_rollout()  # The operator retries what a fault has halted.
+            is_settled = self._call(self.cluster.run(rounds))
         if rounds == UNTIL_SETTLED and not is_settled:
             raise Broken("done", "the hosts never settle")
         return is_settled
@@ -151,6 +155,10 @@ class RemovalWorld:
             self._before = None
             self._doomed = set()
             self.check_settled()
+
+    def break_call(self, choice):
+        for host in self._hosts_of(choice):
+            host.break_next_call(self._class_of(choice), list(Fault)[choice // 3 % len(Fault)])
 
     def restart(self, choice):
         self._hosts_of(choice)[0].restart()
