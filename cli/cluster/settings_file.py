@@ -97,7 +97,8 @@ def _render_result(data: Applied) -> Iterator[Block]:
     if counts and isinstance(data.current_version, int):
         yield f"the settings are {'still' if data.plan else 'now'} at version {data.current_version}"
     if not counts and data.cancelled_removals:
-        outcome = "would be cancelled; nothing was written" if data.plan else "cancelled"
+        ending = "stopped" if any(each.is_in_flight for each in data.cancelled_removals) else "cancelled"
+        outcome = f"would be {ending}; nothing was written" if data.plan else ending
         yield f"the settings already match {source}; {len(data.cancelled_removals)} pending removal(s) {outcome}"
     elif not counts and list_removed(data):
         outcome = "this would finish the rollback; nothing was written" if data.plan else "this finishes the rollback"

@@ -186,7 +186,7 @@ answers:
   resource.set: *resource
   resource.define: *resource
   resource.undefine: *resource
-  resource.keep: {class: text, key: text, nodes: [int], node_names: [text]}
+  resource.keep: {class: text, key: text, nodes: [int], node_names: [text], (is_in_flight): bool}
   resource.run: {<<: *which, action: text, result: {<name>: any}}
   resource.run --detach: &action_run {<<: *which, run: text, action: text,
     state: queued|running|cancelling|done|failed|cancelled|timeout, who: text, uid: int, submitted: time,

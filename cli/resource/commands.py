@@ -352,6 +352,8 @@ def keep(name: str, key: str, node: str | None) -> int:
 
     def render(data: KeptResource) -> list[Block]:
         place = "in the cluster" if data.nodes == [0] else f"on {format_cell(data.node_names)}"
+        if data.is_in_flight:
+            return [f"covey stops trying to remove {name} {key} {place}, but a call that was sent may still remove it"]
         return [f"{name} {key} stays {place}"]
 
     return run_query(request, render)

@@ -513,9 +513,9 @@ def _digest(plan: Plan) -> str:
     """Identify what a user confirms: the changes with the values that they replace, interruptions and cancellations."""
     changes = sorted(plan.all_changes, key=lambda change: (change.section, change.name))
     interruptions = [effect for effect in plan.effects if effect.interrupts]
-    return hashlib.sha256(
-        msgspec.json.encode([changes, interruptions, plan.cancelled_removals], order="sorted")
-    ).hexdigest()
+    # A removal is in flight during each of its retries, which must not make a confirmed cancellation fail.
+    cancelled = [msgspec.structs.replace(each, is_in_flight=msgspec.UNSET) for each in plan.cancelled_removals]
+    return hashlib.sha256(msgspec.json.encode([changes, interruptions, cancelled], order="sorted")).hexdigest()
 
 
 def _apply_result(planned: Plan, revision: int | None, version: int, *, plan: bool) -> Applied:

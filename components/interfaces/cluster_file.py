@@ -121,6 +121,8 @@ class CancelledRemoval(Result, frozen=True):
     name: str
     cls: str = msgspec.field(name="class")
     key: str
+    is_in_flight: Maybe[bool] = UNSET
+    """Marks a resource that a call which was already sent may still remove. Only further attempts are cancelled."""
 
 
 class Applied(Result, frozen=True, kw_only=True):

@@ -132,6 +132,7 @@ class DeclaredDifference(DeclaredResource, frozen=True):
     """A declared resource whose `state` is missing, different, failed, invalid, unknown or pending.
 
     `is_left` marks a difference that the node is meant to leave, as on a standby or with `drift: report`.
+    `is_in_flight` marks a pending removal with a call that may still take effect, so that it is too late to cancel.
     """
 
     state: str
@@ -139,6 +140,7 @@ class DeclaredDifference(DeclaredResource, frozen=True):
     message: str
     hint: str
     is_left: Maybe[bool] = UNSET
+    is_in_flight: Maybe[bool] = UNSET
 
 
 REMOVING, NOT_REMOVED = "removing", "not_removed"
@@ -152,6 +154,8 @@ class KeptResource(msgspec.Struct):
     key: str
     nodes: list[int]
     node_names: Maybe[list[str]] = UNSET
+    is_in_flight: Maybe[bool] = UNSET
+    """Marks a resource that a call which was already sent may still remove."""
 
 
 class DeclaredValues(Result, frozen=True):

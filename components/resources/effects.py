@@ -178,9 +178,11 @@ class EffectRunner:
         at = current_timestamp()
         resources: list[Any] = []
         findings: list[Any] = []
+        outstanding = tuple(result.outstanding or ())
         while True:
             more = bool(result.more)
-            page = Discovered(request.id, tuple(result.found), at, tuple(result.findings), more=more)
+            found = tuple(result.found)
+            page = Discovered(request.id, found, at, tuple(result.findings), more=more, outstanding=outstanding)
             resources += page.found
             findings += page.findings
             if not more or len(resources) > self._settings.max_resources:

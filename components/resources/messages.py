@@ -57,7 +57,7 @@ class Discovered(Message, frozen=True):
     """A discovery result with its RFC 3339 time. `findings` describes discarded values.
 
     `cached` marks a result cached from the previous cluster. It is written at once, then discovery runs again.
-    `more` marks a page that is not the last.
+    `more` marks a page that is not the last. `outstanding` is as in the controller's `DiscoveryPage`.
     """
 
     id: str
@@ -66,6 +66,7 @@ class Discovered(Message, frozen=True):
     findings: tuple[Any, ...] = ()
     cached: bool = False
     more: bool = False
+    outstanding: tuple[str, ...] = ()
 
 
 class AwaitReports(Message, frozen=True):

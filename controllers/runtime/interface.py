@@ -41,6 +41,8 @@ class DiscoveryPage(Result, frozen=True):
     found: list[Any]
     findings: list[Any] = []
     more: Maybe[bool] = UNSET
+    outstanding: Maybe[list[str]] = UNSET
+    """On the first page, the paths of the resources whose timed-out changes were running when the discovery began."""
 
 
 class PushedReports(Result, frozen=True):

@@ -21,6 +21,7 @@ from ...bus.threads import thread_policy
 from ...errors import Cancelled, CoveyError, Retry
 from ..api.base import Resource
 from ..api.progress import Control, current
+from ..schema.classes import resource_path
 from ..schema.queries import Progress
 from .executor import Executor, call_on_loop
 from .interface import RunningOperation
@@ -38,6 +39,8 @@ MIN_PROGRESS_INTERVAL_SECONDS = 0.1
 
 MAX_PROGRESS_REPORTS = 100
 """The most progress reports in one message. Older ones are dropped."""
+
+CHANGE_METHODS = ("define", "set", "undefine", "restore")
 
 SendProgress = Callable[[str, list[Progress]], Awaitable[None]]
 """Delivers a run's new reports."""
@@ -189,6 +192,12 @@ class Operations:
             )
             for operation in self._active()
         ]
+
+    def list_outstanding(self) -> list[str]:
+        """Return the paths of the resources that a change still holds, although it has timed out."""
+        self._forget_finished()
+        changes = [each for each in self._held.values() if each.abandoned and each.name in CHANGE_METHODS]
+        return [resource_path(each.resource.class_name, each.resource.id) for each in changes]
 
     def cancel(self, run: str) -> None:
         """Cancel an action, if it is still running."""

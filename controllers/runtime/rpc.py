@@ -224,6 +224,7 @@ class ControllerService:
         deadline = _limit_timeout(self._discover_deadline or DISCOVER_TIMEOUT_SECONDS, request)
         async with self._discovery_lock:
             token = self.acting.fencing_token() if self.acting.may_begin else 0
+            outstanding = self.operations.list_outstanding()
             try:
                 result = await self._call_discover(deadline)
                 failures = [
@@ -249,7 +250,7 @@ class ControllerService:
         pages = self._iter_pages(found, failures, paged)
         if paged:
             self._pages = pages
-        return next(pages)
+        return msgspec.structs.replace(next(pages), outstanding=outstanding or UNSET)
 
     @verb(role=Role.COMPONENT)
     async def next_page(self) -> DiscoveryPage:

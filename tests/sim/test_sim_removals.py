@@ -17,7 +17,7 @@ from covey.components.declared.node.entries import RemovalResult
 from covey.components.declared.node.record import Record
 from covey.components.resources.local.absences import Absences
 from support.declared.removals.cluster import connect_plans
-from support.declared.removals.host import FOUND, Clock, connect_hosts
+from support.declared.removals.host import FOUND, Clock, Host, connect_hosts
 from support.declared.removals.world import UNTIL_SETTLED, VARIANTS, RemovalWorld, generate
 from support.declared.world import play, shrink
 
@@ -30,6 +30,8 @@ NEW_CONTENT = 3
 WITH_MODE = 9
 WITHOUT_UNDEFINE = 9
 IN_TWO_STEPS = 18
+LATE = 3
+HALFWAY = 6
 
 # Variants.
 EMPTY_HOST = 0
@@ -238,6 +240,16 @@ FAULTS = {
     "a removal is believed": (
         (RemovalResult, "find_contradiction", returning("")),
         (FULL_HOST, steps("declare break_call drop", BUCKET)),
+        "done",
+    ),
+    "a call that has timed out is over": (
+        (Host, "is_outstanding", returning(False)),
+        (FULL_HOST, [*steps("declare break_call", PAGE + LATE), ("drop", PAGE, 3), *steps("roll_back", PAGE)]),
+        "as it was",
+    ),
+    "a resource that exists is restored": (
+        (DeclaredClass, "is_partly_restored", returning(False)),
+        (FULL_HOST, steps("declare drop break_call roll_back", PAGE + HALFWAY)),
         "done",
     ),
     "an original is not restored": (

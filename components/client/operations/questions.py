@@ -28,7 +28,10 @@ def rollback_question(planned: Applied, owner: str | None) -> str:
     changes = sorted(planned.changes, key=lambda change: change.action != "delete")
     limit = max(MAX_NAMED_CHANGES, sum(change.action == "delete" for change in changes))
     question = f"Roll back to {name_source(planned)} ({name_changes(changes, len(changes), limit)})?"
-    if kept := [f"{each.cls} {each.key}" for each in planned.cancelled_removals or ()]:
+    cancelled = planned.cancelled_removals or ()
+    if in_flight := [f"{each.cls} {each.key}" for each in cancelled if each.is_in_flight]:
+        question = f"It may be too late to cancel the removal of {format_some(in_flight)}. {question}"
+    if kept := [f"{each.cls} {each.key}" for each in cancelled if not each.is_in_flight]:
         question = f"This cancels the removal of {format_some(kept)}. {question}"
     if planned.owners and owner is None:
         question = f"This affects the entries of {', '.join(planned.owners)}. {question}"

@@ -95,7 +95,7 @@ class PendingRemovals:
                 kept.append(replace(item, restores=True, last_values={}))
             else:
                 kept.append(item)
-        await note_cancelled(variants, self.plan, cancelled)
+        await note_cancelled(bus, variants, self.plan, cancelled)
         result = replace(removals.after, items=kept)
         if result != removals.after:
             self.plan.compare[REMOVALS_KEY] = self.revision

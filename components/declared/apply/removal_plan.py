@@ -37,7 +37,7 @@ from ..model.declaration import (
     declared_key,
 )
 from ..model.removals import CONTROLLERS_PREFIX, Removal, Removals
-from ..store.removals import read_removals
+from ..store.removals import find_in_flight, read_removals
 
 Classes = Mapping[str, Sequence[ClassDescription]]
 """Every known version of each class."""
@@ -110,8 +110,9 @@ async def plan_removals(
     classes = {cls: descriptions for cls, descriptions in classes.items() if cls in relevant}
     definitions = [entry.value for entry in await read_prefix(bus, NODES_PREFIX)] + actor_definitions(actors)
     planner = _RemovalPlanner(file, plan, before, after, classes, definitions)
-    kept = planner.drop_obsolete(stored, rows)
-    kept = await _cancel_for_rollback(variants, file, plan, kept, unfinished)
+    kept, declared_again = planner.drop_obsolete(stored)
+    planner.note_declared_again(declared_again, rows, await find_in_flight(bus, declared_again))
+    kept = await _cancel_for_rollback(bus, variants, file, plan, kept, unfinished)
     added = []
     if may_add:
         settings = (await read_stored(bus, CONTROLLERS_PREFIX)).revisions
@@ -138,7 +139,7 @@ async def plan_removals(
 
 
 async def _cancel_for_rollback(
-    variants: ClassVariants, file: ClusterFile, plan: Plan, pending: Removals, unfinished: Collection[str]
+    bus: Client, variants: ClassVariants, file: ClusterFile, plan: Plan, pending: Removals, unfinished: Collection[str]
 ) -> Removals:
     """If `file` is a rollback, cancel each pending removal that meets all of these conditions.
 
@@ -152,28 +153,35 @@ async def _cancel_for_rollback(
     if version is None:
         return pending
     taken_back = [item for item in pending.items if item.is_taken_back(version, file.owner, unfinished)]
-    await note_cancelled(variants, plan, taken_back)
+    await note_cancelled(bus, variants, plan, taken_back)
     return pending.without(lambda item, _: item.is_taken_back(version, file.owner, unfinished))
 
 
-async def note_cancelled(variants: ClassVariants, plan: Plan, removals: Collection[Removal]) -> None:
+async def note_cancelled(bus: Client, variants: ClassVariants, plan: Plan, removals: Collection[Removal]) -> None:
     """Record in a plan that it cancels these removals, warn of each, and require the role admin if one needs it.
 
-    This is for resources that stay undeclared. `drop_obsolete` handles those that are declared again.
+    This is for resources that stay undeclared. `note_declared_again` handles those that are declared again.
     """
     for cls in {item.cls for item in removals}:
         descriptions = [variant.description for variant in await variants.fetch_variants(cls)]
         if any(item.needs_admin_to_cancel(descriptions) for item in removals if item.cls == cls):
             plan.role = Role.ADMIN
-    for each in _list_cancelled(removals):
+    for each in _list_cancelled(removals, await find_in_flight(bus, removals)):
         plan.cancelled_removals.append(each)
-        plan.warnings.append(f"this cancels the unfinished removal of {each.cls} {each.key}, which stays as it is")
+        if each.is_in_flight:
+            plan.warnings.append(_describe_in_flight(each))
+        else:
+            plan.warnings.append(f"this cancels the unfinished removal of {each.cls} {each.key}, which stays as it is")
 
 
-def _list_cancelled(removals: Collection[Removal]) -> list[CancelledRemoval]:
+def _list_cancelled(removals: Collection[Removal], in_flight: Collection[Resource]) -> list[CancelledRemoval]:
     """Return one `CancelledRemoval` for each resource of these removals, sorted by class and key."""
     names = {item.resource: item.name for item in removals}
-    return [CancelledRemoval(name, cls, key) for (cls, key), name in sorted(names.items())]
+    return [CancelledRemoval(name, *each, each in in_flight or msgspec.UNSET) for each, name in sorted(names.items())]
+
+
+def _describe_in_flight(removal: CancelledRemoval) -> str:
+    return f"covey stops trying to remove {removal.cls} {removal.key}, but a call that was sent may still remove it"
 
 
 class _RemovalPlanner:
@@ -197,8 +205,8 @@ class _RemovalPlanner:
         self._declared = {number: declared_resources(after, classes, name) for number, name in self._node_names.items()}
         """The resources of each node after the apply."""
 
-    def drop_obsolete(self, stored: Removals, rows: Sequence[NodeChange]) -> Removals:
-        """Return the stored removals that stay pending, and add the cancelled ones to the plan.
+    def drop_obsolete(self, stored: Removals) -> tuple[Removals, list[Removal]]:
+        """Return the stored removals that stay pending, and the cancelled ones.
 
         A removal is dropped for a node that is no longer defined. It is cancelled for a node on which the resource is
         declared again. No role is checked here, because the new declaration already requires the role of the class.
@@ -217,18 +225,27 @@ class _RemovalPlanner:
             if not self._file.may_change(item.owner):
                 message = f"{item.owner} is removing {item.cls} {item.key}, and declaring it would cancel that"
                 raise Refused(message, "nothing was changed; wait for the removal, or apply with --take-over")
-        self._plan.cancelled_removals += _list_cancelled(cancelled)
+        return kept, cancelled
+
+    def note_declared_again(
+        self, cancelled: Collection[Removal], rows: Sequence[NodeChange], in_flight: Collection[Resource]
+    ) -> None:
+        """Add to the plan the removals that new declarations cancel. For those `in_flight`, that may be too late."""
         # Warn only if the resource still exists. A removal stays stored until the end of the node's turn in the
         # rollout, so the node may have carried it out already. The plan then has a `define` row.
         missing = {(row.cls, row.key, node) for row in rows if row.action == "define" for node in row.nodes}
-        still_existing = [
-            item
+        still_existing = {
+            item.resource
             for item in cancelled
             if any((*item.resource, self._node_names[node]) not in missing for node in item.nodes)
-        ]
-        for each in _list_cancelled(still_existing):
-            self._plan.warnings.append(f"{each.cls} {each.key} is declared again, which cancels its pending removal")
-        return kept
+        }
+        for each in _list_cancelled(cancelled, in_flight):
+            self._plan.cancelled_removals.append(each)
+            if each.is_in_flight:
+                self._plan.warnings.append(_describe_in_flight(each))
+            elif (each.cls, each.key) in still_existing:
+                warning = f"{each.cls} {each.key} is declared again, which cancels its pending removal"
+                self._plan.warnings.append(warning)
 
     def list_new(
         self, ended_absences: Mapping[str, Declaration], online: Collection[int], settings: Mapping[str, int]

@@ -125,6 +125,7 @@ class PlannedChange:
         record = self._declared.keep_record(self.entry)
         if point == "removal":
             record.copy_digests = record.matched_digests if self._deletes_restorable_data else ()
+            record.has_unused_copy = False  # The new copy has replaced any earlier one.
         else:
             record.is_original_saved = True
             record.removed_digest = ""  # The new copy replaces the original that was kept from an earlier removal.
@@ -382,26 +383,33 @@ class PlannedChange:
         if self.has_kept_edits:
             entry.was_seen = True  # It had the values before its deletion, so a difference is drift and no failure.
 
-    def _finish_record(self, now: float, record: Record, observation: Observation, error: CoveyError | None) -> None:
-        """Note what the change has done to the resource, and end step 1 or note its error.
+    def _note_success(self, record: Record) -> None:
+        """Note in the record what a successful call has done to the resource.
 
         `record.removed` names the tombstone that has been carried out, so that it acts only once. `adopted_digest` is
         set once covey has adopted the resource.
         """
+        if self.assessment.action == "undefine":
+            record.note_removed(self.entry.version)
+            has_stayed = bool(record.note)  # See `note_staying`.
+            if self._restores_original or has_stayed:
+                record.adopted_digest = ""  # The host has its own resource, so no removal is left to take back.
+            return
+        record.removed = ""
+        if self.assessment.action == "define":
+            record.managed_since = self._declared.settings_version
+            # Defining a resource that the host has had before is a repair, and does not make it covey's creation.
+            if not self._is_known_to_have_existed:
+                record.is_created = True
+
+    def _finish_record(self, now: float, record: Record, observation: Observation, error: CoveyError | None) -> None:
+        """Note what the change has done to the resource, and end step 1 or note its error."""
         action = self.assessment.action
         if error is None:
-            record.removed = self.entry.version if action == "undefine" else ""
-            if action == "define":
-                record.managed_since = self._declared.settings_version
-            # Defining a resource that the host has had before is a repair, and does not make it covey's creation.
-            if action == "define" and not self._is_known_to_have_existed:
-                record.is_created = True
-            has_stayed = bool(record.note)  # See `note_staying`.
-            if action == "undefine" and (self._restores_original or has_stayed):
-                record.adopted_digest = ""  # The host has its own resource, so no removal is left to take back.
-        elif action == "define" and self._has_saved_original:
+            self._note_success(record)
+        elif action == "define" and self._has_saved_original and not self._declared.has_copy_for(self.entry):
             # The saved original says that the resource does not exist. Somebody else may create it before the next
-            # attempt, which must therefore save it again.
+            # attempt, which must therefore save it again. What a failed restoration has left is no original, though.
             record.is_original_saved = False
         if isinstance(error, OtherKey):
             # The controller has created the resource under another key. This note prevents a second `define`.

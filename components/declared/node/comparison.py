@@ -25,7 +25,7 @@ from ....controllers.schema.values import format_value
 from ...resources.rpc.failover_rules import ManagedResource, is_unit_class, unit_conflict
 from ..model.declaration import Secrets, Target
 from .declared_class import DeclaredClass
-from .entries import Assessment, Entry, Observation
+from .entries import OUTSTANDING, Assessment, Entry, Observation
 from .states import Changing
 
 MAX_WHOLE_TEXT_CHARACTERS = 75
@@ -53,6 +53,8 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
     # A tombstone acts exactly once, since a resource that is defined later is another one.
     if entry.declaration.tombstone and declared.record_of(entry).removed == entry.version:
         return MATCHES
+    if observation.is_outstanding(entry.id):
+        return Assessment("unknown", f"cannot be checked: {OUTSTANDING}")
     if observation.is_in_doubt(entry.id):
         return Assessment("unknown", "seems to be gone, which is being confirmed for its class's `settle` time")
     if observation.is_duplicate(entry.id):
@@ -61,6 +63,8 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
     if entry.declaration.tombstone:
         # A missing resource is still to be "undefined", because the actions of its `on_change` must run.
         return Assessment("missing" if actual is None else "different", "is not removed yet", action="undefine")
+    if actual is not None and declared.is_partly_restored(entry):
+        return Assessment("different", "has not been restored successfully from its copy", action="define")
     if actual is not None:
         return _assess_values(declared, entry, actual, observation)
     # An earlier `define` has created the resource under another key than the declared one.

@@ -14,7 +14,7 @@ from ..model.declaration import Declaration, Target, declared_key, interpret
 from ..model.units import Units, parse_quantities, with_units
 from .entries import Entry, RemovalResult, Wait
 from .record import Record
-from .states import Applying, Failure, Settled
+from .states import Applying, Changing, Failure, Settled
 from .transitions import (
     ChangeFailed,
     Closed,
@@ -322,6 +322,12 @@ class DeclaredClass:
         # `removed` is set as soon as the removal has been carried out, which is before they are cleared.
         has_existed_again = not record.removed and bool(record.matched_digests)
         return not has_existed_again
+
+    def is_partly_restored(self, entry: Entry) -> bool:
+        """Return whether a restoration from the copy has begun but not succeeded, so that data may be missing."""
+        record = self.record_of(entry)
+        is_being_defined = record.is_new and isinstance(record.state, Changing)
+        return is_being_defined and record.has_unused_copy and self.has_copy_for(entry)
 
     def values_to_give_back(self, entry: Entry) -> dict[str, Any]:
         """Return the earlier values of the attributes that a rollback has dropped, until they have been set.

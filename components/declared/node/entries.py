@@ -31,6 +31,8 @@ As many corrections within `ATTEMPT_MEMORY_SECONDS` are a failure.
 CLOCK_TICK_SECONDS = 1e-6
 """Moves a virtual clock on, so that a discovery that began before a request has an earlier time than the request."""
 
+OUTSTANDING = "a call that has timed out may still change it"
+
 Standing = Literal["busy", "ok", "skipped", "absent", "unknown", "failed", "postponed"]
 """How far the values of a declaration are.
 
@@ -92,10 +94,12 @@ class Observation:
     """Returns whether a resource has vanished unexpectedly, and its class's `settle` has not passed since."""
     is_duplicate: Callable[[str], bool] = lambda _: False
     """Returns whether several objects have the key of a resource."""
+    is_outstanding: Callable[[str], bool] = lambda _: False
+    """Returns whether a change of a resource has timed out, and its call may still be running in the controller."""
 
     def is_gone(self, resource_id: str) -> bool:
-        """Return whether a resource is known not to exist."""
-        if self.problem or self.is_in_doubt(resource_id):
+        """Return whether a resource is known not to exist, and no call is about to create it."""
+        if self.problem or self.is_in_doubt(resource_id) or self.is_outstanding(resource_id):
             return False
         return self.attributes(resource_id) is None
 

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Final, Literal, TypeVar
 
 import msgspec
 
@@ -33,16 +33,13 @@ T = TypeVar("T")
 
 FILE_NAME = "declared.journal"
 
-FORMAT_4_FIELDS = (
-    "is_foreign",
-    "managed_since",
-    "released_for",
-    "matched_digests",
-    "copy_digests",
-    "overwritten",
-    "selector",
-)
-"""The fields of a record that format 3, which 0.6.0 reads and writes, does not have."""
+FORMAT: Final = 5
+
+ADDED_FIELDS = {
+    4: ("is_foreign", "managed_since", "released_for", "matched_digests", "copy_digests", "overwritten", "selector"),
+    5: ("has_unused_copy",),
+}
+"""The fields of a record that each format has added. 0.6.0 writes format 3, and 0.7.0 format 4."""
 
 MAX_STORED_BYTES = 960 * 1024
 """The compressed size of an actor's journal, which must fit in one value."""
@@ -58,33 +55,44 @@ class _Header(msgspec.Struct):
 
 
 class _File(msgspec.Struct):
-    """A journal in the present format, or in that of 0.6.0. 0.4.0 and 0.5.0 wrote the formats 1 and 2."""
+    """A journal in the format of 0.6.0 or a later one. 0.4.0 and 0.5.0 wrote the formats 1 and 2."""
 
-    format: Literal[3, 4]
+    format: Literal[3, 4, 5]
     records: Records
 
 
 def encode_records(records: Records) -> bytes:
     """Return the content of a journal."""
     non_empty = {cls: by_id for cls, by_id in records.items() if by_id}
-    return msgspec.msgpack.encode(_File(format=4, records=non_empty))
+    return msgspec.msgpack.encode(_File(format=FORMAT, records=non_empty))
 
 
 def decode_records(data: bytes) -> Records:
     """Read a journal in any format. Raises msgspec.MsgspecError."""
-    if msgspec.msgpack.decode(data, type=_Header).format >= 3:  # Formats 1 and 2 are those of 0.4.0 and 0.5.0.
-        return msgspec.msgpack.decode(data, type=_File).records
-    return msgspec.convert(upgrade_journal(msgspec.msgpack.decode(data, type=ReleasedJournal)), Records)
+    if msgspec.msgpack.decode(data, type=_Header).format < 3:  # Formats 1 and 2 are those of 0.4.0 and 0.5.0.
+        return msgspec.convert(upgrade_journal(msgspec.msgpack.decode(data, type=ReleasedJournal)), Records)
+    file = msgspec.msgpack.decode(data, type=_File)
+    if file.format == 4:
+        _infer_unused_copies(file.records)
+    return file.records
 
 
-def _as_format_3(data: bytes) -> bytes:
-    """Convert an encoded journal to format 3, which 0.6.0 can read, by dropping the fields of format 4."""
+def _infer_unused_copies(records: Records) -> None:
+    """Set `has_unused_copy`, which format 4 lacks, for the resources that are still deleted."""
+    for by_id in records.values():
+        for record in by_id.values():
+            record.has_unused_copy = bool(record.copy_digests and record.removed) and not record.is_new
+
+
+def _as_format(data: bytes, number: int) -> bytes:
+    """Convert an encoded journal to an earlier format, by dropping the fields of the later ones."""
+    unknown = [field for later, fields in ADDED_FIELDS.items() if later > number for field in fields]
     records = msgspec.msgpack.decode(data)["records"]
     for by_id in records.values():
         for record in by_id.values():
-            for field in FORMAT_4_FIELDS:
+            for field in unknown:
                 record.pop(field, None)
-    return msgspec.msgpack.encode({"format": 3, "records": records})
+    return msgspec.msgpack.encode({"format": number, "records": records})
 
 
 class Journal(ABC):
@@ -168,8 +176,8 @@ class RegistryJournal(Journal):
         self._key = JOURNALS_PREFIX + term.controller
         self._revision = 0
         """The last known revision of the key. It is 0 while the key does not exist."""
-        self._uses_format_4 = False
-        """It stays False while a node runs 0.6.0, since that node may be the next actor."""
+        self._format = 3
+        """The newest format that all nodes are known to read, since any of them may be the next actor."""
         super().__init__(f"the registry key {self._key}")
 
     async def _read(self) -> bytes | None:
@@ -179,16 +187,15 @@ class RegistryJournal(Journal):
         if not self._revision:
             return None
         data = zlib.decompress(base64.b64decode(stored.values[""]))
-        self._uses_format_4 = msgspec.msgpack.decode(data, type=_Header).format >= 4
+        self._format = max(self._format, msgspec.msgpack.decode(data, type=_Header).format)
         return data
 
     async def _write(self, data: bytes) -> str:
         """Store the content compressed and as text. Only its size can make this fail, since the rest is retried."""
-        if not self._uses_format_4:
-            self._uses_format_4 = await self._retry(
-                partial(has_feature, self._bus, ResourcesCapability.REMOVAL_TABLE.name)
-            )
-        content = data if self._uses_format_4 else _as_format_3(data)
+        for number, feature in ((4, ResourcesCapability.REMOVAL_TABLE), (5, ResourcesCapability.UNUSED_COPIES)):
+            if number == self._format + 1 and await self._retry(partial(has_feature, self._bus, feature.name)):
+                self._format = number
+        content = data if self._format >= FORMAT else _as_format(data, self._format)
         value = base64.b64encode(zlib.compress(content)).decode()
         if len(value) > MAX_STORED_BYTES:
             return f"it would take {len(value)} bytes, and the limit is {MAX_STORED_BYTES}"

@@ -16,7 +16,17 @@ import math
 from ....errors import Failed
 from .comparison import AWAITS_TURN, DRIFT_IS_REPORTED, FAILING_OBSTACLES, MATCHES, assess, unsent_secrets
 from .declared_class import DeclaredClass
-from .entries import CLOCK_TICK_SECONDS, PATIENT_ATTEMPTS, Assessment, Entry, Observation, RemovalResult, Standing, Work
+from .entries import (
+    CLOCK_TICK_SECONDS,
+    OUTSTANDING,
+    PATIENT_ATTEMPTS,
+    Assessment,
+    Entry,
+    Observation,
+    RemovalResult,
+    Standing,
+    Work,
+)
 from .record import Record
 from .states import Applying, Changing, Ineffective, Settled, Verifying
 from .transitions import (
@@ -65,11 +75,9 @@ class _Planner:
         if record.has_failed:
             return self._leave_failed(entry, record)
         self._note_adoption(entry)
-        if self._is_settling(entry):
-            return ("failed", record.error) if record.error else ("busy", "")
+        if waiting := self._wait_for_calls(entry, record):
+            return waiting
         if self._has_unseen_removal(entry, record):
-            if self._awaits_discovery_after_changes():
-                return "busy", ""
             self._verify_removal(entry, record)
             if record.has_failed:
                 return "failed", record.describe_failure()
@@ -97,6 +105,16 @@ class _Planner:
         elif assessment.state == "different" and assessment.obstacle == DRIFT_IS_REPORTED:
             self._note_restorable_match(entry)
         return standing, reason
+
+    def _wait_for_calls(self, entry: Entry, record: Record) -> tuple[Standing, str] | None:
+        """Return the standing of a declaration while no discovery can tell what earlier calls have done, else None."""
+        if self._is_settling(entry):
+            return ("failed", record.error) if record.error else ("busy", "")
+        if self._observation.is_outstanding(entry.id):
+            return ("failed", record.error) if record.error else ("unknown", OUTSTANDING)
+        if self._has_unseen_removal(entry, record) and self._awaits_discovery_after_changes():
+            return "busy", ""
+        return None
 
     def _note_restorable_match(self, entry: Entry) -> None:
         """Record that a restorable resource now matches its declaration.
@@ -203,7 +221,7 @@ class _Planner:
         has_actions = bool(record.actions or record.change.on_change)
         if has_actions and self._observation.listed_at < record.attempts.observe_at:
             return
-        record.removed = ""
+        record.note_not_removed()
         if entry.removal_result is None:
             # An earlier run has made the call, which may have restored an original. Only a repetition can tell.
             record.handle(self._now, ChangeBegun((), record.undo, is_new=False))

@@ -11,10 +11,10 @@ from typing import Any
 import msgspec
 
 from ..model.assignment import NEW_AND_STAYING
-from ..model.declaration import Declaration, RolloutPolicy, Trigger
+from ..model.declaration import Declaration, RolloutPolicy, Trigger, source_name
 from ..model.removal_table import Origin
 from . import transitions
-from .states import Change, GivenUp, SetBack, Settled, State, Undefine, Undo, Undoing
+from .states import Change, Changing, GivenUp, Restore, SetBack, Settled, State, Undefine, Undo, Undoing
 from .transitions import (
     ChangeAbandoned,
     ChangeBegun,
@@ -52,6 +52,8 @@ class Attempts:
     """A discovery that begins after this time decides whether the change has taken effect."""
     was_interrupted: bool = False
     """Whether the controller has stopped during an action, which did not count as a failure."""
+    is_unanswered: bool = False
+    """Whether the last call of a removal is in flight or has timed out, so that it may still take effect."""
 
 
 class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
@@ -86,6 +88,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """The digests of the declared values that a resource has had, oldest first, if it can return from a copy."""
     copy_digests: tuple[str, ...] = ()
     """The `matched_digests` of a resource that was saved and then deleted. Declaring any of them restores the copy."""
+    has_unused_copy: bool = False
+    """Whether covey has deleted the resource, and has not restored the copy that it saved first."""
     overwritten: dict[str, str] = {}
     """As text, what covey's first change of each attribute has replaced in an adopted resource that cannot be saved."""
     managed: tuple[str, ...] = ()
@@ -141,7 +145,10 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             case UndoEnded(has_changed=True):
                 self.attempts = Attempts(now)
                 if isinstance(self.undo, Undefine):
+                    self.has_unused_copy |= bool(self.copy_digests)  # The resource may have come from that copy.
                     self._forget_origin()
+                elif isinstance(self.undo, Restore):
+                    self.has_unused_copy = False
                 elif self.replaced_secrets and not self.unknown_attributes:
                     # The undo has set every attribute back, so the resource has its previous secrets again.
                     self.secrets = self.replaced_secrets
@@ -164,6 +171,23 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         self.is_created = False
         self.is_original_saved = False
         self.forget_attributes_except(())
+
+    def note_removed(self, version: str) -> None:
+        """Note that the tombstone with this `version` has been carried out."""
+        self.removed = version
+        has_stayed = bool(self.note)
+        if self.copy_digests and not has_stayed:
+            self.has_unused_copy = True
+
+    def note_not_removed(self) -> None:
+        """Take `note_removed` back, because a discovery contradicts it."""
+        self.removed = ""
+        self.has_unused_copy = False
+
+    def note_copy_restored(self) -> None:
+        """Note that the controller has restored a deleted resource. The copy stays usable until a discovery agrees."""
+        self.has_unused_copy = False
+        self.matched_digests = ()
 
     def note_match(self, digest: str) -> None:
         """Record whether covey has created or adopted the resource, now that it matches its declaration.
@@ -238,6 +262,11 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     def is_new(self) -> bool:
         """Whether the resource was created by a change that has not succeeded as a whole."""
         return self.change is not None and self.change.is_new
+
+    @property
+    def is_removing(self) -> bool:
+        """Whether a removal has begun, and none of its calls has succeeded. Only a tombstone's name has a suffix."""
+        return isinstance(self.state, Changing) and source_name(self.name) != self.name
 
     @property
     def has_failed(self) -> bool:

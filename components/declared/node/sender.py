@@ -18,7 +18,7 @@ from ....controllers.runtime.interface import call_controller
 from ....controllers.runtime.rpc import CALL_TIMEOUT_SECONDS
 from ....controllers.schema.key_notation import names_resource
 from ....controllers.schema.queries import AssignedResource, Row
-from ....errors import Busy, CoveyError, Failed, Refused, ResourceStays, ServiceDied
+from ....errors import Busy, CoveyError, Failed, Refused, ResourceStays, ServiceDied, Timeout
 from ...interfaces.resources import DeclaredCorrection
 from ...resources.local.changes import was_unavailable
 from ...resources.messages import SERVICE, ChangeRequest
@@ -173,11 +173,14 @@ class ChangeSender:
         request = change.copy_request()
         if request is None:
             return False
+        record = self._declared.record_of(change.entry)
         try:
             row = await self._surroundings.runner.request(request)
         except ResourceStays as error:
             log.warning("resources/%s is defined without its earlier data: %s", change.name, error.message)
+            record.copy_digests = ()
             return False
+        record.note_copy_restored()
         return _is_restored(request, row)
 
     async def _require_same_settings(self, change: PlannedChange, observation: Observation) -> None:
@@ -216,7 +219,14 @@ class ChangeSender:
     async def _request_removal(self, change: PlannedChange, request: ChangeRequest) -> None:
         """Send the `undefine` or `restore` of a removal, and note what it claims to have done. Raises CoveyError."""
         before = self._surroundings.observe(self._cls).attributes(change.entry.id)
-        row = await self._surroundings.runner.request(request)
+        attempts = self._declared.record_of(change.entry).attempts
+        attempts.is_unanswered = True
+        try:
+            row = await self._surroundings.runner.request(request)
+        except CoveyError as error:
+            attempts.is_unanswered = isinstance(error, Timeout | ServiceDied)
+            raise
+        attempts.is_unanswered = False
         change.note_removal_result(before, row.attributes if _is_restored(request, row) else None)
 
     async def _is_spared(self, change: PlannedChange) -> bool:

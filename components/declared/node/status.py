@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
+import msgspec
+
 from ....controllers.schema.key_notation import key_text
 from ...interfaces.hold import HELD
 from ...interfaces.resources import DeclaredCorrection, DeclaredDifference, DeclaredStatus
@@ -132,13 +134,27 @@ class NodeStatus:
 
     def _describe_removals(self) -> Iterator[DeclaredDifference]:
         """Yield the removals that this node has not finished."""
+        in_flight = set(self._list_in_flight())
         for name, tombstone in self._mirror.tombstones.items():
             entry = self._workload.entries.get(name)
             if entry is None:  # The rollout has not assigned it to this node yet.
-                yield reports.removal_item(name, tombstone, self._rollout_obstacle(name))
+                item = reports.removal_item(name, tombstone, self._rollout_obstacle(name))
             elif not self._is_removed(name, entry):
                 obstacle = self._rollout_obstacle(name)
-                yield reports.removal_item(name, tombstone, obstacle, entry, self._workload.record_of(name))
+                item = reports.removal_item(name, tombstone, obstacle, entry, self._workload.record_of(name))
+            else:
+                continue
+            yield msgspec.structs.replace(item, is_in_flight=True) if name in in_flight else item
+
+    def _list_in_flight(self) -> Iterator[str]:
+        """Yield the tombstones with a call that may still take effect."""
+        for declared, resource_id, record in self._workload.active():
+            if declared.description is None or record.name not in self._mirror.tombstones:
+                continue
+            observation = self._surroundings.observe(declared.description.name)
+            is_awaited = observation.is_outstanding(resource_id) or observation.is_settling(resource_id)
+            if record.attempts.is_unanswered or is_awaited:
+                yield record.name
 
     @property
     def _is_in_turn(self) -> bool:

@@ -105,6 +105,7 @@ class Surroundings:
             is_settling=resources.is_settling,
             is_in_doubt=lambda resource_id: supervisor.absences.is_in_doubt(resource_path(cls, resource_id)),
             is_duplicate=lambda resource_id: supervisor.is_duplicate(resource_path(cls, resource_id)),
+            is_outstanding=lambda resource_id: supervisor.outstanding.is_outstanding(resource_path(cls, resource_id)),
             is_paused=cls in supervisor.poller.pauses,
         )
 

@@ -13,7 +13,7 @@ from ...resources.messages import ChangeRequest
 from ..model.declaration import source_name
 from ..model.units import parse_quantities, units_in_use, with_units
 from .declared_class import DeclaredClass
-from .entries import PATIENT_ATTEMPTS, Entry, Observation, Work, digest
+from .entries import OUTSTANDING, PATIENT_ATTEMPTS, Entry, Observation, Work, digest
 from .record import Record
 from .states import Applying, Changing, Failed, Failure, GivenUp, Restore, Reverting, SetBack, Settled, Undefine
 from .transitions import (
@@ -183,6 +183,11 @@ class _Review:
             record.handle(self._now, ChangeFailed(Failure(REPLACED)))
             record.handle(self._now, RetryAllowed())  # The declaration is not at fault, and is tried if it returns.
             return
+        if record.change and record.is_removing:
+            if self._observation.is_outstanding(self._id) or self._observation.is_settling(self._id):
+                return
+            if self._observation.is_gone(self._id):  # The call has failed, but the resource needs its copy anyway.
+                record.note_removed(record.change.version)
         is_dropped = self._entry is None
         if is_dropped and isinstance(record.state, Changing):
             record.handle(self._now, ChangeAbandoned())
@@ -219,13 +224,14 @@ class _Review:
         undo = self._record.undo
         if not isinstance(undo, SetBack):
             return ()
-        actual = None if self._observation.problem else self._observation.attributes(self._id)
+        is_unknown = self._observation.problem or self._observation.is_outstanding(self._id)
+        actual = None if is_unknown else self._observation.attributes(self._id)
         if actual is None:
             return tuple(undo.values)
         return tuple(name for name, value in undo.values.items() if name not in actual or actual[name] != value)
 
     def _schedule_undo(self) -> None:
-        """Make an undo due after its back-off, and not while the controller asks for a pause.
+        """Make an undo due after its back-off, and not while the controller asks for a pause or a call is outstanding.
 
         It ends without a request if the resource to remove or to set back is gone, or if it has failed repeatedly and
         its declaration is no longer the present one.
@@ -233,7 +239,9 @@ class _Review:
         record = self._record
         is_gone = self._observation.is_gone(self._id)
         is_hopeless = self._is_outdated and record.attempts.failures >= PATIENT_ATTEMPTS
-        if is_gone and isinstance(record.undo, Undefine):  # The undo's aim is reached, so its actions are due.
+        if self._observation.is_outstanding(self._id):
+            record.handle(self._now, ErrorNoted(record.error or OUTSTANDING))  # The turn reports this, and ends.
+        elif is_gone and isinstance(record.undo, Undefine):  # The undo's aim is reached, so its actions are due.
             record.handle(self._now, UndoEnded(has_changed=True))
         elif is_hopeless or (is_gone and isinstance(record.undo, SetBack)):
             record.handle(self._now, UndoEnded(has_changed=False))

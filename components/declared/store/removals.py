@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Collection
+from contextlib import suppress
 
 import msgspec
 
 from ....bus.rpc.client import Client
 from ....controllers.schema.classes import CLUSTER_SCOPE, resource_id
 from ....controllers.schema.key_notation import names_resource
-from ....errors import Denied, KeyNotFound, ResourceNotFound
+from ....errors import CoveyError, Denied, KeyNotFound, ResourceNotFound
 from ...interfaces.cluster_file import VersionSummary
+from ...interfaces.declarations import controller_of
 from ...interfaces.hold import REMOVALS_KEY
 from ...interfaces.registry import Comparison, Operation, call_registry
-from ...interfaces.resources import KeptResource
+from ...interfaces.resources import DeclaredDifference, KeptResource, call_resources
 from ...sections.service import read_stored
 from ...sections.versions import SUMMARIES_PREFIX
 from ..model.removals import Removal, Removals
 from .endings import note_skipped
+
+STATUS_TIMEOUT_SECONDS = 3.0
+"""How long a cancellation waits for a node to tell whether it comes too late."""
 
 
 async def read_removals(bus: Client) -> tuple[Removals, int]:
@@ -59,6 +65,28 @@ async def drop_removals(bus: Client, is_over: Callable[[Removal, int], bool]) ->
             return
 
 
+async def find_in_flight(bus: Client, removals: Collection[Removal]) -> set[tuple[str, str]]:
+    """Return the class and key of each of these removals that has a call which may still take effect.
+
+    A node that does not respond is left out, so that it cannot prevent a cancellation.
+    """
+    if not removals:
+        return set()
+    stored, _ = await read_removals(bus)
+
+    async def ask(node: int) -> list[DeclaredDifference]:
+        actor = controller_of(stored.definitions.get(str(node), ""))
+        with suppress(CoveyError):
+            if actor:
+                return (await call_resources(bus, timeout=STATUS_TIMEOUT_SECONDS).declared(actor=actor)).items
+            return (await call_resources(bus, node=node, timeout=STATUS_TIMEOUT_SECONDS).declared()).items
+        return []
+
+    responses = await asyncio.gather(*map(ask, {node for each in removals for node in each.nodes}))
+    in_flight = {(item.cls, item.key) for items in responses for item in items if item.is_in_flight}
+    return in_flight & {each.resource for each in removals}
+
+
 async def give_up_removal(
     bus: Client, cls: str, key: str, of_node: int | None, may_cancel: Callable[[Removal], bool]
 ) -> KeptResource:
@@ -86,10 +114,11 @@ async def give_up_removal(
     nodes = sorted({max(node, CLUSTER_SCOPE) for item in stored.items for node in item.nodes if is_meant(item, node)})
     if not nodes:
         raise ResourceNotFound(f"no removal of {cls} '{key}' is pending", "`covey cluster drift` lists those that are")
-    given_up = [item for item in stored.items for node in item.nodes if is_given_up(item, node)]
+    given_up = stored.without(lambda item, node: not is_given_up(item, node)).items
+    in_flight = await find_in_flight(bus, given_up)
     await note_skipped(bus, given_up, is_final=True)  # Dropping them may end the rollout, and with it a `--wait`.
     await drop_removals(bus, is_given_up)
-    return KeptResource(cls, key, nodes)
+    return KeptResource(cls, key, nodes, is_in_flight=bool(in_flight) or msgspec.UNSET)
 
 
 async def note_declined(bus: Client, tombstone_name: str) -> None:

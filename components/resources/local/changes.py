@@ -171,7 +171,7 @@ class ChangeQueue:
         elif message.code == OtherKey.code:
             supervisor.discover_since(now, now)
         elif not message.is_unavailable:
-            _expect_despite_failure(now, change, supervisor)
+            _expect_despite_failure(now, change, supervisor, has_timed_out=message.code == Timeout.code)
         is_missing = message.is_unavailable and message.code == NoService.code
         if is_missing or message.code == ServiceDied.code:
             supervisor.handle_gone(now, message.reason)
@@ -199,7 +199,7 @@ class ChangeQueue:
                 effects += self._finish(change, self._build_row(now, change, supervisor))
             elif change.state in ("calling", "writing") and change.expires_at <= now:
                 if change.state == "calling" and supervisor is not None:
-                    _expect_despite_failure(now, change, supervisor)
+                    _expect_despite_failure(now, change, supervisor, has_timed_out=True)
                 effects += self._time_out(change)
             if change.state != "over":
                 busy.add(change.path)
@@ -394,8 +394,12 @@ def was_unavailable(error: CoveyError) -> bool:
     return "unavailable" in error.details
 
 
-def _expect_despite_failure(now: float, change: PendingChange, supervisor: ControllerSupervisor) -> None:
+def _expect_despite_failure(
+    now: float, change: PendingChange, supervisor: ControllerSupervisor, *, has_timed_out: bool
+) -> None:
     """A change that has failed may have reached the backend, so it is too early to repeat or to undo it."""
+    if has_timed_out and change.query.what != "run":
+        supervisor.note_timeout(now, change.path)
     expected: dict[str, Values] = {"define": {}, "set": change.values, "undefine": None}
     if change.query.what in expected:
         supervisor.expect(now, change.query.cls, change.path, expected[change.query.what])

@@ -20,6 +20,7 @@ from ....controllers.schema.queries import ControllerSummary
 from ....errors import CycleError, Gone, PluginError, Timeout
 from ..messages import AwaitReports, CallFailed, Describe, Described, Discover, Discovered, ReadResult, Reported, Term
 from ..settings import Settings
+from .outstanding import OutstandingCalls
 from .polling import Poller
 from .registry_cache import Resource
 from .resource_table import ResourceTable, StoredListing, StoredValue
@@ -98,6 +99,7 @@ class ControllerSupervisor:
         self.role = self._table.role
         self.recent_changes = self._table.recent_changes
         self.absences = self._table.absences
+        self.outstanding = OutstandingCalls()
         self.discover_deadline = settings.discover_deadline
         self.progress_at = float("-inf")
         self.listed_at = float("-inf")  # When the last discovery that was applied began.
@@ -367,6 +369,8 @@ class ControllerSupervisor:
         """Apply a complete discovery, and schedule the next one."""
         self.call = self.overdue_call = None
         self.reason = self._table.end_discovery(now, message.at, self._call_started_at)
+        if not message.cached:
+            self.outstanding.compare(self._call_started_at, message.outstanding)
         self._unwritten_attempt = self.attempt
         self._failed_by_reads = False
         intervals = [
@@ -412,10 +416,15 @@ class ControllerSupervisor:
                 self.absences.forget(path)
             self._look_again(now)
 
+    def note_timeout(self, now: float, path: str) -> None:
+        """Note that a change has timed out, and discover until its call has returned."""
+        self.outstanding.note_timeout(now, path)
+        self._look_again(now)
+
     def _look_again(self, now: float) -> None:
-        """Schedule a discovery if a change has yet to appear, or an absence to be confirmed."""
-        for look_at in (self.recent_changes.next_look_at(now), self.absences.next_look_at(now)):
-            if look_at is not None:
+        """Schedule a discovery if a change has yet to appear, an absence to be confirmed, or a call to return."""
+        for awaited in (self.recent_changes, self.absences, self.outstanding):
+            if (look_at := awaited.next_look_at(now)) is not None:
                 self._rediscover(now, max(look_at - now, 0.0))
 
     def handle_undefined(self, now: float, path: str, at: str) -> None:

@@ -220,7 +220,7 @@ def test_a_rollback_as_0_6_0_stores_it_deletes_only_what_covey_has_created(site,
     assert site.contents("new") == [None] * 3
 
 
-def test_the_journal_of_an_actor_keeps_format_3_until_all_nodes_are_upgraded(site, monkeypatch):
+def test_the_journal_of_an_actor_keeps_its_format_until_all_nodes_are_upgraded(site, monkeypatch):
     def store(content):
         site.apply(site.entries("found", content, ["Bucket"]))
         value = site.node.call("registry", "get", key="/declared-journals/buckets")["value"]
@@ -231,7 +231,10 @@ def test_the_journal_of_an_actor_keeps_format_3_until_all_nodes_are_upgraded(sit
     with monkeypatch.context() as patch:
         hide_feature(patch, journal, "ResourcesCapability.REMOVAL_TABLE")
         assert store("first") == (3, False)
-    assert store("second") == (4, True)
+    with monkeypatch.context() as patch:
+        hide_feature(patch, journal, "ResourcesCapability.UNUSED_COPIES")
+        assert store("second") == (4, True)
+    assert store("third") == (5, True)
 
 
 @pytest.mark.parametrize(("classes", "left"), [(CLASSES[:2], None), (CLASSES[2:], "ours")])

@@ -1,6 +1,13 @@
 """A call counts only once it has returned without an error, and a discovery has shown its result."""
 
+import asyncio
+import threading
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+
 import pytest
+from covey.errors import Failed
 from covey.testing import clock, cluster
 from support.declared.stores import site
 
@@ -48,3 +55,88 @@ def test_a_restoration_without_effect_is_repeated(site, monkeypatch):
     site.node.clock.advance("10s")
     assert site.contents("found")[1] == "theirs"
     assert rollout_state(site) == "complete"
+
+
+class Hang:
+    """Makes a method outlast its deadline, as a thread does, and take effect after `release`."""
+
+    def __init__(self, site, monkeypatch, name):
+        method = getattr(site.plugin.Buckets, name)
+        self._site = site
+        self._released = Future()
+        self._returned = threading.Event()
+
+        async def hang(*arguments):
+            while not self._released.done():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.shield(asyncio.wrap_future(self._released))
+            await method(*arguments)
+            asyncio.get_running_loop().call_soon(self._returned.set)
+
+        monkeypatch.setattr(site.plugin.Buckets, name, hang)
+
+    def release(self):
+        self._released.set_result(None)
+        assert self._returned.wait(30)
+        self._site.node.clock.advance("20s")
+
+
+@pytest.fixture
+def hang(site, monkeypatch):
+    return partial(Hang, site, monkeypatch)
+
+
+@pytest.mark.parametrize("keys", [{}, {"rollout": {"at_once": 1}}])
+def test_a_rollback_waits_for_a_removal_that_has_timed_out_and_restores_the_copy(site, hang, keys):
+    version = site.apply(site.entries("new", classes=["Account"], **keys))["current_version"]
+    site.objects["Account"]["new"]["mail"] = "unread"
+    undefine = hang("undefine")
+    site.apply({})
+    site.node.clock.advance("8s")
+    result = site.roll_back(version)
+    assert result["warnings"] == [
+        "covey stops trying to remove Account new, but a call that was sent may still remove it"
+    ]
+    assert result["cancelled_removals"][0]["is_in_flight"]
+    assert rollout_state(site) != "complete"
+    undefine.release()
+    assert site.objects["Account"]["new"] == {"Content": "ours", "mail": "unread"}
+    assert (rollout_state(site), drift(site)) == ("complete", [])
+
+
+def test_keeping_a_resource_says_that_its_removal_is_in_flight(site, hang):
+    site.apply(site.entries("new", classes=["Bucket"]))
+    undefine = hang("undefine")
+    site.apply({})
+    assert site.node.call("resources", "keep", cls="Bucket", key="new")["is_in_flight"]
+    undefine.release()
+
+
+def test_a_change_that_takes_effect_after_its_deadline_is_still_undone(site, hang):
+    site.apply(site.entries("new", "first", ["Account"]))
+    change = hang("set")
+    site.apply(site.entries("new", "second", ["Account"], rollout={"at_once": 1}))
+    site.node.clock.advance("8s")
+    status = site.node.call("resources", "rollout_status")
+    assert status["state"] == "halted"
+    assert "the previous values are not back yet" in status["message"]
+    change.release()
+    assert site.contents("new")[1] == "first"
+
+
+def test_a_restoration_that_fails_halfway_is_repeated(site, monkeypatch):
+    async def restore_without_mail(controller, resource, _point):
+        await controller.define(resource, {"Content": "ours"})
+        raise Failed("the disk is full")
+
+    version = site.apply(site.entries("new", classes=["Account"]))["current_version"]
+    site.objects["Account"]["new"]["mail"] = "unread"
+    site.apply({})
+    with monkeypatch.context() as patch:
+        patch.setattr(site.plugin.Accounts, "restore", restore_without_mail)
+        site.roll_back(version)
+        assert drift(site)[0][0] == "failed"
+    site.node.clock.advance("10s")
+    assert site.objects["Account"]["new"]["mail"] == "unread"
+    site.roll_back(site.first)
+    assert "new" not in site.objects["Account"]

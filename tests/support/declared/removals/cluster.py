@@ -48,10 +48,14 @@ def connect_plans(monkeypatch):
     async def do_nothing(*_, **__):
         pass
 
+    async def find_none(*_):
+        return set()
+
     for module in (service, removal_plan, selector_plan):
         monkeypatch.setattr(module, "read_prefix", Cluster.read_prefix)
     for module in (features, removal_plan, review):
         monkeypatch.setattr(module, "require_feature", do_nothing)
+    monkeypatch.setattr(removal_plan, "find_in_flight", find_none)  # That only changes the wording of a warning.
     monkeypatch.setattr(node_preview, "call_peer", lambda cluster, node, **_: cluster.by_number[node])
     monkeypatch.setattr(section, "list_online", lambda cluster, *_: [host.number for host in cluster.online])
     monkeypatch.setattr(section, "plan_rollout", do_nothing)  # `Cluster.commit` starts it.

@@ -15,11 +15,14 @@ from covey.components.declared.node.journal import decode_records, encode_record
 from covey.components.declared.node.labels import list_selected
 from covey.components.declared.rollouts.state import Node, Report
 from covey.components.resources.local.absences import Absences
+from covey.errors import Failed, Retry, Timeout
 from msgspec.structs import replace
 
 from support.declared import hosts
 
 SETTLE_SECONDS = 5.0
+LATE_SECONDS = 12.0
+PARTIAL = "partial"
 
 _PAGE = replace(hosts.CLASSES["Page"], settle=SETTLE_SECONDS)
 _FILE = hosts.CLASSES["File"]
@@ -46,9 +49,11 @@ FOUND = Stored("found", "640", "found")
 
 
 class Fault(Enum):
-    """How the call of a removal goes wrong."""
+    """How the call of a removal or of a restoration goes wrong."""
 
     NO_EFFECT = "it returns without effect"
+    LATE = "it times out, keeps running, and takes effect later"
+    HALFWAY = "a removal fails after it has taken effect, and a restoration before it has written the data"
 
 
 class Clock:
@@ -85,6 +90,7 @@ class Host:
     """
 
     check_change = None
+    progressed = SimpleNamespace(set=lambda: None)
     mirror = SimpleNamespace(failover_items={})
 
     def __init__(self, number, name, labels, clock, resources, on_change):
@@ -101,6 +107,7 @@ class Host:
         self._on_change = on_change
         self._copies = {}
         self._faults = {}
+        self._late_calls = {}
         self._removed_file = None
         self._listed = dict(resources)
         self._listed_at = dict.fromkeys(CLASSES, clock())
@@ -145,6 +152,7 @@ class Host:
 
     async def run(self):
         """Plan each class that is due, and take one step of the turn."""
+        self._finish_late_calls()
         for cls in filter(self._absences.is_in_doubt, self.resources):
             self._discover(cls)
         classes = self.convergence.workload.classes
@@ -157,7 +165,7 @@ class Host:
             self.report = Report(turn.id, outcome.failed, outcome.message, outcome.is_final, tuple(outcome.absent))
         self.selected = list_selected(self.convergence.workload, self.selected)
         look_at = self._absences.next_look_at(self._clock()) or math.inf
-        self.wake_at = min(step.next_at, look_at, *self._plan_at.values())
+        self.wake_at = min(step.next_at, look_at, *self._plan_at.values(), *(at for at, _ in self._late_calls.values()))
         if any(declared.needs_plan for declared in classes.values()):
             self.wake_at = -math.inf
 
@@ -209,6 +217,9 @@ class Host:
         listed = self._listed[cls]
         return listed and {"Path": KEY, "Content": listed.content, "Mode": listed.mode}
 
+    def is_outstanding(self, cls):
+        return cls in self._late_calls
+
     def observe(self, cls):
         return Observation(
             CLASSES.get(cls),
@@ -216,6 +227,7 @@ class Host:
             attributes=lambda _: self._attributes(cls),
             is_settling=lambda _: self._absences.is_in_doubt(cls),
             is_in_doubt=lambda _: self._absences.is_in_doubt(cls),
+            is_outstanding=lambda _: self.is_outstanding(cls),
         )
 
     async def observe_with_secrets(self, cls, declared):
@@ -237,20 +249,42 @@ class Host:
 
     async def request(self, request):
         cls = request.cls
+        if cls in self._late_calls:
+            raise Retry("an earlier call is still running")
         fault = self._take_fault(request)
-        result = self._listed[cls] = self._carry_out(request, self.resources[cls])
-        self._absences.forget(cls)
+        result = self._carry_out(request, self.resources[cls])
         if fault:
             self.has_had_fault = True
             self._hidden_until[cls] = -math.inf  # An empty listing would confirm a removal.
-        else:
+        if fault is Fault.LATE:
+            self._late_calls[cls] = (self._clock() + LATE_SECONDS, result)
+            raise Timeout("timed out")
+        if fault is Fault.HALFWAY:
+            self._store(cls, result._replace(data=PARTIAL) if result and not self.resources[cls] else result)
+            self._absences.forget(cls)
+            self._listed[cls] = self.resources[cls]
+            raise Failed("failed halfway")
+        self._listed[cls] = result
+        self._absences.forget(cls)
+        if fault is None:
             self._store(cls, result)
         return SimpleNamespace(attributes=self._attributes(cls), age_s=0.0 if result else None)
 
     def _take_fault(self, request):
         entry = self.convergence.workload.classes[request.cls].entry_of(request.id)
-        is_removal = entry is not None and entry.declaration.tombstone and entry.action == "undefine"
-        return self._faults.pop(request.cls, None) if is_removal else None
+        is_removal = entry is not None and entry.action == "undefine"
+        is_restoration = entry is not None and entry.action == "define" and request.what == "restore"
+        if is_restoration and self._faults.get(request.cls) is Fault.NO_EFFECT:
+            return None  # The model's `set`, which follows, cannot fail for a missing resource.
+        return self._faults.pop(request.cls, None) if is_removal or is_restoration else None
+
+    def _finish_late_calls(self):
+        for cls, (returns_at, result) in list(self._late_calls.items()):
+            if returns_at <= self._clock():
+                del self._late_calls[cls]
+                self._store(cls, result)
+                self._hidden_until[cls] = -math.inf
+                self._discover(cls)
 
     def _store(self, cls, after):
         before = self.resources[cls]

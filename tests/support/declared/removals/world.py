@@ -25,7 +25,7 @@ from covey.components.sections.owners import entry_path
 from covey.errors import Refused
 
 from support.declared.removals.cluster import Cluster
-from support.declared.removals.host import FOUND, KEY, Fault, Host
+from support.declared.removals.host import FOUND, KEY, PARTIAL, Fault, Host
 from support.declared.world import Broken
 
 UNTIL_SETTLED = 100
@@ -286,7 +286,7 @@ class RemovalWorld:
                 self._marks[host, row.cls] = row
 
     def _check_change(self, host, cls, before, after):
-        if before is None or (after and after.data == before.data):
+        if before is None or before.data == PARTIAL or (after and after.data == before.data):
             return
         if (host, cls) in self._restorations and after in self._found[host, cls]:
             return
@@ -328,7 +328,9 @@ class RemovalWorld:
             for entry in self.cluster.entries.values():
                 stored = host.resources.get(entry["class"])
                 is_selected = is_declared(self.cluster.entries, host, entry["class"])
-                if is_selected and (stored is None or stored.content != entry["values"]["Content"]):
+                if is_selected and (
+                    stored is None or stored.data == PARTIAL or stored.content != entry["values"]["Content"]
+                ):
                     raise Broken("done", f"the {entry['class']} on {host.name} is {stored}")
         self._is_settled = self.cluster.online == self.hosts
 
