@@ -676,7 +676,7 @@ def contract(
     options: Mapping[str, Any] | None = None,
     folder: str | Path = "",
     actions: Mapping[str, Mapping[str, Any]] | None = None,
-    define: Mapping[str, Mapping[str, Any]] | None = None,
+    define: Mapping[str, Mapping[str, Any] | Sequence[Mapping[str, Any]]] | None = None,
     set: Mapping[str, Mapping[str, Any]] | None = None,
     node: FakeNode | None = None,
 ) -> Callable[..., None]:
@@ -686,7 +686,7 @@ def contract(
     listed: `actions={"GpuDevice.Reset": {"Hard": True}}` runs on the first resource found, and `define={"Note":
     {"Name": "x", "Text": "y"}}` creates a resource and removes it again. `set={"Note": {"Text": "z"}}` changes that
     resource, or else the first one found, twice. The resources of the classes in `depends` are defined first.
-    `node` supplies declarations and contents.
+    A list of resources for a class also tests concurrent removals. `node` supplies declarations and contents.
     """
     import pytest
 

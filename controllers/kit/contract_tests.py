@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import operator
 import warnings
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -50,6 +50,8 @@ ABSENT_KEY_VALUES = {"string": "no-such-resource", "binary": "AAAA", "timestamp"
 ABSENT_KEY_NUMBERS = {"int32": 2**31 - 1, "uint32": 2**32 - 1, "int64": 2**63 - 1, "uint64": 2**64 - 1}
 
 Inputs = Mapping[str, Mapping[str, Any]]
+Definitions = Mapping[str, Mapping[str, Any] | Sequence[Mapping[str, Any]]]
+"""For each class, the key and attributes of one resource or of several."""
 Check = Callable[["Contract"], Coroutine[Any, Any, None]]
 
 
@@ -78,6 +80,8 @@ class Contract:
     problem: str = ""
     node: Node | None = None
     set: Inputs = field(default_factory=dict)
+    further: Mapping[str, Sequence[Mapping[str, Any]]] = field(default_factory=dict)
+    """By class, the definitions after the one in `define`. Only the test of concurrent removals uses them."""
 
     def promises(self) -> Iterator[ContractTest]:
         """Yield all tests, the most basic first."""
@@ -133,7 +137,7 @@ def contract_of(
     options: Mapping[str, Any] | None = None,
     folder: str | Path = "",
     actions: Inputs | None = None,
-    define: Inputs | None = None,
+    define: Definitions | None = None,
     node: Node | None = None,
     set: Inputs | None = None,
 ) -> Contract:
@@ -143,7 +147,10 @@ def contract_of(
         bound = bind("", controller)
     except CoveyError as error:
         problem = format_covey_error(error)
-    return Contract(controller, options or {}, folder, actions or {}, define or {}, bound, problem, node, set or {})
+    lists = {cls: [given] if isinstance(given, Mapping) else given for cls, given in (define or {}).items()}
+    first = {cls: given[0] for cls, given in lists.items() if given}
+    further = {cls: given[1:] for cls, given in lists.items()}
+    return Contract(controller, options or {}, folder, actions or {}, first, bound, problem, node, set or {}, further)
 
 
 def _tests_for_class(cls: ClassDescription, is_definable: bool) -> Iterator[ContractTest]:
@@ -154,8 +161,10 @@ def _tests_for_class(cls: ClassDescription, is_definable: bool) -> Iterator[Cont
         yield ContractTest(f"{name}-read-at-once", partial(_check_concurrent_reads, cls=cls))
     if is_definable:
         yield ContractTest(f"{name}-define", partial(_check_define, cls=cls))
+        yield ContractTest(f"{name}-undefine-at-once", partial(_check_concurrent_removals, cls=cls))
     if cls.is_restorable:
         yield ContractTest(f"{name}-save-restore", partial(_check_restore, cls=cls))
+        yield ContractTest(f"{name}-restore-again", partial(_check_repeated_restore, cls=cls))
     if cls.is_previewable:
         yield ContractTest(f"{name}-preview-changes-nothing", partial(_check_preview, cls=cls))
     for action in cls.actions:
@@ -296,6 +305,35 @@ async def _check_define(contract: Contract, cls: ClassDescription) -> None:
         assert_no_problems(contract.controller, harness.problems)
 
 
+async def _check_concurrent_removals(contract: Contract, cls: ClassDescription) -> None:
+    """Each of several concurrent removals takes effect, or is refused. A node sends them at once."""
+    definitions = [_definition_or_skip(contract, cls)]
+    definitions += [checked_definition(cls, each) for each in contract.further.get(cls.name, ())]
+    if len(definitions) == 1:
+        raise Skipped(f'creates several resources: give a list in define={{"{cls.name}": [{{…}}, {{…}}]}}')
+    async with contract.open_harness() as harness, _dependencies(contract, harness, cls), AsyncExitStack() as stack:
+        for key, values in definitions:
+            await _require_absent(harness, cls, key)
+            stack.push_async_callback(_remove_if_present, harness, cls, key)
+            await harness.call("define", cls=cls.name, key=key, values=values)
+            assert await _discover_until(harness, cls, key, bool), _not_found_message(cls, key)
+        removals = [harness.call("undefine", cls=cls.name, key=key) for key, _ in definitions]
+        outcomes = await asyncio.gather(*removals, return_exceptions=True)
+        for (key, _), outcome in zip(definitions, outcomes, strict=True):
+            if isinstance(outcome, PluginError | Timeout):
+                raise outcome
+            if not isinstance(outcome, BaseException):
+                hint = "lock what the calls share, or use @covey.single_threaded"
+                remaining = await _discover_until(harness, cls, key, operator.not_)
+                assert not remaining, f"{cls.name} {key} was undefined together with others, but still exists ({hint})"
+
+
+async def _remove_if_present(harness: Harness, cls: ClassDescription, key: Mapping[str, Any]) -> None:
+    if await _discover_by_key(harness, cls, key):
+        await harness.call("undefine", cls=cls.name, key=key)
+        await _discover_until(harness, cls, key, operator.not_)
+
+
 async def _check_set(contract: Contract, cls: ClassDescription) -> None:
     """Values that were set are discovered, and a second `set` changes nothing."""
     values = checked_changes(cls, contract.set[cls.name])
@@ -339,6 +377,28 @@ async def _restore_twice(
             assert is_gone, f"{cls.name} {key} did not exist when it was saved, so restore must remove it"
     finally:
         await _allow_refusal(harness.call("undefine", **target))
+
+
+async def _check_repeated_restore(contract: Contract, cls: ClassDescription) -> None:
+    """A copy outlasts its restoration, since a node repeats one that has failed or has been undone."""
+    key, values = _definition_or_skip(contract, cls)
+    target = {"cls": cls.name, "key": key}
+    async with contract.open_harness() as harness, _dependencies(contract, harness, cls):
+
+        async def require_restored(situation: str) -> None:
+            await harness.call("restore", **target, point="removal")
+            found = await _discover_until(harness, cls, key, lambda it: _persistent_attributes(harness, it) == saved)
+            after = _persistent_attributes(harness, found)
+            assert after == saved, f"restore did not work {situation}: {_describe_difference(saved, after)}"
+
+        async with _defined(harness, cls, key, values):
+            saved = _persistent_attributes(harness, await _discover_by_key(harness, cls, key))
+            await harness.save(cls.name, key, "removal")
+            for situation in ("after a removal", "a second time with the same copy"):
+                await harness.call("undefine", **target)
+                await _discover_until(harness, cls, key, operator.not_)
+                await require_restored(situation)
+        assert_no_problems(contract.controller, harness.problems)
 
 
 async def _check_preview(contract: Contract, cls: ClassDescription) -> None:

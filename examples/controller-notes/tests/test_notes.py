@@ -17,7 +17,8 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-test_contract = contract(Notes, define={"Note": {"Name": "tea", "Text": "green"}}, set={"Note": {"Text": "black"}})
+NOTES = [{"Name": "tea", "Text": "green"}, {"Name": "coffee", "Text": "black"}]
+test_contract = contract(Notes, define={"Note": NOTES}, set={"Note": {"Text": "black"}})
 
 
 def test_it_keeps_its_description() -> None:

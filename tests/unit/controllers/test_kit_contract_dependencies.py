@@ -123,6 +123,8 @@ def outcomes(controller: type[covey.Controller], define: dict[str, Any] = DEFINE
 @pytest.mark.parametrize("controller", [Sql, Late, Limited])
 def test_classes_are_tested_after_their_dependencies(controller: type[covey.Controller]) -> None:
     results = outcomes(controller)
+    for cls in DEFINE:
+        assert results.pop(f"{cls}-undefine-at-once").startswith("creates several resources")
     assert not any(results.values())
     assert [name for name in results if name.endswith("-define")] == ["Role-define", "Database-define"]
 

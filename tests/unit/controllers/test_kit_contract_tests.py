@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -26,6 +27,7 @@ classes:
     actions:
       Open: {result: {Full: {type: bool}}}
 """
+BOXES = [{"Name": "b", "Label": "bread"}, {"Name": "c", "Label": "cheese"}]
 
 
 class Shelf(covey.Controller):
@@ -65,7 +67,7 @@ def description_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def failed_contract_tests(controller: type[covey.Controller], only: str = "") -> dict[str, str]:
     """Return the message of each contract test that fails, by name."""
-    given: dict[str, Any] = {"actions": {"Box.Open": {}}, "define": {"Box": {"Name": "b", "Label": "bread"}}}
+    given: dict[str, Any] = {"actions": {"Box.Open": {}}, "define": {"Box": BOXES}}
     contract = contract_of(controller, **given)
     failures = {}
     for promise in (promise for promise in contract.promises() if only in ("", promise.name)):
@@ -89,7 +91,11 @@ def test_tests_with_side_effects_are_skipped_unless_enabled() -> None:
             contract.keep(promise)
         except Skipped as detail:
             skipped.append((promise.name, str(detail).partition(":")[0]))
-    assert skipped == [("Box-define", "creates a resource"), ("Box-Open", "may have side effects")]
+    assert skipped == [
+        ("Box-define", "creates a resource"),
+        ("Box-undefine-at-once", "creates a resource"),
+        ("Box-Open", "may have side effects"),
+    ]
 
 
 class UnstableKeys(Shelf):
@@ -233,3 +239,43 @@ def test_set_runs_only_on_request_and_must_have_an_effect() -> None:
     contract = contract_of(Ignoring, set={"Box": {"Label": "pears"}})
     with pytest.raises(AssertionError, match=r"but discover reports .*apples"):
         contract.keep(next(promise for promise in contract.promises() if promise.name == "Box-set"))
+
+
+class RacingRewrites(Shelf):
+    """Reads all boxes, waits until the other removal has read them too, and writes them back without its own."""
+
+    def __init__(self) -> None:
+        self.both_have_read = asyncio.Event()
+        self.readers = 0
+
+    async def undefine(self, resource: covey.Resource) -> None:
+        kept = {name: label for name, label in self.boxes.items() if name != resource.key["Name"]}
+        self.readers += 1
+        if self.readers == len(BOXES):
+            self.both_have_read.set()
+        await self.both_have_read.wait()
+        self.boxes.clear()
+        self.boxes.update(kept)
+
+
+def test_concurrent_removals_that_undo_each_other_fail_the_contract() -> None:
+    (message,) = failed_contract_tests(RacingRewrites, "Box-undefine-at-once").values()
+    assert "was undefined together with others, but still exists" in message
+    assert Shelf.boxes == {"a": "apples"}
+
+
+class ConsumingItsCopy(Shelf, covey.Restorable):
+    copies: dict[str, str] = {}
+
+    def save(self, resource: covey.Resource, point: str) -> None:
+        self.copies[point] = self.boxes.get(resource.key["Name"], "")
+
+    def restore(self, resource: covey.Resource, point: str) -> dict[str, Any] | None:
+        if label := self.copies.pop(point, ""):
+            self.boxes[resource.key["Name"]] = label
+        return {"Label": label} if label else None
+
+
+def test_a_restoration_that_consumes_its_copy_fails_the_contract() -> None:
+    (message,) = failed_contract_tests(ConsumingItsCopy, "Box-restore-again").values()
+    assert "restore did not work a second time with the same copy" in message
