@@ -48,6 +48,9 @@ NOT_REMOVABLE = "its controller cannot remove resources of this class"
 RETURNS_FROM_COPY = "it returns with the data that it had when covey deleted it"
 """The `note` of a `define` that undoes a deletion."""
 
+PASSES_OVER_COPY = "irreversible: it is created anew, and not from the copy that covey saved when it deleted it"
+"""The `note` of a `define` whose values the deleted resource has never had."""
+
 KEY_DOES_NOT_FIT = "its key does not fit this version of its class"
 """The `note` of a release whose resource cannot be identified."""
 
@@ -74,7 +77,7 @@ class NodeChange(Result, frozen=True):
     """What `--undefine` does with a released resource, or would do. `removal_note` explains it."""
     removal_note: Maybe[str] = UNSET
     is_irreversible: Maybe[bool] = UNSET
-    """Marks a `delete` of which covey keeps no copy."""
+    """Marks a step after which covey cannot bring some data back: its own, or that of a saved copy."""
 
 
 class Effect(Result, frozen=True):

@@ -207,6 +207,8 @@ class DeclaredChange(DeclaredResource, frozen=True):
     """Marks a released resource whose failed creation may still appear, within its class's `settle` time."""
     managed_since: Maybe[int] = UNSET
     """The version of the settings at which the node's record of a released resource begins."""
+    has_unused_copy: Maybe[bool] = UNSET
+    """Whether the controller has a copy from an earlier deletion that was never restored. Nodes send it from 0.8.0."""
 
 
 class RunError(Result, frozen=True):

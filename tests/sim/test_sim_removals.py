@@ -212,6 +212,16 @@ FAULTS = {
         (FULL_HOST, steps("declare drop", FILE)),
         "marked",
     ),
+    "a restoration counts as reversible": (
+        (removal_decisions, "mark_lost_copies", lambda decision, **_: decision._replace(is_irreversible=False)),
+        (FULL_HOST, steps("declare use roll_back", PAGE + NEW_CONTENT)),
+        "marked",
+    ),
+    "an unused copy is forgotten": (
+        (DeclaredClass, "has_unused_copy", returning(False)),
+        (EMPTY_HOST, steps("declare drop", PAGE) + steps("declare roll_back", PAGE + NEW_CONTENT)),
+        "marked",
+    ),
     "a typo is an order": (
         (section, "find_unmatched", returning(set())),
         (EMPTY_HOST, steps("declare mistype", FILE)),

@@ -115,6 +115,8 @@ def removal_question(planned: Applied) -> str:
     sentences = []
     if restored := _resources_of(row for row in rows if row.removal == "restore"):
         sentences.append(f"Restore {_name_resources(restored)} to what covey has found?")
+    if any(row.is_irreversible for row in rows if row.removal == "restore"):
+        sentences.append("This destroys the data that was added since.")
     if deleted:
         sentences.append(f"Undefine {_name_resources(_resources_of(deleted))}?")
     # A plan from 0.6.0 or older lacks `removal` and `is_irreversible`, so assume that data is lost.

@@ -108,6 +108,7 @@ class NodePreview:
         for node, rows in rows_by_node.items():
             self._warn_about_failed_definitions(node, rows)
             self._collect_controller_warnings(node, rows)
+            self._warn_about_unused_copies(node, rows)
             if self._file.is_rollback:
                 self._warn_about_lost_data(node, rows)
                 self._warn_about_overwritten(node, rows)
@@ -279,6 +280,18 @@ class NodePreview:
                     f"unless you {flag}run `covey resource undefine {resource} --node {node}`"
                 )
 
+    def _warn_about_unused_copies(self, node: str, rows: Sequence[DeclaredChange]) -> None:
+        """Warn about each deleted resource whose data the user may expect back, although its copy is not used."""
+        for row in rows:
+            if not row.has_unused_copy or row.name not in self._changed:
+                continue
+            resource = f"{row.cls} {row.key}"
+            if row.action == "define":
+                advice = "to get its data back, first declare it with the values that it had"
+                self._warn(node, f"{resource} is created anew, although covey has a copy from its deletion; {advice}")
+            elif row.action == "set" and self._file.is_rollback:
+                self._warn(node, f"{resource} keeps its present data: the copy from its deletion is not restored")
+
     def _warn_about_lost_data(self, node: str, rows: Sequence[DeclaredChange]) -> None:
         """Warn about each deleted resource that a rollback creates again, but without its earlier data.
 
@@ -286,7 +299,7 @@ class NodePreview:
         warning, because covey restores that resource from a copy that it saved before the deletion.
         """
         for row in rows:
-            if row.action != "define" or row.name not in self._changed:
+            if row.action != "define" or row.name not in self._changed or row.has_unused_copy:
                 continue
             # A file loses nothing, because covey deletes a file only if its declaration has the content.
             if row.note != RETURNS_FROM_COPY and not self._decisions.is_file(row.cls):
@@ -328,6 +341,8 @@ def _as_node_change(row: DeclaredChange, node: str, decisions: RemovalDecisions)
     A `release` row also gets the decision on what `--undefine` would do with its resource.
     """
     change = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, row.note, row.diffs, row.is_adopted)
+    if row.action == "define" and row.has_unused_copy:  # No later declaration can restore the copy or the original.
+        return replace(change, is_irreversible=True)
     if row.action != "release":
         return change
     decision = decisions.decide(row, node)

@@ -25,7 +25,7 @@ from ...interfaces.hold import REMOVALS_KEY
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan
 from ..model.declaration import FILE_CLASS, SECTION, Declaration
-from ..model.removal_table import Decision, Origin, Reason, ability_of, decide
+from ..model.removal_table import Decision, Origin, Reason, ability_of, decide, mark_lost_copies
 from ..model.removals import Removal, Removals
 from .open_rollout import OpenRollout
 from .removal_plan import PlacedResource, RemovalUpdate, note_cancelled
@@ -166,7 +166,9 @@ class PendingRemovals:
         if may_resume or self._rolls_back_past(item):
             note = f"pending from an earlier apply; `covey resource keep {item.cls} {item.key}` prevents it"
             row = NodeChange(SECTION, item.name, self._node_names(item), item.cls, item.key, "undefine", note)
-            yield row if _is_reversible(item) else replace(row, is_irreversible=True)
+            may_restore_over_data = item.restores and item.cls != FILE_CLASS
+            is_irreversible = may_restore_over_data or not _is_reversible(item)
+            yield replace(row, is_irreversible=is_irreversible or UNSET)
 
     def _node_names(self, item: Removal) -> list[str]:
         names = {number: name for name, number in self.nodes.items()}
@@ -178,6 +180,8 @@ def _decide(item: Removal, reason: Reason, nodes_use_table: bool) -> Decision:
     """Look a removal up in the table. Its nodes are not asked, so the origin is not known."""
     can_restore = _is_reversible(item) if nodes_use_table else item.cls == FILE_CLASS
     decision = decide(reason, Origin.UNKNOWN, ability_of(item.cls, can_restore=can_restore))
+    # The plan that has first confirmed the removal has shown whether it replaces a copy.
+    decision = mark_lost_copies(decision, is_file=item.cls == FILE_CLASS, has_unused_copy=False)
     if reason is Reason.SLIP:
         return decision._replace(explanation="the selector of its replacement matches no node")
     if reason is Reason.DROPPED:

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from msgspec import UNSET
+
 from ....bus.rpc.client import Client
 from ....config.capabilities import ResourcesCapability
 from ....errors import ChangedMeanwhile, Refused
@@ -26,6 +28,7 @@ from ..model.removal_table import (
     decide,
     decide_declined,
     has_missed_release,
+    mark_lost_copies,
 )
 from .removal_plan import Classes, PlacedResource
 
@@ -67,10 +70,11 @@ class RemovalDecisions:
         if row.note:  # It says why the key may not name the resource that is meant.
             return Decision("refuse", row.note)
         if decision.outcome == "delete" and row.stays:
-            return decide_declined(row.stays, origin, ability)
-        if decision.outcome == "delete" and not (self.nodes_use_table or self.is_file(row.cls)):
-            return decision._replace(is_irreversible=True)  # Up to 0.6.0, no rollback restored a deleted resource.
-        return decision
+            decision = decide_declined(row.stays, origin, ability)
+        if decision.outcome == "delete" and not self.nodes_use_table:
+            decision = decision._replace(is_irreversible=True)  # Up to 0.6.0, no rollback restored a deleted resource.
+        has_unused_copy = None if row.has_unused_copy is UNSET else row.has_unused_copy
+        return mark_lost_copies(decision, is_file=self.is_file(row.cls), has_unused_copy=has_unused_copy)
 
     def list_allowed(self, confirmed: Sequence[PlacedResource], rows: Sequence[NodeChange]) -> list[PlacedResource]:
         """Return the confirmed removals, except those whose row says to leave the resource in place.

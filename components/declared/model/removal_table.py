@@ -109,8 +109,23 @@ def decide(reason: Reason, origin: Origin, ability: Ability) -> Decision:
 def decide_declined(objection: str, origin: Origin, ability: Ability) -> Decision:
     """Return what becomes of a resource that is to be deleted, if its controller has an objection."""
     if ability is Ability.RESTORE and origin is Origin.ADOPTED:
-        return Decision("restore", f"it stays, without covey's changes: {objection}")
+        return Decision("restore", f"it stays, without covey's changes: {objection}", is_irreversible=True)
     return Decision("leave", objection)
+
+
+def mark_lost_copies(decision: Decision, *, is_file: bool, has_unused_copy: bool | None) -> Decision:
+    """Adjust a decision's `is_irreversible` to the copies that the controller keeps.
+
+    That of files keeps each content that it replaces. Any other has one copy for removals, which a deletion replaces.
+    `has_unused_copy` says whether that copy has the data of an earlier deletion, and is None if that is not known.
+    """
+    if is_file:
+        return decision._replace(is_irreversible=False)
+    if decision.outcome != "delete" or decision.is_irreversible or has_unused_copy is False:
+        return decision
+    loss = "this replaces the copy" if has_unused_copy else "its node cannot tell whether this replaces a copy"
+    explanation = "; ".join(filter(None, (decision.explanation, f"{loss} from an earlier deletion")))
+    return Decision("delete", explanation, is_irreversible=True)
 
 
 def _give_back(origin: Origin, ability: Ability) -> Decision:
@@ -118,5 +133,7 @@ def _give_back(origin: Origin, ability: Ability) -> Decision:
     if ability is not Ability.RESTORE:
         return Decision("leave", NOT_CREATED)
     if origin is Origin.UNKNOWN:
-        return Decision("restore", "it goes back to what covey has found, so it is deleted if covey has created it")
-    return Decision("restore", "it goes back to what covey has found, and loses all later changes")
+        explanation = "it goes back to what covey has found, so it is deleted if covey has created it"
+    else:
+        explanation = "it goes back to what covey has found, and loses all later changes"
+    return Decision("restore", explanation, is_irreversible=True)

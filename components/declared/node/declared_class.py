@@ -132,9 +132,9 @@ class DeclaredClass:
             elif entry.declaration.lacks_approval(self.description):
                 entry.invalid = "is left alone until an admin applies its declaration, as its class requires"
             if self.records.get(entry.id, _NO_RECORD).is_superseded_by(entry.declaration):
-                del self.records[entry.id]  # A resource that is declared again is adopted as it is now.
+                self.release(entry.id)  # A resource that is declared again is adopted as it is now.
                 if entry.declaration.tombstone:  # This node has missed that declaration, so it has adopted nothing.
-                    self.records[entry.id] = Record(name=name, is_foreign=True)
+                    self.records.setdefault(entry.id, Record(name=name, is_foreign=True))
 
     def _note_rivals(self, first_name: str, second_name: str) -> None:
         """Mark two entries of one resource as rivals if either has a selector. A tombstone only gives way."""
@@ -323,6 +323,10 @@ class DeclaredClass:
         has_existed_again = not record.removed and bool(record.matched_digests)
         return not has_existed_again
 
+    def has_unused_copy(self, resource_id: str) -> bool:
+        """Return whether the next removal would replace the only copy of deleted data. Files keep several copies."""
+        return self.restores_deleted and self.records.get(resource_id, _NO_RECORD).has_unused_copy
+
     def is_partly_restored(self, entry: Entry) -> bool:
         """Return whether a restoration from the copy has begun but not succeeded, so that data may be missing."""
         record = self.record_of(entry)
@@ -361,6 +365,15 @@ class DeclaredClass:
         """
         is_file = self.description is not None and is_built_in_file(self.description)
         return Record(name=name, is_foreign=not is_file)
+
+    def release(self, resource_id: str) -> None:
+        """Forget a resource that covey no longer manages, except that its controller has an unused copy."""
+        if self.has_unused_copy(resource_id):
+            self.records[resource_id] = Record(
+                name=self.records[resource_id].name, is_foreign=True, has_unused_copy=True
+            )
+        else:
+            del self.records[resource_id]
 
     def keep_record(self, entry: Entry) -> Record:
         """Return the record of a declaration's resource, and add it to the journal if it is not there."""

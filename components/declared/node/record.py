@@ -327,7 +327,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     def only_serves_rollback(self) -> bool:
         """Whether the resource is removed or released, and the record stays only for a later rollback."""
         # Either kind of digest shows that covey has removed the resource, and that its controller still has a copy.
-        return isinstance(self.state, Settled) and (self.is_released or bool(self.removed_digest or self.copy_digests))
+        has_copy = bool(self.removed_digest or self.copy_digests) or (self.has_unused_copy and self.is_foreign)
+        return isinstance(self.state, Settled) and (self.is_released or has_copy)
 
     @property
     def is_blank(self) -> bool:

@@ -18,7 +18,7 @@ from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.key_notation import key_text
 from ....controllers.schema.queries import Row
 from ....controllers.schema.values import format_value
-from ...interfaces.cluster_file import KEY_DOES_NOT_FIT, RETURNS_FROM_COPY
+from ...interfaces.cluster_file import KEY_DOES_NOT_FIT, PASSES_OVER_COPY, RETURNS_FROM_COPY
 from ...interfaces.hold import HELD
 from ...interfaces.resources import (
     NOT_REMOVED,
@@ -206,12 +206,17 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
         if found.state == "ok":
             continue
         action, note = _describe_action(found)
-        if action == "define" and declared.has_copy_for(entry):
+        returns_from_copy = action == "define" and declared.has_copy_for(entry)
+        passes_over_copy = declared.has_unused_copy(entry.id) and not returns_from_copy
+        if returns_from_copy:
             note = RETURNS_FROM_COPY
+        elif action == "define" and passes_over_copy:
+            note = PASSES_OVER_COPY
         if found.action and (problem := secret_problem(declared, entry, observation.secrets)):
             note = f"will fail: {problem.message}"
         diffs = _text_diffs(entry, observation) if action in ("set", "skip") else {}
-        yield DeclaredChange(name, entry.declaration.cls, entry.key, action, note, diffs or UNSET)
+        row = DeclaredChange(name, entry.declaration.cls, entry.key, action, note, diffs or UNSET)
+        yield replace(row, has_unused_copy=passes_over_copy or UNSET)
 
 
 def _without_earlier_value(declared: DeclaredClass, entry: Entry, observation: Observation) -> list[str]:
@@ -260,7 +265,8 @@ def preview_releases(
         elif identity.id in maintained or not observation.is_gone(identity.id) or observation.is_settling(identity.id):
             record = after.records.get(identity.id) or after.new_record(name)
             is_unlisted = record.is_new and not record.is_created and observation.is_gone(identity.id)
-            yield replace(_release_row(name, cls, identity.key, record), is_unlisted=is_unlisted or UNSET)
+            row = _release_row(name, cls, identity.key, record)
+            yield replace(row, is_unlisted=is_unlisted or UNSET, has_unused_copy=after.has_unused_copy(identity.id))
         elif name not in after.entries and (key_change := after.record_of(entry).key_change):
             # Its resource exists under a key that no declaration has, so not even `--undefine` removes it.
             yield DeclaredChange(name, cls, entry.key, "skip", f"what it has created stays: {key_change}")

@@ -50,7 +50,7 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
     for resource_id, record in reversed(list(declared.records.items())):  # The last change is undone first.
         if isinstance(record.state, Settled):
             if record.is_released and resource_id in upcoming and not upcoming[resource_id].tombstone:
-                del declared.records[resource_id]  # It is declared again, even if this node's turn never comes.
+                declared.release(resource_id)  # It is declared again, even if this node's turn never comes.
                 continue
             if resource_id in upcoming or _is_declared(declared, resource_id):
                 continue
@@ -58,7 +58,9 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
             if is_needed and record.is_released:
                 continue  # Only the last rollback has such records, and finishing it needs them all.
             former_resources += is_needed
-            if not is_needed or former_resources > MAX_FORMER_RESOURCES:
+            if not is_needed:
+                declared.release(resource_id)
+            elif former_resources > MAX_FORMER_RESOURCES:
                 del declared.records[resource_id]
         elif record.has_failed and observation.expects_controller:
             continue  # The undo waits for the controller, which is starting.

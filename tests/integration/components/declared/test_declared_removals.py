@@ -10,7 +10,7 @@ from covey.components.client.operations.removals import mark_undefined, resource
 from covey.components.declared.apply import removal_plan
 from covey.components.declared.apply.removal_decisions import RemovalDecisions
 from covey.components.declared.node import journal
-from covey.components.interfaces.cluster_file import RETURNS_FROM_COPY, RolledBack
+from covey.components.interfaces.cluster_file import PASSES_OVER_COPY, RETURNS_FROM_COPY, RolledBack
 from covey.controllers.builtin.file import File
 from covey.errors import Refused
 from covey.testing import clock, cluster
@@ -27,6 +27,7 @@ def test_a_rollback_deletes_only_what_covey_has_created(site):
     site.apply(site.entries("found") | site.entries("new"))
     result = site.roll_back(site.first)
     assert column(result, "found") == ["restore", "restore", "leave"]
+    assert column(result, "found", "is_irreversible") == [None, True, None]
     assert site.contents("found") == ["theirs", "theirs", "ours"]
     assert column(result, "new") == ["delete"] * 3
     assert column(result, "new", "is_irreversible") == [None, None, True]
@@ -39,6 +40,7 @@ def test_a_rollback_deletes_only_what_covey_has_created(site):
     (table,) = render_node_changes(mark_undefined(typed, resources_to_undefine(typed)))
     shown = {row[1]: row[3:] for row in table.rows}
     assert shown["File-found"] == ("restore", "it goes back to what covey has found, and loses all later changes")
+    assert shown["Account-found"][1].startswith("irreversible; it goes back")
     assert shown["Bucket-found"] == ("release", "it stays as it is: covey is not known to have created it")
     assert shown["Bucket-new"] == ("undefine", "irreversible: its data is lost")
 
@@ -151,6 +153,27 @@ def test_a_deleted_resource_returns_with_its_data_in_an_earlier_version(site):
     site.roll_back(site.first)
     assert site.contents("found")[1] == "theirs"
     assert site.plugin.copies["found", "removal"]["mail"] == "newer", "it is saved before its original replaces it"
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_a_plan_marks_passing_over_a_copy_and_replacing_it(site, is_released):
+    def declare(content):
+        return site.apply(site.entries("new", content, ["Account"]))
+
+    declare("first")
+    assert column(site.apply({}), "new", "is_irreversible")[1] is None
+    anew = declare("second")
+    assert (column(anew, "new", "note")[1], column(anew, "new", "is_irreversible")[1]) == (PASSES_OVER_COPY, True)
+    assert "although covey has a copy from its deletion" in anew["warnings"][0]
+    if is_released:
+        site.node.call("dcm", "cluster_apply", text="{covey: 1, resources: {}}", prune=True)
+        site.node.clock.advance("6s")
+        declare("second")
+    deleted = site.apply({})
+    assert column(deleted, "new", "is_irreversible")[1]
+    assert column(deleted, "new", "removal_note")[1].endswith("this replaces the copy from an earlier deletion")
+    assert column(declare("second"), "new", "note")[1] == RETURNS_FROM_COPY
+    assert column(site.apply({}), "new", "is_irreversible")[1] is None
 
 
 def test_a_deleted_resource_returns_with_its_reported_drift(site):

@@ -106,6 +106,9 @@ class Host:
         self._clock = clock
         self._on_change = on_change
         self._copies = {}
+        self._deleted = {}
+        """By class, the deleted resource whose data only the copy has."""
+        self.on_lost_copy = lambda *_: None
         self._faults = {}
         self._late_calls = {}
         self._removed_file = None
@@ -194,6 +197,10 @@ class Host:
             self._discover(cls)
             self.wake_at = -math.inf
 
+    def use(self, cls):
+        """Add data to a resource, which no listing shows."""
+        self.resources[cls] = self.resources[cls]._replace(data=f"used at {self._clock():.4f}")
+
     def write(self, cls, stored):
         """Replace a resource behind covey's back. The next listing shows it."""
         self.resources[cls] = stored
@@ -240,6 +247,8 @@ class Host:
         return True
 
     async def save(self, cls, items, point):
+        if point == "removal" and (lost := self._deleted.pop(cls, None)):
+            self.on_lost_copy(self, cls, lost)
         self._copies[cls, point] = self.resources[cls]
         return [""]
 
@@ -291,6 +300,11 @@ class Host:
         self.resources[cls] = after
         if cls == "File" and after is None:
             self._removed_file = before
+        copy = self._copies.get((cls, "removal"))
+        if cls == "Page" and copy and before and before.data == copy.data and after is None:
+            self._deleted[cls] = copy
+        elif copy and after and after.data == copy.data:
+            self._deleted.pop(cls, None)
         self._on_change(self, cls, before, after)
 
     def _carry_out(self, request, stored):

@@ -2,7 +2,7 @@
 
 | Promise | Meaning |
 |---|---|
-| marked | Data is lost only by a restoration or deletion that a plan has shown, as irreversible if there is no copy |
+| marked | Data or a copy is lost only by a removal that a plan has shown, as irreversible unless it can return |
 | slip | No plan removes a resource whose selector has a typo, or that the other owner's file lists |
 | adopted | No rollback deletes a page, bucket or zone whose data is the host's own |
 | done | A marked deletion happens, and a declared resource has its content |
@@ -35,7 +35,7 @@ TYPO = {"role": "Web"}
 RESTORABLE = ("File", "Page")
 OTHER = {"web": "db", "db": "web"}
 APPLIES = {"declare": 4, "drop": 6, "mistype": 2, "narrow": 1, "rename": 1, "list_too": 2}
-EVENTS = {"hide": 3, "restart": 1, "power": 1, "write": 2, "roll_back": 2, "break_call": 4}
+EVENTS = {"hide": 3, "restart": 1, "power": 1, "write": 2, "roll_back": 2, "break_call": 4, "use": 3}
 
 
 class Before(NamedTuple):
@@ -65,6 +65,8 @@ class RemovalWorld:
         self._is_guarded = variant // 8 % 2 == 1
         self._classes = (*RESTORABLE, "Zone" if variant // 16 % 2 else "Bucket")
         self.hosts = list(self._create_hosts(clock, variant))
+        for host in self.hosts:
+            host.on_lost_copy = self._check_lost_copy
         self.cluster = Cluster(self.hosts, clock)
         self._also_listed = {}
         """By name, the owner whose file lists a declaration of the other one."""
@@ -72,6 +74,8 @@ class RemovalWorld:
         """By host and class, the rows of the removals that were confirmed since that host was last settled."""
         self._restorations = set()
         """The hosts and classes for which such a row says that the resource goes back to what covey has found."""
+        self._irreversible = set()
+        """The hosts and classes for which such a row is marked as irreversible."""
         self._settled = {host: dict(host.resources) for host in self.hosts}
         self._is_settled = True
         self._before = None
@@ -154,6 +158,16 @@ class RemovalWorld:
                 host.write(self._class_of(choice), FOUND._replace(content=f"edited after {self.cluster.version}"))
             self._before = None
             self._doomed = set()
+            self.check_settled()
+
+    def use(self, choice):
+        """Add data to a declared resource other than a file."""
+        cls = self._class_of(choice)
+        if self._is_settled and self._name_of(choice) and cls != "File":
+            for host in self._hosts_of(choice):
+                if host.resources[cls]:
+                    host.use(cls)
+            self._before = self._before and self._before._replace(resources=None)
             self.check_settled()
 
     def break_call(self, choice):
@@ -279,6 +293,8 @@ class RemovalWorld:
                 self._doomed.add((host, row.cls))
             if row.removal == "delete" and not row.is_adopted:
                 self._found[host, row.cls].clear()
+            if row.is_irreversible:
+                self._irreversible.add((host, row.cls))
             if row.removal == "restore":
                 self._restorations.add((host, row.cls))
             # The row of an offline host says that restoring deletes what covey has created.
@@ -289,6 +305,8 @@ class RemovalWorld:
         if before is None or before.data == PARTIAL or (after and after.data == before.data):
             return
         if (host, cls) in self._restorations and after in self._found[host, cls]:
+            if (host, cls) not in self._irreversible:
+                raise Broken("marked", f"the restoration over the {cls} on {host.name} was not marked as irreversible")
             return
         settled = self._settled[host][cls]
         is_new = settled is None or settled.data != before.data
@@ -299,6 +317,10 @@ class RemovalWorld:
             raise Broken("marked", f"{host.name} has lost its {cls}, {before}")
         if cls not in RESTORABLE and not row.is_irreversible:
             raise Broken("marked", f"the loss of the {cls} on {host.name} was not marked as irreversible")
+
+    def _check_lost_copy(self, host, cls, copy):
+        if (host, cls) not in self._irreversible:
+            raise Broken("marked", f"{host.name} has replaced the only copy of {copy}, which was not marked")
 
     def _list_allowed(self, host, cls, earlier, target, slips):
         """Return what a resource may be after a rollback to the entries `target`, under which it was `earlier`."""
@@ -323,6 +345,7 @@ class RemovalWorld:
             for cls, stored in host.resources.items():
                 self._marks.pop((host, cls), None)
                 self._restorations.discard((host, cls))
+                self._irreversible.discard((host, cls))
                 if stored and (host, cls) in self._doomed:
                     raise Broken("done", f"the {cls} is still on {host.name}")
             for entry in self.cluster.entries.values():

@@ -14,7 +14,7 @@ TABLE = {
     (Reason.DROPPED, False): "delete delete! refuse leave",
     (Reason.DROPPED, Origin.FOREIGN): "leave leave leave leave",
     (Reason.ROLLED_BACK, True): "delete delete! refuse leave",
-    (Reason.ROLLED_BACK, False): "restore leave leave leave",
+    (Reason.ROLLED_BACK, False): "restore! leave leave leave",
     (Reason.FAILED, True): "delete leave leave leave",
     (Reason.FAILED, False): "leave leave leave leave",
     (Reason.SLIP, True): "leave leave leave leave",
@@ -44,10 +44,13 @@ def rollback(oldest):
     [
         ("0.4", {}, "restore leave leave"),
         ("0.6", {}, "delete delete! delete!"),
-        ("0.6", {"is_adopted": True}, "restore restore leave"),
+        ("0.6", {"is_adopted": True}, "restore restore! leave"),
         ("0.6", {"is_failed": True}, "restore leave leave"),
         ("0.6", {"origin": "unknown"}, "restore leave leave"),
-        ("0.7", {"origin": "unknown"}, "restore restore leave"),
+        ("0.7", {"origin": "created"}, "delete delete! delete!"),
+        ("0.8", {"origin": "created", "has_unused_copy": False}, "delete delete delete!"),
+        ("0.8", {"origin": "created", "has_unused_copy": True}, "delete delete! delete!"),
+        ("0.7", {"origin": "unknown"}, "restore restore! leave"),
     ],
 )
 def test_a_rollback_plans_only_what_the_oldest_node_would_do(oldest, fields, expected):
