@@ -72,6 +72,9 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
         return Assessment("missing", f"does not exist ({key_change})", obstacle=KEY_CHANGES)
     if obstacle := _find_obstacle(declared, entry, observation):
         return Assessment("missing", "does not exist", obstacle=obstacle)
+    # A resource that covey has removed is declared anew, and has no earlier secrets to keep.
+    if not declared.record_of(entry).removed and _must_wait_with_secrets(declared, entry, observation):
+        return Assessment("missing", "does not exist", obstacle=AWAITS_TURN)
     return Assessment("missing", "does not exist", action="define")
 
 
@@ -122,18 +125,18 @@ def _hold_secrets_back(
 ) -> Assessment:
     """Reduce a change to the repair of drift, because its secrets wait for a turn. `visible` describes the differences.
 
-    An edited content or sensitive value can only be repaired with the new secrets, so that change stays whole.
+    An edited content or sensitive value could only be repaired with the new secrets, so it waits for the turn too.
     """
-    # An outdated content is what the new secrets would change, so it waits for the turn.
-    drift = {name: text for name, text in visible.items() if not str(actual.get(name)).startswith(OUTDATED_PREFIX)}
+    # An exposed content can be protected as it is, without the new secrets.
+    exposed = {name: actual[name] for name in visible if str(actual.get(name)).startswith(EXPOSED_PREFIX)}
+    drift = {}
+    for name, text in visible.items():
+        is_outdated = str(actual.get(name)).startswith(OUTDATED_PREFIX)
+        may_need_secrets = is_outdated or name in target.files or is_content_reference(target.values.get(name))
+        if name in exposed or not may_need_secrets:
+            drift[name] = text
     if not drift:
         return replace(assessment, action="", obstacle=AWAITS_TURN)
-    # An exposed content can be protected as it is, without the new secrets.
-    exposed = {name: actual[name] for name in drift if str(actual.get(name)).startswith(EXPOSED_PREFIX)}
-    for name in drift.keys() - exposed.keys():
-        may_need_secrets = name in target.files or is_content_reference(target.values.get(name))
-        if may_need_secrets:
-            return assessment
     message = "differs: " + "; ".join(drift.values())
     return Assessment("different", message, tuple(drift), "set", kept_contents=exposed)
 

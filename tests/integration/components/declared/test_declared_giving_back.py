@@ -252,3 +252,28 @@ def test_a_mode_is_repaired_without_the_secret_that_has_halted_the_rollout(clust
     renewal.site.node.clock.advance("20s")
     assert [renewal.site.state(name) for name in ("conf.n1", "conf.n2")] == [("first-secret", 0o600)] * 2
     assert sorted((tmp_path / "checks").read_text().split()) == ["n1", "n1", "n2", "n2"]
+
+
+@pytest.mark.parametrize("edit", [None, "edited"])
+def test_a_damaged_file_is_not_repaired_with_the_secret_that_has_halted_the_rollout(cluster, tmp_path, edit):
+    renewal = Renewal(cluster, tmp_path)
+    renewal.site.apply(renewal.file("conf", {"rollout": renewal.rollout}), wait="12s")
+    renewal.fail("conf")
+    (tmp_path / "checks").write_text("")
+    path = tmp_path / "conf.n2"
+    if edit:
+        path.write_text(edit)
+    else:
+        path.unlink()
+    renewal.nodes[2].call("resources", "declared", fresh=True)
+    renewal.site.node.clock.advance("6s")
+    assert "waits for its turn" in renewal.nodes[2].call("resources", "declared")["items"][0]["hint"]
+    assert (path.read_text() if path.exists() else None, (tmp_path / "checks").read_text()) == (edit, "")
+    (tmp_path / "conf.secret").write_text("good-secret")
+
+    def is_repaired():
+        if renewal.site.rollout["state"] == "halted":  # The controller notices the corrected secret in real time.
+            renewal.site.node.call("resources", "rollout_retry")
+        return path.exists() and path.read_text() == "good-secret"
+
+    renewal.until(is_repaired, "the repair")
