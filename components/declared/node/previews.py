@@ -6,6 +6,7 @@ is *previewable* if its controller can look at declarations before they are appl
 
 from __future__ import annotations
 
+import asyncio
 import copy
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -27,13 +28,19 @@ from ..model.removal_table import Ability, Origin, ability_of
 from . import reports
 from .controller_view import parse_key
 from .declared_class import DeclaredClass
-from .entries import Entry, Observation
+from .entries import CLOCK_TICK_SECONDS, Entry, Observation
 from .status import find_exempt
-from .surroundings import Surroundings
+from .surroundings import Surroundings, now
 from .workload import Workload
 
 PREVIEW_TIMEOUT_SECONDS = 3.0
 """How long a controller may take for one request about a class. A plan has 10 s for the whole node."""
+
+DISCOVERY_TIMEOUT_SECONDS = 3.0
+"""How long a plan waits for new listings of the classes that it changes."""
+
+DISCOVERY_POLL_SECONDS = 0.02
+"""The node is told of the discoveries of declared classes only, and a plan may bring a new class."""
 
 DIFF_TIMEOUT_SECONDS = 10.0
 
@@ -58,9 +65,13 @@ class NodePreview:
         """Return a row for each resource that would be changed or released, and each missing target of an action."""
         old_by_class = self._group_by_class(before)
         new_by_class = self._group_by_class(after)
+        changed = {cls: self._list_changed(cls, each) for cls, each in new_by_class.items()}
+        outdated = await self._discover([*old_by_class, *(cls for cls, names in changed.items() if names)])
         rows = []
         for cls in sorted(old_by_class.keys() | new_by_class.keys()):
-            rows += await self._preview_class(cls, old_by_class.get(cls, {}), new_by_class.get(cls, {}))
+            old = old_by_class.get(cls, {})
+            of_class = await self._preview_class(cls, old, new_by_class.get(cls, {}))
+            rows += _mark_outdated(of_class, cls, {*old, *changed.get(cls, ())}) if cls in outdated else of_class
         for cls in sorted({trigger.cls for declaration in after.values() for trigger in declaration.on_change}):
             missing, is_unchecked = await self._check_targets(cls, after.values())
             if is_unchecked:
@@ -68,6 +79,30 @@ class NodePreview:
             # These rows belong to no single declaration, so their name is empty.
             rows += [DeclaredChange("", cls, text, action="missing", note="") for text in missing]
         return rows
+
+    def _list_changed(self, cls: str, declarations: Mapping[str, Declaration]) -> list[str]:
+        """Return the declarations of a class whose values this node does not enforce yet."""
+        running = self._workload.classes.get(cls)
+        enforced = {name: entry.declaration.values for name, entry in running.entries.items()} if running else {}
+        return [name for name, each in declarations.items() if enforced.get(name) != each.values]
+
+    async def _discover(self, classes: Sequence[str]) -> set[str]:
+        """Discover some classes anew, and return those for which that has not finished in time.
+
+        Nothing waits for a class with a `problem`, whose rows say that it cannot be checked.
+        """
+        if not classes:
+            return set()
+        await asyncio.sleep(CLOCK_TICK_SECONDS)  # On a virtual clock, an earlier discovery may have the present time.
+        since = now()
+        for cls in classes:
+            self._surroundings.discover(cls, since)
+        while True:
+            observations = {cls: self._surroundings.observe(cls) for cls in classes}
+            outdated = {cls for cls, each in observations.items() if not each.problem and each.listed_at < since}
+            if not outdated or now() >= since + DISCOVERY_TIMEOUT_SECONDS:
+                return outdated
+            await asyncio.sleep(DISCOVERY_POLL_SECONDS)
 
     def _group_by_class(self, declarations: Mapping[str, Declaration]) -> dict[str, dict[str, Declaration]]:
         """Return the declarations that concern this node, with its own values."""
@@ -190,6 +225,14 @@ class NodePreview:
         previews = await _ask(self._bus, observation.description, items, wants_attributes=True)
         existing = {text for text, preview in zip(reachable, previews, strict=True) if preview.attributes is not None}
         return sorted(keys.keys() - existing), any(UNCHECKED_WARNING in preview.warnings for preview in previews)
+
+
+def _mark_outdated(rows: list[DeclaredChange], cls: str, changed: set[str]) -> list[DeclaredChange]:
+    """Warn in the rows of the `changed` declarations that they rest on an older listing. Each gets at least one row."""
+    warning = f"the plan uses an older listing, because the discovery took more than {DISCOVERY_TIMEOUT_SECONDS:g} s"
+    rowless = sorted(changed - {row.name for row in rows})
+    rows = rows + [DeclaredChange(name, cls, "", "skip", "the last listing shows nothing to do") for name in rowless]
+    return [replace(row, warnings=[*(row.warnings or ()), warning]) if row.name in changed else row for row in rows]
 
 
 def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChange:

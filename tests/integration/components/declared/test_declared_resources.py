@@ -307,7 +307,7 @@ def test_nothing_is_corrected_after_a_failed_or_partial_discovery(node: HostedNo
     node.clock.advance("30s")
     assert (world.calls, states(node, fresh=True)) == ([], {"ann": "unknown"})
     world.faults.clear()
-    node.clock.advance("40s")
+    node.clock.advance("61s")  # With the plan's own discovery, the back-off has reached its limit.
     assert (world.calls, states(node)) == (["n1 define ann"], {})
 
 

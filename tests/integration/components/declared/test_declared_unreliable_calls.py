@@ -1,4 +1,4 @@
-"""A call counts only once it has returned without an error, and a discovery has shown its result."""
+"""A call counts only once it has returned without an error and a discovery shows its result. A plan looks first."""
 
 import asyncio
 import threading
@@ -7,9 +7,11 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
+import yaml
+from covey.components.declared.node.surroundings import Surroundings
 from covey.errors import Failed
 from covey.testing import clock, cluster
-from support.declared.stores import site
+from support.declared.stores import column, site
 
 __all__ = ["clock", "cluster", "site"]  # fixtures
 
@@ -140,3 +142,21 @@ def test_a_restoration_that_fails_halfway_is_repeated(site, monkeypatch):
     assert site.objects["Account"]["new"]["mail"] == "unread"
     site.roll_back(site.first)
     assert "new" not in site.objects["Account"]
+
+
+def plan(site, resources):
+    return site.node.call("dcm", "cluster_apply", text=yaml.safe_dump({"covey": 1, "resources": resources}), plan=True)
+
+
+def test_a_plan_finds_a_resource_that_is_newer_than_the_last_discovery(site):
+    for by_name in site.objects.values():
+        by_name["new"] = {"Content": "theirs"}
+    assert column(plan(site, site.entries("new")), "new", "action") == ["define", "set", "set"]
+
+
+def test_a_plan_says_that_it_has_used_an_older_listing(site, monkeypatch):
+    monkeypatch.setattr(Surroundings, "discover", lambda *_: None)
+    result = plan(site, site.entries("found", "theirs", ["Account"]))
+    assert result["warnings"] == [
+        "on n1, resources/Account-found: the plan uses an older listing, because the discovery took more than 3 s"
+    ]

@@ -79,6 +79,8 @@ def connect_hosts(monkeypatch, clock):
     monkeypatch.setattr(sender, "note_declined", return_zero)
     monkeypatch.setattr(sender.ChangeSender, "_is_spared", return_zero)  # No removal here comes from 0.6.0.
     monkeypatch.setattr(sender, "call_controller", lambda host, **_: host)
+    monkeypatch.setattr(previews, "now", clock)
+    monkeypatch.setattr(previews, "CLOCK_TICK_SECONDS", 0)
     monkeypatch.setattr(previews, "call_controller", lambda host, **_: host)
     monkeypatch.setattr(previews, "find_exempt", lambda *_: set())
 
@@ -207,6 +209,14 @@ class Host:
         self._hidden_until[cls] = -math.inf
         self._discover(cls)
         self.wake_at = -math.inf
+
+    def discover(self, cls, _since):
+        """Discover for a plan."""
+        if cls in self.resources:
+            self._discover(cls)
+            self.wake_at = -math.inf
+        else:
+            self._listed_at[cls] = self._clock()
 
     def _discover(self, cls):
         now = self._listed_at[cls] = self._clock()
