@@ -192,6 +192,8 @@ class ResourcesCapability:
     """The node follows `components/declared/model/removal_table.py`, and reads format 4 of an actor's journal."""
     UNUSED_COPIES = Feature("0.8.0", "rollouts.5")
     """The node knows which saved copies it has not restored, and reads format 5 of an actor's journal."""
+    PROTECTION = Feature("0.8.0", "protect")
+    """A declaration can have `protect`."""
     CLASS_FORMAT_5 = Feature("0.6.0", "descriptions.5")
     """Format 5 of class descriptions."""
     CLASS_FORMAT_6 = Feature("0.7.0", "descriptions.6")

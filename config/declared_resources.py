@@ -78,6 +78,9 @@ class DeclarationEntry(StrictModel):
     drift: Annotated[Literal["correct", "report"], PUBLIC] = Field(
         default="correct", description="Whether a later change of the resource is undone, or only reported."
     )
+    protect: Annotated[bool, PUBLIC] = Field(
+        default=False, description="Refuse an apply or a rollback that would delete the resource or restore over it."
+    )
     per_node: dict[Name, dict[str, Any]] = Field(
         default={}, description="Values that differ on a node, by its name.", examples=["{n3: {Colour: red}}"]
     )

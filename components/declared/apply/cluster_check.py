@@ -111,6 +111,8 @@ class ClusterCheck:
             yield ResourcesCapability.ACTORS.name, "`scope: cluster`", names[:1]
         if names := [name for name in self._changed if self._declarations[name].selector]:
             yield DcmCapability.LABELS.name, "selecting nodes by labels", (names[0], "nodes")
+        if names := [name for name in self._changed if self._declarations[name].protect]:
+            yield ResourcesCapability.PROTECTION.name, "`protect`", (names[0], "protect")
 
     async def _fetch_classes(self, nodes: Mapping[str, int]) -> _Classes:
         """Return the classes that the check needs, as they will be once the file's controller settings apply."""

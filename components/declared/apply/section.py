@@ -48,6 +48,7 @@ from .node_preview import NodePreview, call_peer
 from .open_rollout import OpenRollout
 from .parsing import as_declarations, parse_section, problem_at
 from .pending_plan import PendingRemovals
+from .protection import refuse_protected_removals
 from .redeclarations import find_last_undeclared
 from .removal_decisions import RemovalDecisions
 from .removal_plan import RemovalUpdate, plan_removals
@@ -281,6 +282,7 @@ class DeclarationSection(SectionPlanner):
         )
         confirmed = pending.list_newly_confirmed(previewed.rows)
         file = replace(file, undefine=previewed.decisions.list_allowed(confirmed, previewed.rows))
+        refuse_protected_removals(compared.old, compared.new, file.undefine, review.classes, reviewed.nodes)
         removals = await plan_removals(
             self._bus,
             self._variants,

@@ -99,6 +99,8 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     values: dict[str, Any]
     per_node: dict[str, dict[str, Any]] = {}
     drift: Literal["correct", "report"] = "correct"
+    protect: bool = False
+    """Whether a plan must refuse to remove the resource. The nodes do not need to know."""
     after: tuple[str, ...] = ()
     on_change: tuple[Trigger, ...] = ()
     rollout: RolloutPolicy | None = None

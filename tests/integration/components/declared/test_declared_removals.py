@@ -7,12 +7,12 @@ import pytest
 import yaml
 from covey.cli.cluster.node_changes import render_node_changes
 from covey.components.client.operations.removals import mark_undefined, resources_to_undefine
-from covey.components.declared.apply import removal_plan
+from covey.components.declared.apply import cluster_check, removal_plan
 from covey.components.declared.apply.removal_decisions import RemovalDecisions
 from covey.components.declared.node import journal
 from covey.components.interfaces.cluster_file import PASSES_OVER_COPY, RETURNS_FROM_COPY, RolledBack
 from covey.controllers.builtin.file import File
-from covey.errors import Refused
+from covey.errors import CoveyError, Refused
 from covey.testing import clock, cluster
 from msgspec import convert, msgpack
 from support.capabilities import hide_feature
@@ -324,3 +324,26 @@ def test_a_plan_compares_a_released_file_and_names_one_that_its_controller_keeps
     result = site.apply(site.entries("other", classes=["File"]))
     (row,) = result["node_changes"]
     assert row["removal"] == "restore" and "neither written nor managed" in row["removal_note"]
+
+
+def test_a_protected_resource_is_removed_only_after_an_apply_has_lifted_that(site):
+    site.apply(site.entries("found", protect=True) | site.entries("new", protect=True))
+    absent = {"gone": {"class": "File", "values": {"Path": str(site.root / "new"), "Type": "absent"}}}
+    for cls in CLASSES:
+        others = site.entries("found") | site.entries("new", classes=set(CLASSES) - {cls})
+        with pytest.raises(Refused, match=f"resources/{cls}-new protects"):
+            site.apply(others)
+    with pytest.raises(Refused, match="protects"):
+        site.roll_back(site.first)
+    with pytest.raises(Refused, match="resources/File-new protects"):
+        site.apply(site.entries("found") | site.entries("new", classes=CLASSES[1:]) | absent)
+    assert site.contents("found") == site.contents("new") == ["ours"] * 3
+    site.apply(site.entries("new") | site.entries("found"))
+    site.apply({})
+    assert site.contents("new") == [None] * 3
+
+
+def test_protection_is_refused_until_all_nodes_have_it(site, monkeypatch):
+    hide_feature(monkeypatch, cluster_check, "ResourcesCapability.PROTECTION")
+    with pytest.raises(CoveyError, match="`protect`"):
+        site.apply(site.entries("new", protect=True))

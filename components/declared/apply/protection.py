@@ -1,0 +1,42 @@
+"""Refuses an apply or a rollback that would remove a resource whose declaration has `protect: true`.
+
+The declaration from before the apply decides, so lifting the protection takes an apply of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from ....controllers.schema.file_declarations import is_absence
+from ....errors import Refused
+from ..model.declaration import Declaration
+from .removal_plan import Classes, PlacedResource, declared_resources
+
+HINT = "nothing was changed; first remove `protect` in an apply of its own"
+
+
+def refuse_protected_removals(
+    before: Mapping[str, Declaration],
+    after: Mapping[str, Declaration],
+    removals: Collection[PlacedResource],
+    classes: Classes,
+    nodes: Collection[str],
+) -> None:
+    """Raise Refused if a protected resource is among the `removals`, or is a file that is now declared absent."""
+    protected = {name: each for name, each in before.items() if each.protect}
+    if not protected:
+        return
+    for node in sorted({*nodes, *(node for _, _, node in removals)}):
+        removed = {(cls, key) for cls, key, place in removals if place == node}
+        absences = {name: each for name, each in after.items() if _is_absent_on(node, each)}
+        removed.update(declared_resources(absences, classes, node))
+        if not removed:
+            continue
+        existing = {name: each for name, each in protected.items() if not _is_absent_on(node, each)}
+        for (cls, key), declared in declared_resources(existing, classes, node).items():
+            if (cls, key) in removed:
+                raise Refused(f"resources/{declared.name} protects {cls} {key} on {node} from removal", HINT)
+
+
+def _is_absent_on(node: str, declaration: Declaration) -> bool:
+    return is_absence(declaration.cls, declaration.for_node(node).values)
