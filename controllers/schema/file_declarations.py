@@ -16,6 +16,14 @@ def is_absence(cls: str, values: Mapping[str, Any]) -> bool:
     return cls == FILE_CLASS and values.get("Type") == ABSENT["Type"]
 
 
+def without_empty_bodies(cls: str, values: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the values that a declaration enforces. In a `File`, a null `Content`, `Template` or `Target` is none."""
+    if cls != FILE_CLASS:
+        return values
+    bodies = ("Content", "Template", "Target")
+    return {name: value for name, value in values.items() if value is not None or name not in bodies}
+
+
 def find_forbidden_overrides(cls: str, overrides: Mapping[str, Any]) -> dict[str, str]:
     """Return an error message for each attribute in `overrides` that must be the same on all nodes.
 

@@ -19,7 +19,7 @@ from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....config.capabilities import ResourcesCapability
 from ....controllers.schema.classes import ClassDescription, Field, from_wire
-from ....controllers.schema.file_declarations import is_absence
+from ....controllers.schema.file_declarations import is_absence, without_empty_bodies
 from ....controllers.schema.key_notation import key_text
 from ....controllers.schema.values import format_value, octal_warnings
 from ....errors import Refused
@@ -310,8 +310,8 @@ class Review:
         for node in nodes:
             if not (old.concerns(node) and new.concerns(node)):
                 continue
-            earlier = old.for_node(node).values
-            later = new.for_node(node).values
+            earlier = without_empty_bodies(old.cls, old.for_node(node).values)
+            later = without_empty_bodies(new.cls, new.for_node(node).values)
             if is_absence(description.name, earlier):
                 continue  # A file that was declared absent has no values to keep.
             gone = _dropped_attributes(description, earlier, later) - set(new.gives_back)

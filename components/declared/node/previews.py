@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from ....bus.rpc.client import Client
 from ....controllers.runtime.interface import ReportedPreview, call_controller
 from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.file_declarations import without_empty_bodies
 from ....controllers.schema.key_notation import key_text
 from ....controllers.schema.queries import AssignedResource
 from ....errors import CoveyError
@@ -170,12 +171,19 @@ class NodePreview:
         if description is None or not description.is_previewable or observation.problem:
             return observation
         entries = [each for each in declared.entries.values() if _may_be_shown(each) and each.id not in except_for]
-        unlisted = [each for each in entries if observation.attributes(each.id) is None or not self._is_enforced(each)]
+        unlisted = [each for each in entries if not self._is_listed(each, observation)]
         previews = await _ask(self._bus, description, _as_items(unlisted), wants_attributes=True)
         found = {entry.id: preview.attributes for entry, preview in zip(unlisted, previews, strict=True)}
         # Empty attributes mean that the controller cannot tell, so those of a discovery are better.
         found = {each: values for each, values in found.items() if values or observation.attributes(each) is None}
         return replace_fields(observation, attributes=lambda each: found.get(each, observation.attributes(each)))
+
+    def _is_listed(self, entry: Entry, observation: Observation) -> bool:
+        """Return whether the last discovery shows a resource as it would under the declaration `entry`."""
+        declaration = entry.declaration
+        # A file's content is listed only while it is declared, so a null one would seem to need a `set`.
+        has_empty_body = without_empty_bodies(declaration.cls, declaration.values) != declaration.values
+        return observation.attributes(entry.id) is not None and self._is_enforced(entry) and not has_empty_body
 
     def _is_enforced(self, entry: Entry) -> bool:
         """Return whether this node already has a declaration, other than a removal, of the resource of `entry`."""

@@ -277,3 +277,10 @@ def test_a_damaged_file_is_not_repaired_with_the_secret_that_has_halted_the_roll
         return path.exists() and path.read_text() == "good-secret"
 
     renewal.until(is_repaired, "the repair")
+
+
+def test_a_content_without_a_value_counts_as_no_longer_declared(site):
+    site.apply(site.file("new", Content="Welcome"))
+    result = site.apply(site.file("new", Content=None))
+    assert not result.get("node_changes")
+    assert "no longer declares Content, so its present value stays" in result["warnings"][0]
