@@ -188,6 +188,11 @@ def test_the_original_outlasts_a_typo_in_a_selector(variant, names, world):
     assert [host.resources for host in played.hosts] == found
 
 
+def test_the_removal_of_a_resource_that_is_already_deleted_keeps_its_copy(world):
+    episode = [*steps("declare drop", PAGE), ("declare", PAGE, 3), *steps("roll_back", PAGE)]
+    assert play(2 + GUARDED + SECOND_HOST, episode, world) is None
+
+
 def returning(value):
     return lambda *_: value
 

@@ -95,9 +95,11 @@ class PlannedChange:
     def _needs_removal_copy(self, record: Record) -> bool:
         """Return whether the controller must save a copy of the resource before this removal.
 
-        A guarded removal, which is undone after a failure, always needs a copy. Any other needs one only if data could
-        be lost. In both cases, a retry keeps the copy from the first try.
+        A guarded removal, which is undone after a failure, needs a copy. Any other needs one only if data could be
+        lost. In both cases, a retry keeps the copy from the first try.
         """
+        if self.assessment.state == "missing" and self._declared.has_unused_copy(self.entry.id):
+            return False  # A note of the absence would replace the only copy of the data.
         if self._declared.is_guarded(self.entry):
             has_copy_from_first_try = isinstance(record.undo, Restore)
             return not has_copy_from_first_try
