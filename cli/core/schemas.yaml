@@ -176,7 +176,7 @@ answers:
       (deprecated_since): text, (deprecated_use): text, (renamed_from): [text], (replaced_by): [text],
       (create_only): bool}],
     (actions): [{name: text, (summary): text, (arguments): [*field], (result): [*field], (deadline): number,
-      (effects): [text]}]}
+      (effects): [text], (role): text}]}
   resource.ls: [&resource {<<: &which {class: text, id: text, key: &values {<attribute>: any}, node: int,
     node_name: text},
     attributes: *values, age_s~: number, (reason): text, (gone): bool, (since)~: time, (unapplied): *values,

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -151,8 +152,12 @@ def test_a_daemon_that_is_back_but_slow_to_report_is_not_fenced(hosts, tmp_path:
     block_until(lambda: has_address(second), "the address")
 
     def components() -> set[psutil.Process]:
-        processes = psutil.Process(second.systemd_pid).children(recursive=True)
-        return {each for each in processes if each.is_running() and each.name() == "covey:failover"}
+        found = set()
+        for process in psutil.Process(second.systemd_pid).children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                if process.name() == "covey:failover":
+                    found.add(process)
+        return found
 
     old = components()
     assert len(old) == 1
