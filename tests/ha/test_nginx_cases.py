@@ -113,7 +113,8 @@ def test_a_unit_that_hangs_in_a_restart_alerts_and_start_timeout_moves_it(hosts)
     block_until(lambda: first.succeeds("covey failover ls | grep 'shop  *running  *n1'"), "the service")
     (first.directory / "hold").touch()
     first.run("systemctl stop nginx")
-    assert seconds_until(lambda: is_down(first), "service-down") > 45
+    # The alert's 30 s count from the failure if an evaluation sees it, and otherwise from the stall of the restart.
+    assert seconds_until(lambda: is_down(first), "service-down") > 29
     assert has_address(first)
 
     assert apply(first, service | {"start_timeout": "10s"}).endswith("0")
