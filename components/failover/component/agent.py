@@ -174,7 +174,9 @@ class Agent:
         holder = shared.mirror.holders.get(self.name)
         is_foreign = False
         if self._lock is None and holder is not None and holder.value == shared.me:
-            is_foreign = not await shared.taker.has_taken(self.name, holder, shared.link.latest(self.name))
+            is_foreign = not await shared.taker.has_taken(
+                self.name, holder, has_run=self.name in shared.link.seen_running
+            )
         if holder != shared.mirror.holders.get(self.name):
             return False
         if is_foreign != self._machine.is_lock_foreign:

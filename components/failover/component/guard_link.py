@@ -45,6 +45,8 @@ class GuardLink:
         self.report: Report | None = None
         self.problem = ""
         self.late = False
+        self.seen_running: set[str] = set()
+        """The services that any guard has reported as running, including one that has been replaced since."""
         self._folder = Path(state_dir, GUARD_DIRECTORY)
         self._watchdog = watchdog
         self._changed = changed
@@ -71,6 +73,7 @@ class GuardLink:
     def drop(self, service: str) -> None:
         """Let the guard forget a service."""
         self._commands.pop(service, None)
+        self.seen_running.discard(service)
         self._send(Command(service, 0, None, None, self._watchdog))
 
     def latest(self, service: str) -> Status | None:
@@ -110,6 +113,7 @@ class GuardLink:
             async for line in read_timely_lines(reader, lambda missed: self._set_late(missed >= LATE_HEARTBEATS)):
                 report = msgspec.json.decode(line, type=Report)
                 self._set_late(False)
+                self.seen_running |= {name for name, (_, each) in report.services.items() if each.phase == "running"}
                 if pid and self._can_replace(report):
                     log.warning("replacing the guard, process %d, which belongs to an older release", pid)
                     os.kill(pid, signal.SIGKILL)  # On SIGTERM it would stop the services.

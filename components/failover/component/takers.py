@@ -16,7 +16,7 @@ import covey
 
 from ...interfaces.failover import GUARD_DIRECTORY, started_services
 from ...interfaces.registry import call_registry
-from ..model.messages import TAKERS, Status
+from ..model.messages import TAKERS
 
 READ_TIMEOUT_SECONDS = 3.0
 
@@ -46,23 +46,25 @@ class Taker:
             raise
         await lease.abandon()
 
-    async def has_taken(self, service: str, holder: covey.LockHolder, status: Status | None) -> bool:
-        """Return whether this node has taken a lock that has its name. `status` is the guard's. Raises CoveyError."""
+    async def has_taken(self, service: str, holder: covey.LockHolder, *, has_run: bool) -> bool:
+        """Return whether this node has taken a lock that has its name. Raises CoveyError.
+
+        `has_run` means that a guard of this node has reported the service as running.
+        """
         lease, has_taken = self._examined.get(service, ("", False))
         if lease != holder.lease:
-            has_taken = await self._examine(service, holder.lease, status)
+            has_taken = await self._examine(service, holder.lease, has_run)
             self._examined[service] = holder.lease, has_taken
         return has_taken
 
     def forget(self, service: str) -> None:
         self._examined.pop(service, None)
 
-    async def _examine(self, service: str, lease: str, status: Status | None) -> bool:
+    async def _examine(self, service: str, lease: str, has_run: bool) -> bool:
         try:
             entry = await call_registry(self._bus, timeout=READ_TIMEOUT_SECONDS).get(key=TAKERS + lease)
         except covey.KeyNotFound:
             # A node without `FailoverCapability.EVIDENCE` has taken the lock. It was this one if the guard has started
             # the service since the host booted. A guard of 0.2.0 keeps no record of that, but reports it.
-            is_running = status is not None and status.phase in ("starting", "running")
-            return is_running or service in await asyncio.to_thread(started_services, self._guard_directory)
+            return has_run or service in await asyncio.to_thread(started_services, self._guard_directory)
         return bool(entry.value == self._signature)

@@ -126,6 +126,9 @@ class Declared(Area):
 
     def note_change(self, line: str, before: dict[str, Any], plan: Outcome, outcome: Outcome) -> None:
         """Remember the removals that a command has confirmed, and check what a rollback has left behind."""
+        if not outcome.is_refused:  # Without `--undefine`, a corrected replacement cancels the old resource's removal.
+            cancelled = {each["key"] for each in plan.data.get("cancelled_removals", ())}
+            self._removals = {removal: at for removal, at in self._removals.items() if removal[1] not in cancelled}
         has_rolled_back = line.startswith("cluster rollback") and outcome.code == 0
         if before == self.world.settings and not has_rolled_back:  # Finishing a rollback changes no setting.
             return

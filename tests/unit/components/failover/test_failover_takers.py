@@ -8,7 +8,6 @@ import covey
 import msgspec
 import pytest
 from covey.components.failover.component import takers
-from covey.components.failover.model.messages import Status
 from covey.components.interfaces.failover import StartSummary
 
 BOOT = covey.read_host_boot_id()
@@ -29,22 +28,22 @@ def taker(tmp_path) -> takers.Taker:
 async def test_only_the_signature_counts_if_there_is_one(taker, monkeypatch, definition_id, boot_id, has_taken):
     entry = Mock(value={"definition_id": definition_id, "boot_id": boot_id})
     monkeypatch.setattr(takers, "call_registry", Mock(return_value=Mock(get=AsyncMock(return_value=entry))))
-    assert await taker.has_taken("web", HOLDER, Status("running")) == has_taken
+    assert await taker.has_taken("web", HOLDER, has_run=True) == has_taken
 
 
 @pytest.mark.parametrize(
-    ("recorded_boot", "phase", "has_taken"),
-    [(BOOT, "probing", True), ("earlier", "found", False), (None, "found", False), (None, "running", True)],
+    ("recorded_boot", "has_run", "has_taken"),
+    [(BOOT, False, True), ("earlier", False, False), (None, False, False), (None, True, True)],
 )
 async def test_an_unsigned_lock_needs_the_guards_evidence(
-    taker, tmp_path, monkeypatch, recorded_boot, phase, has_taken
+    taker, tmp_path, monkeypatch, recorded_boot, has_run, has_taken
 ):
     registry = Mock(get=AsyncMock(side_effect=covey.KeyNotFound("no such key")))
     monkeypatch.setattr(takers, "call_registry", Mock(return_value=registry))
     if recorded_boot:
         (tmp_path / "failover").mkdir()
         (tmp_path / "failover" / "web.started").write_bytes(msgspec.json.encode(StartSummary(recorded_boot)))
-    assert await taker.has_taken("web", HOLDER, Status(phase)) == has_taken
+    assert await taker.has_taken("web", HOLDER, has_run=has_run) == has_taken
 
 
 async def test_a_signed_lease_is_revoked_if_the_lock_is_not_taken(taker):
