@@ -160,13 +160,15 @@ class Rollouts(Area):
             world.report("halt-without-alert", "rollout-failed does not fire")
 
     async def repair(self) -> None:
-        """Retry what a fault may have made a node give up. Without `rollout:`, a node must retry by itself."""
+        """Retry what a fault may have made a node give up. Without `rollout:`, a node must retry by itself.
+
+        The exception is a parked change, for which the rollout is reported as halted.
+        """
         world, since = self.world, self._retried_at
-        if not any("rollout" in each.declaration for each in wanted_by(world.settings)):
-            return
+        has_policy = any("rollout" in each.declaration for each in wanted_by(world.settings))
         had_faults = not world.is_calm_since(since) or world.area(Declared).faulty.since(since)
         state = await self.state()
-        if state == "halted" or (had_faults and state != "running"):
+        if state == "halted" or (has_policy and had_faults and state != "running"):
             started_at = world.now()
             with self.attempt():
                 if (await world.covey("cluster rollout retry")).code == 0:
