@@ -66,10 +66,10 @@ class Mirror:
     """Definitions, states and members by name. An older change never replaces a newer one.
 
     `nodes`, `essential` and `absent_servers` date from `load_cluster`. The registry needs an *essential* node for a
-    majority. A `predecessor` is a mirror that may have known of a restore for longer.
+    majority. `known_restore` is one that another mirror has seen already, so that its age carries over.
     """
 
-    def __init__(self, bus: covey.Connection, predecessor: Mirror | None = None) -> None:
+    def __init__(self, bus: covey.Connection, known_restore: Restore | None = None) -> None:
         self._definitions = covey.RegistryMirror[Definition](SERVICES, Definition)
         self._states = covey.RegistryMirror[State](STATES, State)
         self._devices = covey.RegistryMirror[Device](DEVICES, Device)
@@ -93,7 +93,8 @@ class Mirror:
         self._other_clusters: dict[str, str] = {}
         self.generation = 0
         self._users: dict[tuple[str, str], list[str]] | None = None  # an index of `states`, built on demand
-        self._restore_seen: tuple[int, float] = predecessor._restore_seen if predecessor else (0, 0.0)
+        revision, age = known_restore or (0, 0.0)
+        self._restore_seen = (revision, covey.lease_clock() - age)
         """The revision of `RESTORED_KEY`, or 0, and since when this node has known it."""
         self._bus = bus
 

@@ -617,7 +617,7 @@ class FailoverService:
         return UndefinedService(name, stopped=not state.active)
 
     async def _load(self, name: str | None = None) -> Mirror:
-        mirror = await Mirror(self._bus, self._mirror).load()
+        mirror = await Mirror(self._bus, self._mirror.restore).load()
         if name is not None and name not in _service_names(mirror):
             known = ", ".join(sorted(mirror.definitions)[:20])
             hint = f"defined: {known}" if known else "define one with `covey failover define FILE`"
