@@ -99,7 +99,9 @@ class PeerTransport:
         self.names = NodeNames.from_definitions(local.nodes)
         self._is_lab = bool(local.settings.get("lab"))
         addresses = _own_addresses(local)
-        if self._opening or not _other_servers(local) or "security" not in local.settings or not addresses:
+        if self._opening or self._direct:
+            return
+        if not _other_servers(local) or "security" not in local.settings or not addresses:
             return
         self._opening = True
         try:

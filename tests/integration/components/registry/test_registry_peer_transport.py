@@ -186,6 +186,14 @@ async def test_links_without_keys_need_mode_open_and_a_loopback_address(mode: st
     assert opened == (address == "127.1.0.77/32"), "only the loopback address is accepted"
 
 
+async def test_links_are_opened_only_once() -> None:
+    """A change of the configuration can schedule an opening just before an earlier one ends."""
+    async with running(Server(1)) as (first,):
+        links = first.transport._direct
+        await first.transport.open(first.local)
+        assert first.transport._direct is links
+
+
 @pytest.mark.parametrize("obstacle", [None, "another program", "another node", "no such port"])
 async def test_links_use_the_second_port_after_the_nodes_if_they_can(obstacle: str | None) -> None:
     first, second = Server(1), Server(2, address="127.1.77.2/16")
