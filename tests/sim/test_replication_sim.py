@@ -62,6 +62,18 @@ def test_the_reports_in_a_restored_registry_do_not_count_as_evidence() -> None:
     assert lost_writes(world) == 0
 
 
+def test_after_a_restore_a_copy_that_was_promoted_by_hand_does_not_count_as_the_most_recent() -> None:
+    world = redundant(3)
+    world.hosts["n2"].database.promote_by_hand()
+    world.run(10)
+    world.restore_registry(world.registry.contents)
+    world.hosts["n1"].power_off()
+    world.heal()
+    world.run(40)
+    assert not world.databases.primaries
+    assert "different histories" in world.registry.contents.replication.comparison.reason
+
+
 # --- schedules ---
 
 

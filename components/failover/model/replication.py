@@ -542,7 +542,8 @@ def _choose_origin(copies: Collection[Instance]) -> str:
 def _compare_copies(origin: str, copies: dict[str, Instance]) -> Comparison:
     """Find the copies of one database that have all of its writes.
 
-    Timelines of different terms cannot be ordered, so such a copy must lead by both term and position.
+    Timelines of different terms cannot be ordered, so such a copy must lead by both term and position. A promotion by
+    hand begins a later timeline within a term, while the primary may go on. That position proves nothing.
     """
     term = max(copy.term for copy in copies.values())
     primaries = tuple(node for node, copy in copies.items() if copy.role == "primary" and copy.term == term)
@@ -555,4 +556,7 @@ def _compare_copies(origin: str, copies: dict[str, Instance]) -> Comparison:
         return Comparison(origin, reason=f"all copies must be compared, and the position of {unknown[0]} is unknown")
     latest = max(positions.values())
     best = tuple(node for node, copy in copies.items() if (copy.term, copy.position) == (term, latest))
-    return Comparison(origin, best, "" if best else f"the copies on {', '.join(copies)} have different histories")
+    has_forked = len(best) < len(copies) and any(copies[node].promoted_by_hand for node in best)
+    if has_forked or not best:
+        return Comparison(origin, reason=f"the copies on {', '.join(copies)} have different histories")
+    return Comparison(origin, best)

@@ -86,7 +86,8 @@ class Storm:
         replication, hosts = self._registry.contents.replication, self.world.hosts
         if self._databases.primaries:
             kept = [node for node, instance in replication.instances.items() if "it is kept" in instance.problem]
-            for node in kept if self._has_forgotten else self._by_hand.intersection(kept):
+            # A reverted disk may bring back a fork whose writes covey cannot tell from acknowledged ones.
+            for node in kept if self._has_forgotten else (self._by_hand | self._reverted).intersection(kept):
                 self.counts["copies moved away"] += 1
                 hosts[node].database.replace_data(Data())
             return bool(kept)
