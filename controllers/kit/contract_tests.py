@@ -150,7 +150,9 @@ def contract_of(
     lists = {cls: [given] if isinstance(given, Mapping) else given for cls, given in (define or {}).items()}
     first = {cls: given[0] for cls, given in lists.items() if given}
     further = {cls: given[1:] for cls, given in lists.items()}
-    return Contract(controller, options or {}, folder, actions or {}, first, bound, problem, node, set or {}, further)
+    options = options or {}
+    actions = actions or {}
+    return Contract(controller, options, folder, actions, first, bound, problem, node, set or {}, further)
 
 
 def _tests_for_class(cls: ClassDescription, is_definable: bool) -> Iterator[ContractTest]:

@@ -12,6 +12,7 @@ import covey
 import pytest
 from covey.components.alerts.health.listings import service_listing
 from covey.components.failover.component import explain, outcomes
+from covey.components.failover.component.machine import ServiceMachine
 from covey.components.failover.model.placement import Situation
 from covey.components.interfaces.failover import VERSION, State
 from msgspec.structs import replace
@@ -118,6 +119,11 @@ def storm(seed: int) -> LongLeaseWorld:
         world.former_hosts.clear()
         if world.situation().is_left_on_former_host:
             world.state = world.state.ended()
+    for host in world.hosts.values():  # An operator repairs the failed stops.
+        host.stop_fault = ""
+    world.run(10)
+    if world.state.blocked:
+        world.state = replace(world.state.unblocked(), epoch=world.state.epoch + 1)
     world.run(2 * LEASE_SECONDS + 10)
     assert [len(host.active) for host in world.active_hosts] == [2], world.situation()
     assert not world.commands
@@ -178,6 +184,31 @@ def restore_and_rebuild_the_owner() -> None:
     assert observe(world, LEASE_SECONDS + 10) == TAKEOVER
 
 
+def pause_after_a_restore_and_lose_the_owner() -> None:
+    world = running_on_n2()
+    world.backup = (State(), None)
+    world.restore_backup(held=True)
+    world.inject("pause", world.hosts["n2"])
+    world.run(3)
+    with pytest.raises(covey.Failed, match="does not record that it is active on n2"):
+        outcomes.is_left_running(world.situation())
+    world.hosts["n2"].connected = world.held = False
+    world.resume()
+    assert observe(world, LEASE_SECONDS + 10) == TAKEOVER
+
+
+def lose_the_namesake_of_a_paused_owner() -> None:
+    world = running_on_n2()
+    world.definition = replace(world.definition, fence=("off",))
+    world.inject("pause", world.hosts["n2"])
+    world.run(3)
+    world.rebuild(world.hosts["n2"])
+    world.hosts["n2"].connected = False
+    world.resume()
+    assert observe(world, 2 * LEASE_SECONDS) == []
+    assert world.hosts["n2"].daemon, "it was fenced"
+
+
 def stop_while_the_owner_is_cut_off() -> None:
     world = running_on_n2()
     world.hosts["n2"].connected = False
@@ -192,6 +223,10 @@ def trust_the_name(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def forget_the_definition(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Situation, "is_left_on_former_host", False)
+
+
+def trust_the_restored_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ServiceMachine, "_may_be_active", lambda *_: False)
 
 
 def trust_the_backup(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,6 +252,8 @@ def take_silence_for_a_stop(monkeypatch: pytest.MonkeyPatch) -> None:
         (restore_while_the_owner_is_cut_off, trust_the_backup),
         (partial(restore_while_the_owner_is_cut_off, has_lock=False), trust_the_backup),
         (restore_and_rebuild_the_owner, wait_only_for_absent_nodes),
+        (pause_after_a_restore_and_lose_the_owner, trust_the_restored_owner),
+        (lose_the_namesake_of_a_paused_owner, forget_the_definition),
         (stop_while_the_owner_is_cut_off, take_silence_for_a_stop),
     ],
 )

@@ -62,6 +62,20 @@ def is_owner_lost(situation: Situation) -> bool:
     return is_gone and (state.unguarded or situation.can_fence(state.owner))
 
 
+def awaits_fencing(situation: Situation) -> bool:
+    """Return whether the service's node has vanished, and its fencing will let another take over."""
+    return is_owner_lost(situation) and situation.can_fence(situation.state.owner) and not situation.escapes_fencing
+
+
+def unrecorded_nodes(situation: Situation) -> list[str]:
+    """Return the nodes on which the service is active, although the restored state does not name them."""
+    return [node for node in situation.active_nodes if situation.is_unrecorded(node)]
+
+
+def describe_unrecorded_run(node: str) -> str:
+    return f"the restored data does not record that it is active on {node}, so the pause does not keep it running there"
+
+
 def old_terms(situation: Situation) -> str:
     """Return a note if the owner's lock predates the defined lease or stop time, or ""."""
     state = situation.state
@@ -119,6 +133,8 @@ def summary(situation: Situation) -> Summary:
     if state.paused_for and situation.restart_overdue and is_owner_lost(situation):
         reason = f"it was paused for a restart of {state.paused_for}, and {state.owner} has not returned"
         return Summary("unknown", state.owner, reason)
+    if state.paused and (nodes := unrecorded_nodes(situation)):
+        return Summary("paused", nodes[0], describe_unrecorded_run(nodes[0]))
     if state.paused:
         reason = f"it resumes when {state.paused_for} has restarted" if state.paused_for else "an operator paused it"
         return Summary("paused", state.owner if state.active else "", reason)
@@ -149,9 +165,8 @@ def _summarize_held(situation: Situation) -> Summary:
 
 
 def _describe_next_step(situation: Situation, node: str) -> str:
-    owner = situation.state.owner
-    if is_owner_lost(situation) and situation.can_fence(owner):
-        return _with_fence_problem(situation, f"{node} must fence {owner} first")
+    if awaits_fencing(situation):
+        return _with_fence_problem(situation, f"{node} must fence {situation.state.owner} first")
     return f"{node} is about to start it"
 
 
@@ -428,6 +443,8 @@ def _explain_pause(situation: Situation, node: str) -> Iterator[str]:
     paused_for = situation.state.paused_for
     if not node:
         yield f"{name} is paused and was not running."
+    elif situation.is_unrecorded(node):
+        yield f"{name} is paused, but {describe_unrecorded_run(node)}."
     elif situation.state.unguarded:
         yield f"{name} is paused and was left running on {node}."
     else:

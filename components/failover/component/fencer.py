@@ -199,7 +199,8 @@ class Fencer:
             attempt = decide(before)
             if attempt is None:
                 return None
-            held = {name: holder for name, holder in current.holders.items() if holder.value == node}
+            named = {name: holder for name, holder in current.holders.items() if holder.value == node}
+            held = {name: holder for name, holder in named.items() if before.has_lock_of(name)}
             reports = [entry for entry in await self._bus.registry.ls(MEMBERS) if entry.key == MEMBERS + node]
 
             async def is_needed() -> bool:

@@ -14,7 +14,7 @@ from ...interfaces.hold import ServiceStep
 from ...interfaces.label_states import LabelState
 from ..model.messages import Status
 from ..model.placement import Situation
-from .explain import is_owner_lost, summarize_without_candidate, summary
+from .explain import awaits_fencing, is_owner_lost, summarize_without_candidate, summary
 
 
 def steps_after_hold(situation: Situation) -> Iterator[ServiceStep]:
@@ -72,10 +72,10 @@ def _without_failures(situation: Situation) -> Situation:
 
 def _note_on_start(situation: Situation, node: str) -> str:
     owner = situation.state.owner
-    if is_owner_lost(situation):
-        if not situation.can_fence(owner):
-            return situation.obstacle(node)
+    if awaits_fencing(situation):
         return f"after fencing {owner}; a move to another cluster since the backup may be unknown here"
+    if is_owner_lost(situation):
+        return situation.obstacle(node)
     status = situation.members[node].services.get(situation.name, Status())
     if node in situation.active_nodes and status.fingerprint != situation.definition.fingerprint:
         return "it is restarted, because its resources differ from the definition"
@@ -90,7 +90,7 @@ def _note_on_later_fencing(situation: Situation) -> str:
     owner = situation.state.owner
     if not situation.defined or situation.state.stopped:
         return ""
-    if is_owner_lost(situation) and situation.can_fence(owner):
+    if awaits_fencing(situation):
         return f"once a node can run it, it starts after fencing {owner}"
     return ""
 

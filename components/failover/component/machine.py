@@ -5,7 +5,8 @@
 Invariants: 1. The guard is told to run a service only under its lock, and after the state names this node and token.
 2. The state is claimed only after the previous owner has confirmed its stop, been fenced, or (if it cannot be fenced)
 outlived its lease while guarded. 3. The lock is released only once the service has stopped, or the state records why it
-has not. 4. The guard is told to leave an owned service alone only after the state records that.
+has not. 4. The guard is told to leave an owned service alone only after the state records that. The same goes for a
+service whose owner a restore may have forgotten.
 5. Only the recorded owner changes the roster of a replicated service: under its lock, or during a pause.
 6. A name is no evidence. A *foreign* lock has this node's name, but another host or an earlier boot has taken it. It is
 not renewed, and no stop is confirmed while it exists.
@@ -137,12 +138,15 @@ class ServiceMachine:
         self._was_blocked = False
         is_owner = state.is_owned_by(self._me)
         must_guard = is_owner and not state.unguarded  # See invariant 4.
-        if state.paused and not must_guard:
+        has_unrecorded_run = state.paused and situation.is_unrecorded(self._me) and self._may_be_active(status)
+        if state.paused and not (must_guard or has_unrecorded_run):
             if is_owner and (updated := _update_roster(situation)) != state:
                 return Decision("leave", "write", updated)
             return self._leave_alone(status, token, retiring)
         if status is not None and status.phase == "blocked" and status.epoch == state.epoch:
             return self._record_failed_stop(situation, status)
+        if has_unrecorded_run:
+            return Decision("stop" if retiring else "keep", "wait" if token is None else "release")
         if token is None and situation.holder == self._me and not self.is_lock_foreign:
             return Decision(None, "adopt")
         # A restore can bring back a lock that this node has released since, and that another host has taken.
@@ -155,6 +159,12 @@ class ServiceMachine:
         return self._without_lock(situation, status, retiring)
 
     # --- held, paused or blocked ------------------------------------------------------------------------------
+
+    def _may_be_active(self, status: Status | None) -> bool:
+        """Whether the guard has yet to find the service stopped. It has, if it is now told to leave it alone."""
+        if status is None:
+            return self._mode != "leave"
+        return status.phase != "stopped"
 
     def _while_held(self, situation: Situation, status: Status | None, token: int | None) -> Decision:
         """Leave active resources running, because the restored state may be wrong about their owner."""

@@ -91,6 +91,7 @@ class Mirror:
         self.absent_servers: tuple[str, ...] = ()
         self._addresses: dict[str, str] = {}
         self._other_clusters: dict[str, str] = {}
+        self._definition_ids: dict[str, str] = {}
         self.generation = 0
         self._users: dict[tuple[str, str], list[str]] | None = None  # an index of `states`, built on demand
         revision, age = known_restore or (0, 0.0)
@@ -113,6 +114,7 @@ class Mirror:
         self.nodes = {node.name: node for node in status.nodes}
         self._addresses = {node.name: main_address(node.addresses) for node in status.nodes}
         self._other_clusters = {node.name: node.other_cluster for node in status.nodes if node.other_cluster}
+        self._definition_ids = {node.name: node.definition_id for node in status.nodes}
         essential = frozenset(name for name in self.nodes if not status.has_quorum_without({name, *lost}))
         self.essential = essential if status.has_quorum_without(lost) else None
         self.absent_servers = tuple(name for name, works in status.voters().items() if not works or name in lost)
@@ -200,6 +202,7 @@ class Mirror:
             labels=self._labels,
             declarations_revision=self._markers.revisions.get(DECLARATIONS_GUARD_KEY, 0),
             restore=self.restore,
+            definition_ids=self._definition_ids,
         )
 
     def target(self, node: str) -> Target:
@@ -298,6 +301,8 @@ class Mirror:
         # A restore brings back the reports of the backup's time, until their leases expire.
         reports = self._members.values.items()
         self.members = {node: member for node, member in reports if self._members.revisions[node] > restored}
+        # A node may be defined again, make a claim and vanish between two calls of `load_cluster`.
+        self._definition_ids |= {node: each.definition_id for node, each in self.members.items() if each.definition_id}
         self.standby = self._standby.values
         self.fenceable = frozenset(node for device in self.devices.values() for node in device.nodes)
         self.generation = self._markers.revisions.get(ROSTERS_KEY, 0)

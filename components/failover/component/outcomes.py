@@ -51,9 +51,11 @@ def is_active_on(situation: Situation, node: str) -> bool:
 
 def may_be_active_on(situation: Situation, node: str) -> bool:
     """Like `is_active_on`, but also where the node has found the service active, or a restore has lost the record."""
-    has_no_record = situation.has_lost_record and node not in situation.members
-    has_failed_stop = node in situation.state.blocked
-    return is_active_on(situation, node) or node in situation.active_nodes or has_failed_stop or has_no_record
+    if is_active_on(situation, node) or node in situation.active_nodes:
+        return True
+    if node in situation.state.blocked:
+        return True
+    return situation.has_lost_record and node not in situation.members
 
 
 # --- after a command ----------------------------------------------------------------------------------------------
@@ -152,6 +154,9 @@ def is_left_running(situation: Situation) -> bool:
     state = situation.state
     if not has_pause_settled(situation):
         return False
+    if state.paused and (nodes := explain.unrecorded_nodes(situation)):
+        message = f"{situation.name} is paused, but {explain.describe_unrecorded_run(nodes[0])}"
+        raise covey.Failed(message, f"resume it, and pause it again once {nodes[0]} has adopted it")
     has_missed_pause = state.paused and state.active and not (state.unguarded or state.blocked)
     if has_missed_pause and not situation.is_owner_heard:
         message = f"{situation.name} is paused, but {state.owner} has not learned that before its lease expired"
@@ -193,7 +198,9 @@ def assess_start(situation: Situation, formers: Iterable[Situation] = ()) -> Sta
     """Return how far a service has got with its definition. `formers` are the situations of `situation.formers`."""
     name = situation.name
     state, node, reason = explain.summary(situation)
-    detail = f"the service {name} is {state}" + (f" on {node}" if node else "") + (f": {reason}" if reason else "")
+    place = f" on {node}" if node else ""
+    cause = f": {reason}" if reason else ""
+    detail = f"the service {name} is {state}{place}{cause}"
     awaits_operator = situation.held or situation.stop_reason or state in ("blocked", "paused", "unknown")
     if awaits_operator:
         return StartOutcome(name, "other", detail)

@@ -17,7 +17,10 @@ POLL_SECONDS = 0.5
 
 
 class RestoreMarker:
-    """The marker outlasts a hold, during which an operator may define services that the backup lacks."""
+    """The marker outlasts a hold, during which an operator may define services that the backup lacks.
+
+    It also outlasts the pause of a service that no node has claimed since, because nothing records where that runs.
+    """
 
     def __init__(self, bus: covey.Connection, mirror: Mirror) -> None:
         self._bus = bus
@@ -48,6 +51,9 @@ class RestoreMarker:
     async def _delete_if_over(self) -> None:
         restore = self._mirror.restore
         if restore is None or restore.age < self._longest_lease or self._mirror.held:
+            return
+        services = map(self._mirror.situation, self._mirror.definitions)
+        if any(service.state.paused and service.has_restored_owner for service in services):
             return
         is_unchanged = {"key": RESTORED_KEY, "mod_revision": restore.revision}
         await self._bus.registry.txn([is_unchanged], [{"op": "delete", "key": RESTORED_KEY}])

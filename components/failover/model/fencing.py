@@ -6,7 +6,7 @@ cover.
 
 Invariants: 1. A node is fenced only under its fence lock, and takes no service's lock meanwhile. 2. A node that runs a
 paused service, that the registry needs, or that is in another cluster is never fenced. 3. Only a power-off ends a lease
-early.
+early. 4. A fencing ends neither the claim nor the lease of an earlier node of the same name.
 """
 
 from __future__ import annotations
@@ -85,6 +85,10 @@ class Target:
     def owned(self) -> list[Situation]:
         """The services whose stop the node has not confirmed."""
         return [each for each in self.services if each.state.is_owned_by(self.node)]
+
+    def has_lock_of(self, name: str) -> bool:
+        """Return whether a lock with the node's name is its own, and not that of an earlier node of that name."""
+        return not any(each.name == name and each.escapes_fencing for each in self.owned)
 
     @property
     def levels(self) -> tuple[Level, ...]:
@@ -186,7 +190,7 @@ class FenceMachine:
         if target.node in self._online or self.me not in self._online or not target.devices:
             return None
         wanted = [each for each in target.owned if each.defined and not (each.stop_reason or each.held)]
-        stranded = [each for each in wanted if self.me in each.ranking]
+        stranded = [each for each in wanted if self.me in each.ranking and not each.escapes_fencing]
         if any(each.state.paused_for for each in stranded):
             return target.attempt()  # A paused service is a `refusal`, so the devices only report their status.
         if not stranded or target.refusal:
@@ -221,7 +225,7 @@ def _waits_for_fencing(service: Situation, node: str) -> bool:
     if state.blocked:
         return service.fence_target == node
     is_silent = node not in service.members and service.holder != node
-    return state.is_owned_by(node) and is_silent and not state.paused
+    return state.is_owned_by(node) and is_silent and not (state.paused or service.escapes_fencing)
 
 
 def released_services(before: Target, after: Target, method: Method) -> Iterator[tuple[str, State]]:
@@ -230,7 +234,7 @@ def released_services(before: Target, after: Target, method: Method) -> Iterator
     `before` dates from before the fencing began, and `after` is current.
     """
     node = before.node
-    earlier = {service.name: service for service in before.services}
+    earlier = {service.name: service for service in before.services if not service.escapes_fencing}
     for service in after.services:
         if service.name not in earlier:
             continue

@@ -75,6 +75,8 @@ class Situation(ServiceRecords):
     """Identifies the declared resources. It is 0 if there have never been any."""
     restore: Restore | None = None
     """The last restore, until its marker is deleted."""
+    definition_ids: dict[str, str] = field(default_factory=dict)
+    """The id of each node's definition, where it is known. A node that reports gives its own."""
 
     def allowed_nodes(self, default: Iterable[str] = ()) -> list[str]:
         """Return the service's `nodes` by preference, or the `default` if it may run on all."""
@@ -106,9 +108,18 @@ class Situation(ServiceRecords):
         The reports cannot rule that out. The holder may be a node that was defined after the backup, or an earlier
         host of a node that reports. So this lasts for one lease, or until a node that has waited as long makes a claim.
         """
-        if self.restore is None or self.state.token > self.restore.revision:
+        if self.restore is None or not self.has_restored_owner:
             return 0.0
         return max(self.longest_lease - self.restore.age, 0.0)
+
+    @property
+    def has_restored_owner(self) -> bool:
+        """Whether the state's owner comes from a restore, because no node has made a claim since."""
+        return self.restore is not None and self.state.token <= self.restore.revision
+
+    def is_unrecorded(self, node: str) -> bool:
+        """Return whether a restore may have lost the record that a node runs the service."""
+        return self.has_restored_owner and not self.state.is_owned_by(node)
 
     @property
     def is_holder_heard(self) -> bool:
@@ -121,13 +132,26 @@ class Situation(ServiceRecords):
         return self.state.owner in self.members and not self.is_left_on_former_host
 
     @property
+    def has_former_owner(self) -> bool:
+        """Whether the last claim is that of a host whose name now belongs to another node."""
+        state = self.state
+        member = self.members.get(state.owner)
+        present_id = member.definition_id if member else self.definition_ids.get(state.owner, "")
+        is_comparable = bool(state.owner_id and present_id)
+        return is_comparable and present_id != state.owner_id
+
+    @property
     def is_left_on_former_host(self) -> bool:
-        """Whether the service may outlast its lease on a host whose name now belongs to another node."""
+        """Whether the service may outlast its lease on such a host."""
         state = self.state
         outlasts_lease = state.unguarded or state.owner in state.blocked
-        reporting_id = self.members.get(state.owner, Member()).definition_id
-        is_comparable = bool(state.owner_id and reporting_id)
-        return outlasts_lease and is_comparable and reporting_id != state.owner_id
+        return outlasts_lease and self.has_former_owner
+
+    @property
+    def escapes_fencing(self) -> bool:
+        """Whether the service may still run on such a host, which a fencing of its former name need not reach."""
+        has_lease = self.holder == self.state.owner
+        return self.is_left_on_former_host or (self.has_former_owner and has_lease)
 
     @property
     def is_left_unattended(self) -> bool:
@@ -338,6 +362,8 @@ class Situation(ServiceRecords):
         state = self.state
         if not all(map(self.can_fence, state.blocked)):
             return "the node has no fence device, and the service no fence command"
+        if self.is_left_on_former_host:
+            return f"the stop has failed on an earlier node named {state.owner}"
         if state.paused:
             return "the service is paused"
         if self.held:

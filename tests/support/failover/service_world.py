@@ -271,6 +271,7 @@ class World:
             labels=dict(self.labels),
             held=self.held,
             restore=restore,
+            definition_ids={name: host.definition_id for name, host in self.hosts.items()},
         )
 
     def fault(self) -> None:
