@@ -14,14 +14,14 @@ if TYPE_CHECKING:
     from .bus.models import register_type as register_type
     from .bus.rpc.client import Client as Client
     from .bus.rpc.client import describe as describe
+    from .bus.rpc.events.subscription import Event as Event
     from .bus.rpc.header_context import headers as headers
-    from .bus.rpc.interface import Interface as Interface
     from .bus.rpc.middleware import Message as Message
     from .bus.rpc.middleware import Middleware as Middleware
-    from .bus.rpc.retry_delay import RetryDelay as RetryDelay
-    from .bus.rpc.service import Request as Request
-    from .bus.rpc.service import verb as verb
-    from .bus.rpc.subscription import Event as Event
+    from .bus.rpc.services.service import Request as Request
+    from .bus.rpc.services.service import verb as verb
+    from .bus.rpc.timing.retry_delay import RetryDelay as RetryDelay
+    from .bus.rpc.typed.interface import Interface as Interface
     from .bus.server.grant_lookup import fetch_grant as fetch_grant
     from .bus.server.grants import Grant as Grant
     from .bus.wall_clock import now as now
@@ -127,12 +127,12 @@ _HOMES: dict[str, str] = {
     "Role": "bus.messages",
     "Grant": "bus.server.grants",
     "fetch_grant": "bus.server.grant_lookup",
-    **dict.fromkeys(("Request", "verb"), "bus.rpc.service"),
-    "Interface": "bus.rpc.interface",
+    **dict.fromkeys(("Request", "verb"), "bus.rpc.services.service"),
+    "Interface": "bus.rpc.typed.interface",
     "headers": "bus.rpc.header_context",
     **dict.fromkeys(("Message", "Middleware"), "bus.rpc.middleware"),
-    "RetryDelay": "bus.rpc.retry_delay",
-    "Event": "bus.rpc.subscription",
+    "RetryDelay": "bus.rpc.timing.retry_delay",
+    "Event": "bus.rpc.events.subscription",
     **dict.fromkeys(("Connection", "connect"), "components.client.connection"),
     "Cluster": "components.client.operations.cluster",
     "Nodes": "components.client.operations.nodes",

@@ -34,7 +34,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from .bus import virtual_clock
-from .bus.rpc.interface_check import check_interface
+from .bus.rpc.typed.interface_check import check_interface
 from .bus.transport.keys import make_keys
 from .components.client.connection import Connection, connect
 from .components.daemon.process.fork_server import ForkedProcess, ForkServer

@@ -2,7 +2,7 @@
 
 An unbound client follows the node. A *bound* client belongs to one cluster, and is *suspended* while the node is in
 another or in none. The broker enforces that, because the client learns of a move only after it has happened: see
-`bus/server/suspension.py`. This side makes a suspended client fail early, and tells it when to resume.
+`bus/server/routing/suspension.py`. This side makes a suspended client fail early, and tells it when to resume.
 """
 
 from __future__ import annotations

@@ -64,19 +64,19 @@ from ..transport.inproc import Pipe, listener_at
 from ..transport.ipc import IpcConnection
 from ..transport.priorities import USER_LABEL, is_for_user, without_user_label
 from ..transport.trust import RateLimit
-from .batching import Outbox
 from .binding import ClusterBinding
-from .execution import executions, remaining_seconds
+from .calls.batching import Outbox
+from .calls.pending_calls import PendingCalls
+from .events.subscription import Subscription, Subscriptions, wildcard_hint
 from .header_context import clear_headers, current_headers, explicit_headers, housekeeping, skips_middleware
-from .inbox import Inbox
 from .local_endpoint import find_endpoint
 from .middleware import Message, Middleware, select_middleware, sending
-from .pending_calls import PendingCalls
-from .progress import Progress
-from .registrar import Registrar
-from .request_dispatch import RequestDispatcher
-from .service import Service, Sharing, current_cause
-from .subscription import Subscription, Subscriptions, wildcard_hint
+from .services.execution import executions, remaining_seconds
+from .services.inbox import Inbox
+from .services.progress import Progress
+from .services.registrar import Registrar
+from .services.request_dispatch import RequestDispatcher
+from .services.service import Service, Sharing, current_cause
 
 if TYPE_CHECKING:
     from pydantic import BaseModel

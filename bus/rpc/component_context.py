@@ -12,9 +12,9 @@ from msgspec import UNSET
 
 from ..messages import SubnetRoute
 from .header_context import housekeeping
-from .interface import Interface, OneWay
-from .results import Maybe, Result
-from .retry_delay import RetryDelay
+from .timing.retry_delay import RetryDelay
+from .typed.interface import Interface, OneWay
+from .typed.results import Maybe, Result
 
 if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
     from .client import Client

@@ -60,21 +60,21 @@ from ..peers.inbound import InboundLinks
 from ..peers.join_port import JoinPort
 from ..peers.link_meter import Connected, LinkMeter
 from ..peers.outbound import Links, endpoint, parse_endpoint
-from ..rpc.lost_sends import LostSends, log_crashed_provider
+from ..rpc.calls.lost_sends import LostSends, log_crashed_provider
 from ..timers import call_aligned
 from ..transport.inproc import listeners
 from ..transport.keys import Keys, is_key
 from ..transport.listener import Incoming
 from ..transport.traffic import BULK, Traffic, service_of
 from ..transport.trust import Refusal
+from .events.retained_files import RetainedFiles
 from .grants import Grant
 from .interface import Security
-from .local_sockets import LocalSockets
-from .names import read_names
-from .open_files import OpenFiles
-from .retained_files import RetainedFiles
-from .router import NO_SUBSCRIBER, Router
-from .withdrawals import withdraw_requests, withdraw_response
+from .local.local_sockets import LocalSockets
+from .local.open_files import OpenFiles
+from .routing.names import read_names
+from .routing.router import NO_SUBSCRIBER, Router
+from .routing.withdrawals import withdraw_requests, withdraw_response
 
 SWEEP_SECONDS = 1.0
 """Seconds between checks for expired requests and taps."""

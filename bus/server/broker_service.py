@@ -21,10 +21,10 @@ from ..headers import check_headers
 from ..messages import CUT_TOPIC, MAX_NAME_LENGTH, TAPPED_TOPIC, NodeInfo, Peer, Role, SubnetRoute, Subscribe
 from ..peers.endpoints import add_to_counter
 from ..rpc.client import Client, connect
-from ..rpc.deadlines import clamp_wait
-from ..rpc.service import Request, Seconds, verb
+from ..rpc.services.service import Request, Seconds, verb
+from ..rpc.timing.deadlines import clamp_wait
 from .broker import Broker, BrokerSettings
-from .fanout import check_topic
+from .events.fanout import check_topic
 from .grants import Grant
 from .interface import (
     BrokerStatus,
@@ -36,7 +36,7 @@ from .interface import (
     TapAttached,
     TapBatch,
 )
-from .router import is_loss
+from .routing.router import is_loss
 from .subscription_list import list_link_backlogs, list_subscriptions
 
 MAX_RECORDS_PER_FETCH = 1000

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from ...errors import NoService, NoVerb
 from ..rpc.client import Client
-from ..rpc.service import Request
+from ..rpc.services.service import Request
 from .grants import NO_GRANT, UNKNOWN_GRANTS_HINT, Grant
 from .interface import call_broker
 

@@ -7,8 +7,8 @@ from msgspec import UNSET
 from ..capture.record import Record, RecordedPeriods, TapCounters, TapState
 from ..counters import LinkLoad, LinkStatus, SessionStatus, TrafficCounters
 from ..messages import NodeInfo, Peer, Role, SubnetRoute
-from ..rpc.interface import Interface
-from ..rpc.results import Maybe, Result, one_of
+from ..rpc.typed.interface import Interface
+from ..rpc.typed.results import Maybe, Result, one_of
 from .grants import Grant
 
 Side = Literal["both", "caller", "provider"]

@@ -10,7 +10,7 @@ from ..messages import BACKLOG, Kind, Role, matching_patterns, topic_matches
 from ..peers.endpoints import LocalClient
 from .broker import Broker
 from .interface import LinkBacklog, SubscriptionList, SubscriptionStatus
-from .router import Router
+from .routing.router import Router
 
 ANSWER_DELAYS = (0.005, 0.02, 0.075, 0.2, 0.7)
 """The seconds between the checks for the clients' answers."""

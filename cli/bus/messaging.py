@@ -135,7 +135,7 @@ def publish(topic: str, value: str | None, as_json: bool) -> int:
     body = read_body(value, as_json)
 
     async def send(session: Session) -> Any:
-        from ...bus.rpc.interface import ping
+        from ...bus.rpc.typed.interface import ping
 
         rejections: list[CoveyError] = []
         session.bus.on_rejected = rejections.append
@@ -167,7 +167,7 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
 
         from msgspec.structs import asdict
 
-        from ...bus.rpc.subscription import wildcard_hint
+        from ...bus.rpc.events.subscription import wildcard_hint
         from ..tap.view import format_headers
 
         if hint := wildcard_hint(pattern):

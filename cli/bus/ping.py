@@ -39,7 +39,7 @@ def command(target: str, count: int) -> int:
     async def request(session: Session) -> Any:
         import asyncio
 
-        from ...bus.rpc.interface import ping
+        from ...bus.rpc.typed.interface import ping
         from .service_hints import improve_hint
 
         number = await node_number(session, node_argument) if node_argument else None

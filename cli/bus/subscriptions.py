@@ -61,7 +61,7 @@ async def list_subscriptions(session: Session, node: str, topic: str, built_in: 
 
 async def _add_link_backlogs(session: Session, rows: list[dict[str, Any]]) -> None:
     """Add the events that still wait on the publishers' nodes."""
-    from ...bus.rpc.fan_out import call_each, without_errors
+    from ...bus.rpc.calls.fan_out import call_each, without_errors
 
     publishers = {number for row in rows for number in _remote_publishers(row)}
     timeout = session.remaining_seconds * TIMEOUT_SHARE

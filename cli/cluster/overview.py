@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ...bus.rpc.results import Result
+from ...bus.rpc.typed.results import Result
 from ...components.client.operations.overview import Overview
 from ...config.utilities.control_characters import one_line
 from ..core.output import Block, Table, fields_of, format_cell

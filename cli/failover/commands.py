@@ -155,7 +155,7 @@ def define(file: str, if_safe: bool, yes: bool) -> int:
     async def apply(session: Session) -> list[DefinedService]:
         from msgspec.structs import asdict
 
-        from ...bus.rpc.interface import ping
+        from ...bus.rpc.typed.interface import ping
         from ...components.failover.interface import DefinedService
 
         await _call(session, lambda _: ping(session, "failover"))

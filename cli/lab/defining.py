@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from ...bus.rpc.retry_delay import RetryDelay
+from ...bus.rpc.timing.retry_delay import RetryDelay
 from ...errors import (
     Busy,
     CompareFailed,

@@ -11,7 +11,7 @@ import socket
 import sys
 from collections.abc import Sequence
 
-from ...bus.rpc.wakeups import wait_for_event
+from ...bus.rpc.timing.wakeups import wait_for_event
 from ...components.client.connection import Connection
 from ...components.registry.locks.client import Lock
 from ...components.registry.locks.lease_machine import default_margin

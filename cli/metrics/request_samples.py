@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from ...bus.server.latencies import bucket_upper_bound, total_seconds
+from ...bus.server.routing.latencies import bucket_upper_bound, total_seconds
 from ..tap.brokers import Histograms
 from ..tap.latency import latency_rows
 from .series import Samples

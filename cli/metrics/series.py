@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 
 from msgspec import UNSET
 
-from ...bus.rpc.results import Maybe
+from ...bus.rpc.typed.results import Maybe
 
 Kind = Literal["gauge", "counter", "summary", "histogram"]
 

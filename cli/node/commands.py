@@ -27,7 +27,7 @@ from ..core.waiting import confirm, confirm_subject, ignored_wait_option, should
 from . import removal
 
 if TYPE_CHECKING:
-    from ...bus.rpc.results import Result
+    from ...bus.rpc.typed.results import Result
     from ...components.interfaces.nodes import (
         BootStep,
         CancelledTokens,

@@ -22,7 +22,7 @@ from .options import RESTART_TIMEOUT_SECONDS, force_argument, force_option
 from .purge import purge
 
 if TYPE_CHECKING:
-    from ...bus.rpc.results import Maybe
+    from ...bus.rpc.typed.results import Maybe
     from ...components.interfaces.plugins import ExplainedPlugin, PluginRow, RestartedPlugin
     from ...components.interfaces.resources import ActorStatus
     from ...plugins.log_handlers import Level

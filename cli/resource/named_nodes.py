@@ -9,7 +9,7 @@ from ..core.node_names import lookup_node_names
 from ..core.session import Session
 
 if TYPE_CHECKING:
-    from ...bus.rpc.results import Maybe
+    from ...bus.rpc.typed.results import Maybe
 
 
 class OnNode(Protocol):

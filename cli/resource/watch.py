@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from ...bus.rpc.wakeups import wait_for_event
+from ...bus.rpc.timing.wakeups import wait_for_event
 from ...errors import BadExpression, CoveyError
 from ..core.output import Stream, fields_of, format_cell, timestamp
 from ..core.session import Session

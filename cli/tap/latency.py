@@ -63,7 +63,7 @@ def hist(node: str | None, duration: float | None, top: int | None, by: str, lon
 
 def latency_rows(histograms: Iterable[Mapping[str, LatencyHistogram]]) -> list[dict[str, Any]]:
     """Sum histograms into one row per topic, busiest first."""
-    from ...bus.server.latencies import percentile
+    from ...bus.server.routing.latencies import percentile
 
     steps: dict[str, Counter[int]] = {}
     others: dict[str, Counter[str]] = {}

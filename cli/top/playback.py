@@ -61,7 +61,7 @@ class RecordingSampler:
     """Produces one sample per `seconds` of a recording."""
 
     def __init__(self, file: str, seconds: float) -> None:
-        from ...bus.server.latencies import Latencies
+        from ...bus.server.routing.latencies import Latencies
 
         self._seconds = seconds
         self._latencies = Latencies()

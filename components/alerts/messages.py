@@ -6,7 +6,7 @@ from typing import Protocol
 
 import msgspec
 
-from ...bus.rpc.interface import Interface
+from ...bus.rpc.typed.interface import Interface
 from ...controllers.schema.queries import RowListing
 from ..interfaces.conditions import Silence
 from ..resources.messages import SERVICE

@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeVar
 import covey
 
 from ...bus import wall_clock
-from ...bus.rpc.wakeups import Signal, wait_for_event
+from ...bus.rpc.timing.wakeups import Signal, wait_for_event
 from ...bus.wall_clock import current_timestamp
 from ...errors import BackupDamaged, Busy, CoveyError
 from ..interfaces.registry import call_registry

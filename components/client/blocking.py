@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from ...bus.messages import NodeInfo
 from ...bus.rpc.binding import ClusterBinding
-from ...bus.rpc.handler_threads import HandlerThreads
+from ...bus.rpc.events.subscription import Event, Subscription
 from ...bus.rpc.header_context import housekeeping
-from ...bus.rpc.interface import BlockingCaller
 from ...bus.rpc.local_endpoint import find_endpoint
 from ...bus.rpc.middleware import Middleware
-from ...bus.rpc.service import Offloaded, Service, Sharing, check_concurrency
-from ...bus.rpc.subscription import Event, Subscription
+from ...bus.rpc.services.handler_threads import HandlerThreads
+from ...bus.rpc.services.service import Offloaded, Service, Sharing, check_concurrency
+from ...bus.rpc.typed.interface import BlockingCaller
 from ...errors import ConnectionLost, CoveyError
 from ..groups.client import Group, GroupEvent, GroupEvents, GroupProposal
 from ..interfaces.groups import GroupMember

@@ -10,11 +10,11 @@ import random
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from ...bus.rpc.calls.fan_out import call_each
 from ...bus.rpc.client import Client
 from ...bus.rpc.component_context import Local
-from ...bus.rpc.fan_out import call_each
 from ...bus.rpc.header_context import housekeeping
-from ...bus.rpc.service import current_cause
+from ...bus.rpc.services.service import current_cause
 from ...config.labels import key_problem, matches, value_problem
 from ...errors import NotDefined, Refused, Timeout, UsageError
 from ..interfaces.dcm import call_dcm

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...bus.rpc.client import Client
 from ...bus.rpc.header_context import housekeeping
-from ...bus.rpc.interface import Caller
+from ...bus.rpc.typed.interface import Caller
 from ...config.capabilities import DcmCapability
 from ...errors import NoQuorum, NoVerb, QueuesDown, Refused
 from ..interfaces.dcm import call_dcm

@@ -16,9 +16,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from ...bus.rpc.calls.long_polls import PollingIterator
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
-from ...bus.rpc.long_polls import PollingIterator
-from ...bus.rpc.retry_delay import RetryDelay, jittered
+from ...bus.rpc.timing.retry_delay import RetryDelay, jittered
 from ...errors import CoveyError, Denied, ResourceNotFound, UnknownNode, UsageError
 from ..interfaces.resources import LocalChange, LocalChanges, call_resources
 from ..registry.client import NODES_PREFIX

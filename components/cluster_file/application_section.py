@@ -12,9 +12,9 @@ import msgspec
 from pydantic import AfterValidator, BaseModel, Field
 
 from ...bus.messages import MAX_NAME_LENGTH, Role, topic_matches
-from ...bus.rpc.fan_out import call_each, without_errors
-from ...bus.rpc.service import verb
-from ...bus.server.names import RESERVED_PREFIXES, SERVICE_NAME
+from ...bus.rpc.calls.fan_out import call_each, without_errors
+from ...bus.rpc.services.service import verb
+from ...bus.server.routing.names import RESERVED_PREFIXES, SERVICE_NAME
 from ...config.capabilities import DcmCapability
 from ...config.fields.setting_marks import PUBLIC, Setting
 from ...config.host.local_users import uids_of

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import msgspec
 
 from ...bus.messages import Role
-from ...bus.rpc.service import Request, verb
+from ...bus.rpc.services.service import Request, verb
 from ...config.loading.findings import Finding, render_findings, sort_findings
 from ...config.utilities.suggestions import format_some
 from ...errors import (

@@ -12,9 +12,9 @@ from typing import Any, Protocol
 import msgspec
 
 from ...bus.messages import Role
-from ...bus.rpc.interface import Interface
-from ...bus.rpc.retry_delay import RetryDelay
-from ...bus.rpc.service import verb
+from ...bus.rpc.services.service import verb
+from ...bus.rpc.timing.retry_delay import RetryDelay
+from ...bus.rpc.typed.interface import Interface
 from ...config.overrides import merge_settings
 from ...controllers.api.base import Node
 from ...controllers.runtime.trial import OptionProblem, Trial, TrialRequest, try_controller

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...bus.rpc.interface import Caller
+from ...bus.rpc.typed.interface import Caller
 from ...errors import NoService
 from ..interfaces.failover import STATES, Dependent, State, query_failover
 from ..registry.client import read_prefix

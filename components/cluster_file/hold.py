@@ -10,7 +10,7 @@ import msgspec
 
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
-from ...bus.rpc.service import Request, verb
+from ...bus.rpc.services.service import Request, verb
 from ...config.capabilities import ResourcesCapability
 from ...errors import ChangedMeanwhile, CoveyError, Denied, NoService, Refused
 from ..client.features import require_feature

@@ -7,7 +7,7 @@ from collections import Counter
 
 from ...bus.messages import Envelope
 from ...bus.rpc.driver import Background
-from ...bus.rpc.service import role_of
+from ...bus.rpc.services.service import role_of
 from ...bus.transport.trust import RateLimit
 from ...errors import Denied
 from ..dcm.node.state import LocalNode

@@ -18,7 +18,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ...bus.messages import Role
-from ...bus.rpc.service import Request, verb
+from ...bus.rpc.services.service import Request, verb
 from ...config.capabilities import DcmCapability
 from ...errors import CoveyError, InvalidFile, Refused
 from ...plugins import discovery

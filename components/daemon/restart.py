@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from ...bus.messages import Role
-from ...bus.rpc.service import Request, verb
+from ...bus.rpc.services.service import Request, verb
 from ...config.host.systemd import RESTART_PROPERTIES, check_restartable, show_own_unit, systemctl
 from ...config.utilities.install_hints import covey_command
 from ...errors import Refused

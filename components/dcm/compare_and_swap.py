@@ -12,7 +12,7 @@ from functools import partial
 from typing import TypeVar, Unpack
 
 from ...bus.rpc.client import Client
-from ...bus.rpc.interface import CallOptions
+from ...bus.rpc.typed.interface import CallOptions
 from ...errors import CoveyError, Refused
 from .node.cluster_queries import run_transaction
 from .node.crash_points import reach_step

@@ -16,8 +16,8 @@ from msgspec.structs import asdict, replace
 
 from ...bus.counters import TrafficCounters
 from ...bus.messages import Role
-from ...bus.rpc.results import Maybe
-from ...bus.rpc.service import Request, verb
+from ...bus.rpc.services.service import Request, verb
+from ...bus.rpc.typed.results import Maybe
 from ...bus.server.interface import call_broker
 from ...controllers.builtin.dcm_interface import AddressRow, NetworkRow
 from ...errors import AlreadyDefined, CoveyError, NotFound, Overloaded, Timeout, UsageError

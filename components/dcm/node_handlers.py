@@ -8,7 +8,7 @@ from contextlib import suppress
 from msgspec.structs import asdict
 
 from ...bus.messages import Role
-from ...bus.rpc.service import Request, verb
+from ...bus.rpc.services.service import Request, verb
 from ...errors import CoveyError, NotFound, Refused, WrongCluster
 from ..interfaces.dcm import call_dcm
 from ..interfaces.nodes import (

@@ -8,8 +8,8 @@ import msgspec
 
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
-from ...bus.rpc.deadlines import clamp_wait
-from ...bus.rpc.service import Request, Seconds, verb
+from ...bus.rpc.services.service import Request, Seconds, verb
+from ...bus.rpc.timing.deadlines import clamp_wait
 from ...controllers.schema.queries import (
     AssignedResources,
     ClusterMember,

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...bus.rpc.client import Client
-from ...bus.rpc.retry_delay import RetryDelay
+from ...bus.rpc.timing.retry_delay import RetryDelay
 from ...errors import CoveyError, NoVerb, Timeout
 from ..interfaces.dcm import DcmMethods, call_dcm
 from ..interfaces.failover import MEMBERS, SERVICES, STATES, Definition, MemberSummary, ServiceRecords, State

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 
-from ...bus.rpc.service import verb
+from ...bus.rpc.services.service import verb
 from ..dcm.lifecycle.rpc_context import RpcContext
 from ..dcm.plugins.hosted import HostedComponents
 from ..dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList

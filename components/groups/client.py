@@ -16,10 +16,10 @@ from typing import Any, Self
 import msgspec
 from msgspec import UNSET
 
+from ...bus.rpc.calls.long_polls import PollingIterator
 from ...bus.rpc.client import Client
-from ...bus.rpc.execution import remaining_seconds, run_cleanup
 from ...bus.rpc.header_context import context_without_headers, housekeeping
-from ...bus.rpc.long_polls import PollingIterator
+from ...bus.rpc.services.execution import remaining_seconds, run_cleanup
 from ...errors import (
     ConnectionLost,
     CoveyError,

@@ -19,9 +19,9 @@ from ...bus.machine import Address, Effect, Notify, Publish, Received, Send
 from ...bus.messages import CLIENT_TOPIC, Role
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background, Driver, Outbox, PeerDecoder
-from ...bus.rpc.interface import ping
-from ...bus.rpc.retry_delay import RetryDelay
-from ...bus.rpc.service import Request, Seconds, verb
+from ...bus.rpc.services.service import Request, Seconds, verb
+from ...bus.rpc.timing.retry_delay import RetryDelay
+from ...bus.rpc.typed.interface import ping
 from ...bus.server.interface import call_broker
 from ...config.capabilities import GroupsCapability
 from ...errors import CoveyError, Denied, KeyNotFound, Refused

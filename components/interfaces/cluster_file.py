@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal, Protocol, TypedDict
 import msgspec
 from msgspec import UNSET
 
-from ...bus.rpc.results import Maybe, Result, Time, one_of
+from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
 from .rollouts import ROLLOUT_STATES, RolloutStatus
 
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Protocol
 import msgspec
 from msgspec import UNSET
 
-from ...bus.rpc.results import Maybe, Number, Result, Time, one_of
+from ...bus.rpc.typed.results import Maybe, Number, Result, Time, one_of
 from ...controllers.schema.key_notation import Key
 
 AlertState = Annotated[str, one_of("fired", "rearmed", "gone", "not_evaluable", "cleared")]

@@ -2,7 +2,7 @@
 
 from typing import Protocol
 
-from ...bus.rpc.interface import Interface
+from ...bus.rpc.typed.interface import Interface
 from .cluster_file import ClusterFileMethods
 from .health import HealthMethods
 from .hold import HoldMethods

@@ -16,8 +16,8 @@ from urllib.parse import unquote
 import msgspec
 from msgspec import UNSET
 
-from ...bus.rpc.interface import Interface
-from ...bus.rpc.results import Maybe, Result, Time, one_of
+from ...bus.rpc.typed.interface import Interface
+from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
 from ...config.capabilities import Capability, Feature, Version
 from ...config.labels import format_labels, matches
 from ...config.utilities.procfs import read_host_boot_id

@@ -4,8 +4,8 @@ from typing import Annotated, Any, Literal, Protocol
 
 from msgspec import UNSET
 
-from ...bus.rpc.interface import Interface
-from ...bus.rpc.results import Maybe, Number, Result, one_of
+from ...bus.rpc.typed.interface import Interface
+from ...bus.rpc.typed.results import Maybe, Number, Result, one_of
 
 Op = Literal["join", "leave", "failed", "expel", "message", "state", "propose", "void"]
 Vote = Literal["approve", "reject", "continue"]

@@ -8,8 +8,8 @@ import msgspec
 from msgspec import UNSET
 
 from ...bus.counters import LinkLoad
-from ...bus.rpc.interface import Interface
-from ...bus.rpc.results import Maybe, Result, one_of
+from ...bus.rpc.typed.interface import Interface
+from ...bus.rpc.typed.results import Maybe, Result, one_of
 from .registry import RegistrySummary
 
 Severity = Literal["error", "warning"]

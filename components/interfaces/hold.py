@@ -4,7 +4,7 @@ from typing import Annotated, Protocol
 
 from msgspec import UNSET
 
-from ...bus.rpc.results import Maybe, Result, Time, one_of
+from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
 from .cluster_file import Effect, NodeChange
 
 HOLD_KEY = "/hold"

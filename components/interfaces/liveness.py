@@ -5,8 +5,8 @@ from typing import Annotated, Protocol
 from msgspec import UNSET
 
 from ...bus.counters import TrafficCounters
-from ...bus.rpc.interface import Interface
-from ...bus.rpc.results import Maybe, Number, Result, Time, one_of
+from ...bus.rpc.typed.interface import Interface
+from ...bus.rpc.typed.results import Maybe, Number, Result, Time, one_of
 
 
 class ViewMember(Result, frozen=True):

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Protocol
 
-from ...bus.rpc.interface import Interface
+from ...bus.rpc.typed.interface import Interface
 from .cluster_file import Effect
 from .failover import FailoverQueries
 

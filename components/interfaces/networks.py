@@ -7,7 +7,7 @@ from typing import Protocol
 
 from msgspec import UNSET, field
 
-from ...bus.rpc.results import Maybe, Result
+from ...bus.rpc.typed.results import Maybe, Result
 from ...controllers.builtin.dcm_interface import AddressRow, NetworkQueries
 
 

@@ -4,7 +4,7 @@ from typing import Annotated, Literal, Protocol, Self
 
 import msgspec
 
-from ...bus.rpc.results import Maybe, Number, Result, Time, one_of
+from ...bus.rpc.typed.results import Maybe, Number, Result, Time, one_of
 from ...errors import CoveyError
 from .health import Finding, NodeStatus
 from .registry import ServersResult

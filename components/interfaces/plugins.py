@@ -5,7 +5,7 @@ from typing import Annotated, Any, Protocol
 from msgspec import UNSET, field
 
 from ...bus.rpc.component_context import ComponentMethods
-from ...bus.rpc.results import Maybe, Result, Time, one_of
+from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
 from ...plugins.log_handlers import Level
 from .resources import ActorStatus
 

@@ -9,8 +9,8 @@ from typing import Annotated, Any, Literal, Protocol
 import msgspec
 from msgspec import Meta
 
-from ...bus.rpc.interface import Interface
-from ...bus.rpc.results import Result, one_of
+from ...bus.rpc.typed.interface import Interface
+from ...bus.rpc.typed.results import Result, one_of
 from .health import Finding
 from .plugins import PluginRow
 

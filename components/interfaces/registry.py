@@ -7,8 +7,8 @@ from msgspec import UNSET
 
 from ...bus import models
 from ...bus.counters import LinkLoad, TrafficCounters
-from ...bus.rpc.interface import Interface
-from ...bus.rpc.results import Maybe, Number, Result, one_of
+from ...bus.rpc.typed.interface import Interface
+from ...bus.rpc.typed.results import Maybe, Number, Result, one_of
 from .hold import Hold
 
 T = TypeVar("T")

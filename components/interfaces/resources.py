@@ -10,8 +10,8 @@ from typing import Annotated, Any, Protocol, TypedDict
 import msgspec
 from msgspec import UNSET
 
-from ...bus.rpc.interface import Interface
-from ...bus.rpc.results import Maybe, Result, Time, one_of
+from ...bus.rpc.typed.interface import Interface
+from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
 from ...controllers.schema.key_notation import Key
 from ...controllers.schema.queries import LastKnown, Progress, ResourceQueries, Row, Scope
 from ...errors import CoveyError

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Protocol
 
 from msgspec import UNSET
 
-from ...bus.rpc.results import Maybe, Result, Time, one_of
+from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
 
 ROLLOUT_STATES = ("none", "running", "stuck", "halted", "waiting", "complete")
 NODE_STATES = ("waiting", "applying", "failing", "done", "failed", "lost", "offline", "late", "unsupported")

@@ -23,9 +23,9 @@ from ...bus.messages import CUT_TOPIC, PEER_TOPIC, Role, SubnetRoute
 from ...bus.rpc.client import Client
 from ...bus.rpc.component_context import ComponentContext
 from ...bus.rpc.driver import Background, Driver, Outbox, PeerDecoder
-from ...bus.rpc.interface import OneWay, ping
-from ...bus.rpc.retry_delay import RetryDelay
-from ...bus.rpc.service import Request, verb
+from ...bus.rpc.services.service import Request, verb
+from ...bus.rpc.timing.retry_delay import RetryDelay
+from ...bus.rpc.typed.interface import OneWay, ping
 from ...bus.server.interface import call_broker
 from ...bus.transport.prefix_table import Prefixes
 from ...config.utilities.node_names import NodeNames

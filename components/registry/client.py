@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from ...bus.rpc.client import Client
-from ...bus.rpc.interface import Caller
-from ...bus.rpc.retry_delay import RetryDelay
+from ...bus.rpc.timing.retry_delay import RetryDelay
+from ...bus.rpc.typed.interface import Caller
 from ...errors import ConnectionLost, CoveyError, Overloaded, ServiceDied, Timeout, Unreachable
 from ..interfaces.registry import Consistency, Prefix, RegistryEntry, call_registry
 from .messages import AppendSystem, Leading, ReadSystem, SystemAppended, SystemRead, SystemRefused

@@ -18,7 +18,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ...bus.machine import Abandoned, Asked, Effect, Message, Persisted, Received, Reply, Send
-from ...bus.rpc.deadlines import clamp_wait
+from ...bus.rpc.timing.deadlines import clamp_wait
 from ...errors import (
     CoveyError,
     NoQuorum,

@@ -11,7 +11,7 @@ import msgspec
 
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
-from ...bus.rpc.service import Request
+from ...bus.rpc.services.service import Request
 from ...bus.server.grant_lookup import fetch_grant
 from ...bus.server.grants import Grant
 from ...errors import BadKey, Denied, KeyNotFound, LeaseNotFound

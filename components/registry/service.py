@@ -19,8 +19,8 @@ from ...bus import models
 from ...bus.counters import LinkLoad, TrafficCounters
 from ...bus.messages import Role
 from ...bus.rpc.component_context import ComponentContext
-from ...bus.rpc.deadlines import clamp_wait
-from ...bus.rpc.service import Request, Requests, Seconds, verb
+from ...bus.rpc.services.service import Request, Requests, Seconds, verb
+from ...bus.rpc.timing.deadlines import clamp_wait
 from ...errors import BadArguments, CoveyError, Denied, QuotaExceeded, ReservedKey
 from ..interfaces.hold import Hold
 from ..interfaces.registry import (

@@ -2,7 +2,7 @@
 
 from typing import Protocol
 
-from ...bus.rpc.interface import Interface
+from ...bus.rpc.typed.interface import Interface
 from ..interfaces.resources import ActionRun, CandidateStatus, LocalChanges, ResourcesMethods
 from .messages import SERVICE, ChangeRequest
 from .model.rows import DynamicValues

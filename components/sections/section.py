@@ -11,7 +11,7 @@ import msgspec
 
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
-from ...bus.rpc.service import Request
+from ...bus.rpc.services.service import Request
 from ...config.loading.findings import Finding
 from ...controllers.schema.key_notation import names_resource
 from ...errors import Refused

@@ -9,8 +9,8 @@ import msgspec
 
 from ...bus.messages import Role
 from ...bus.rpc.client import Client
-from ...bus.rpc.interface import Interface
-from ...bus.rpc.service import verb
+from ...bus.rpc.services.service import verb
+from ...bus.rpc.typed.interface import Interface
 from ...errors import KeyNotFound
 from ..interfaces.cluster_file import Change, Origin
 from ..interfaces.dcm import call_dcm

@@ -3,8 +3,8 @@
 from typing import Protocol
 
 from ...bus.counters import TrafficCounters
-from ...bus.rpc.interface import Interface
-from ...bus.rpc.results import Result
+from ...bus.rpc.typed.interface import Interface
+from ...bus.rpc.typed.results import Result
 
 
 class NetworkRow(Result, frozen=True):

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from ...bus.messages import Role
-from ...bus.rpc.service import Request
+from ...bus.rpc.services.service import Request
 from ...bus.virtual_clock import run_in_real_time
 from ...errors import CoveyError, Unsupported
 from ...plugins.tracebacks import find_plugin_root

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any
 
-from ...bus.rpc.wakeups import wait_for_event
+from ...bus.rpc.timing.wakeups import wait_for_event
 from ...bus.threads import thread_policy
 from ...errors import Cancelled, CoveyError, Failed, Gone, PluginError, Retry, Timeout, Unsupported
 from ...plugins import debugger, log_handlers

@@ -8,8 +8,8 @@ from typing import Any, Protocol
 import msgspec
 from msgspec import UNSET
 
-from ...bus.rpc.interface import Interface
-from ...bus.rpc.results import Maybe, Result
+from ...bus.rpc.typed.interface import Interface
+from ...bus.rpc.typed.results import Maybe, Result
 from ...plugins.log_handlers import Level
 from ..api.abilities import SavePoint
 from ..schema.queries import AssignedResource

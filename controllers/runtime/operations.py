@@ -16,7 +16,7 @@ from functools import wraps
 from typing import Any
 
 from ...bus.rpc.header_context import housekeeping
-from ...bus.rpc.wakeups import wait_for_event
+from ...bus.rpc.timing.wakeups import wait_for_event
 from ...bus.threads import thread_policy
 from ...errors import Cancelled, CoveyError, Retry
 from ..api.base import Resource

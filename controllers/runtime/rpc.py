@@ -20,7 +20,7 @@ import msgspec
 from msgspec import UNSET
 
 from ...bus.messages import Role
-from ...bus.rpc.service import Request, Seconds, verb
+from ...bus.rpc.services.service import Request, Seconds, verb
 from ...config.utilities.known_secrets import scrub
 from ...errors import CoveyError, Failed, OtherKey, PluginError, ResourceNotFound, Retry, Timeout, Unsupported
 from ...plugins import log_handlers

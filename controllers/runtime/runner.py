@@ -15,7 +15,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from ...bus.rpc.component_context import ComponentContext, Local
-from ...bus.rpc.interface import OneWay
+from ...bus.rpc.typed.interface import OneWay
 from ...config.utilities.known_secrets import scrub
 from ...errors import CoveyError, PluginError, Timeout
 from ...plugins import log_handlers

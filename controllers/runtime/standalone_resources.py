@@ -12,7 +12,7 @@ from typing import Any
 
 from ...bus.messages import Role
 from ...bus.rpc.component_context import ComponentContext, Local
-from ...bus.rpc.service import Request
+from ...bus.rpc.services.service import Request
 from ...errors import CoveyError, ResourceNotFound
 from ...plugins.discovery import find_plugins, rescan
 from ...plugins.manager import PluginManager

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from ...bus.annotations import read_parameters
 from ...bus.backoff import backoff
-from ...bus.rpc.wakeups import wait_for_event
+from ...bus.rpc.timing.wakeups import wait_for_event
 from ...bus.threads import thread_policy
 from ...config.utilities.known_secrets import scrub
 from ...errors import CoveyError

@@ -9,8 +9,8 @@ from typing import Annotated, Any, Protocol
 import msgspec
 from msgspec import UNSET
 
-from ...bus.rpc.interface import Interface
-from ...bus.rpc.results import Maybe, Result, Time, one_of
+from ...bus.rpc.typed.interface import Interface
+from ...bus.rpc.typed.results import Maybe, Result, Time, one_of
 from .classes import ClassDescription, from_wire, to_wire
 from .key_notation import Key
 

@@ -14,7 +14,7 @@ from typing import Any, Union, get_args, get_origin, is_typeddict
 import covey
 import covey.testing
 from covey.bus.messages import Role
-from covey.bus.rpc.service import Verb
+from covey.bus.rpc.services.service import Verb
 from covey.components import SERVICE_PACKAGES
 from covey.plugins import hookspecs
 from covey.plugins.manager import PluginManager

@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import covey
-from covey.bus.server.retained_files import MAX_SAVED_BYTES
+from covey.bus.server.events.retained_files import MAX_SAVED_BYTES
 from covey.testing import Cluster
 from support.waiting import block_until
 from upgrade.recording import check_anonymous, write_node_file

@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 import pytest
 import yaml
-from covey.bus.server.retained import RetainedEvents
-from covey.bus.server.retained_files import RetainedFiles
+from covey.bus.server.events.retained import RetainedEvents
+from covey.bus.server.events.retained_files import RetainedFiles
 from covey.components.declared.model.declaration import Declaration
 from covey.components.declared.node.journal import decode_records
 from covey.components.interfaces.catch_up import CaughtUp, Prerequisites

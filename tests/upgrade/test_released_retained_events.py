@@ -7,8 +7,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from covey.bus.server.retained import RetainedEvents
-from covey.bus.server.retained_files import RetainedFiles
+from covey.bus.server.events.retained import RetainedEvents
+from covey.bus.server.events.retained_files import RetainedFiles
 from upgrade.releases import FIXTURES, V0_7, since
 
 pytestmark = pytest.mark.parametrize("release", [FIXTURES / name / "retained" for name in since(V0_7)], ids=since(V0_7))

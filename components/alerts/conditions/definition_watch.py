@@ -11,7 +11,7 @@ import msgspec
 
 from ....bus import wall_clock
 from ....bus.rpc.client import Client
-from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....errors import CoveyError
 from ...interfaces.registry import call_registry, last_recovery_time
 from ...registry.mirror import RegistryMirror

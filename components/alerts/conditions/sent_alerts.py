@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from ....bus import wall_clock
 from ....bus.rpc.client import Client
-from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....bus.wall_clock import current_timestamp
 from ....config.utilities.atomic_files import write_atomic
 from ....errors import CoveyError

@@ -13,8 +13,8 @@ import msgspec
 
 from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.driver import Background
-from ....bus.rpc.retry_delay import RetryDelay
-from ....bus.rpc.wakeups import wait_for_event
+from ....bus.rpc.timing.retry_delay import RetryDelay
+from ....bus.rpc.timing.wakeups import wait_for_event
 from ....controllers.api.base import Node
 from ....errors import CoveyError
 from ...interfaces.dcm import call_dcm

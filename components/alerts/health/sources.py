@@ -10,7 +10,7 @@ from itertools import compress
 from typing import Any
 
 from ....bus.rpc.component_context import ComponentContext
-from ....bus.rpc.interface import ping
+from ....bus.rpc.typed.interface import ping
 from ....errors import CoveyError
 from ...interfaces.cluster_file import Contributions
 from ...interfaces.dcm import call_dcm

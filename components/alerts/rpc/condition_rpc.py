@@ -13,9 +13,9 @@ import msgspec
 from msgspec import UNSET
 
 from ....bus.messages import Role
+from ....bus.rpc.calls.large_results import LargeResults
 from ....bus.rpc.client import Client
-from ....bus.rpc.large_results import LargeResults
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.services.service import Request, verb
 from ....bus.wall_clock import current_timestamp
 from ....config.expressions.predicate import FieldType
 from ....config.utilities.suggestions import closest_match

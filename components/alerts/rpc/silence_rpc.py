@@ -12,7 +12,7 @@ import msgspec
 from ....bus import wall_clock
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.services.service import Request, verb
 from ....bus.wall_clock import current_timestamp
 from ....config.capabilities import ResourcesCapability
 from ....config.utilities.timestamps import format_time

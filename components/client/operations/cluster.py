@@ -10,7 +10,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ....bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
-from ....bus.rpc.results import Maybe
+from ....bus.rpc.typed.results import Maybe
 from ....bus.threads import run_detached
 from ....config.loading.yaml_text import MAX_TEXT_BYTES, decode_text
 from ....errors import InvalidFile, Refused, UsageError

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from asyncio import Timeout as Timer
 
     from ....bus.rpc.client import Client
-    from ....bus.rpc.interface import CallOptions
+    from ....bus.rpc.typed.interface import CallOptions
     from ....bus.server.interface import BrokerMethods
     from ...interfaces.dcm import DcmMethods
     from ...interfaces.groups import GroupsMethods

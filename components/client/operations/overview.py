@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import asdict
 
-from ....bus.rpc.results import Result, Time
+from ....bus.rpc.typed.results import Result, Time
 from ....errors import CoveyError, NoService, NotOnline, NoVerb
 from ...interfaces.health import ClusterStatus
 from ...interfaces.hold import HOLD_KEY, Hold

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TypeVar
 
-from ....bus.rpc.results import Result
+from ....bus.rpc.typed.results import Result
 from ....errors import CoveyError, NoService, NoVerb, Refused, RestartPostponed, Timeout
 from ...interfaces.dcm import call_dcm
 from ...interfaces.failover import SERVICES

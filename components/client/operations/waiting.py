@@ -31,7 +31,7 @@ _poll_numbers = count(1)
 @contextmanager
 def polling(bus: Client) -> Iterator[None]:
     """Mark the requests within the context, and all that they cause, as routine, which a tap hides."""
-    from ....bus.rpc.service import current_cause
+    from ....bus.rpc.services.service import current_cause
 
     token = current_cause.set(f"{POLL_PREFIX}{bus.name}@{bus.node.number}#{next(_poll_numbers)}")
     try:

@@ -15,11 +15,11 @@ import msgspec
 
 from ....bus import models
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS, Client
-from ....bus.rpc.deadlines import clamp_wait
 from ....bus.rpc.header_context import explicit_headers, housekeeping, skips_middleware
 from ....bus.rpc.middleware import Message, Wrapping, select_middleware
-from ....bus.rpc.retry_delay import OUTAGES
-from ....bus.rpc.service import check_concurrency
+from ....bus.rpc.services.service import check_concurrency
+from ....bus.rpc.timing.deadlines import clamp_wait
+from ....bus.rpc.timing.retry_delay import OUTAGES
 from ....errors import CoveyError, JobFailed, JobNotFound, NoService, ResultDropped, Timeout, UsageError, from_wire
 from ...interfaces.queue import DEFAULT_ATTEMPTS, MAX_WAIT_SECONDS, JobDetails, NewJob, QueueName, call_queue
 from ..queue_start import are_queues_unused, start_queues

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from ....bus.rpc.client import Client
-from ....bus.rpc.execution import remaining_seconds
-from ....bus.rpc.retry_delay import OUTAGES, RetryDelay
+from ....bus.rpc.services.execution import remaining_seconds
+from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from ....errors import CoveyError, NoService
 from ..queue_start import start_queues
 

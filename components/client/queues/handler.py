@@ -15,11 +15,11 @@ import msgspec
 from ....bus import models
 from ....bus.annotations import evaluate_annotation, explaining_unresolved
 from ....bus.codec import DECODE_ERRORS, encode_item
-from ....bus.rpc.execution import Execution, executions
-from ....bus.rpc.handler_threads import HandlerThreads
 from ....bus.rpc.header_context import NO_HEADERS, context_without_headers, current_headers
 from ....bus.rpc.middleware import Message, Middleware, Wrapping, select_middleware
-from ....bus.rpc.service import annotated_function, unbound_parameters
+from ....bus.rpc.services.execution import Execution, executions
+from ....bus.rpc.services.handler_threads import HandlerThreads
+from ....bus.rpc.services.service import annotated_function, unbound_parameters
 from ....controllers.api import progress
 from ....errors import BadArguments, UsageError
 

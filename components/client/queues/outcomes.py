@@ -14,8 +14,8 @@ from datetime import timedelta
 import msgspec
 
 from ....bus.codec import encode_item
-from ....bus.rpc.deadlines import clamp_wait
-from ....bus.rpc.handler_errors import CANCELLED
+from ....bus.rpc.services.handler_errors import CANCELLED
+from ....bus.rpc.timing.deadlines import clamp_wait
 from ....config.utilities.known_secrets import scrub
 from ....errors import BadArguments, CoveyError, Failed, InternalError, Retry, TooLarge
 from ...interfaces.queue import MAX_SECONDS, MAX_VALUE_BYTES, Claim, JobError, Outcome

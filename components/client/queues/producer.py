@@ -16,9 +16,9 @@ import msgspec
 
 from ....bus.codec import encode_item
 from ....bus.rpc.client import Client
-from ....bus.rpc.execution import remaining_seconds
 from ....bus.rpc.header_context import housekeeping
-from ....bus.rpc.service import current_cause
+from ....bus.rpc.services.execution import remaining_seconds
+from ....bus.rpc.services.service import current_cause
 from ....errors import CoveyError
 from ...interfaces.queue import MAX_JOBS_PER_CALL, MAX_VALUE_BYTES, NewJob, call_queue
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing

@@ -25,10 +25,10 @@ from functools import partial
 from ....bus.codec import encode_item
 from ....bus.lease_clock import lease_clock
 from ....bus.rpc.client import Client
-from ....bus.rpc.exit_signal import draining_before_exit
 from ....bus.rpc.header_context import FrozenHeaders, housekeeping
-from ....bus.rpc.retry_delay import OUTAGES, RetryDelay
-from ....bus.rpc.wakeups import Signal
+from ....bus.rpc.services.exit_signal import draining_before_exit
+from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
+from ....bus.rpc.timing.wakeups import Signal
 from ....errors import CoveyError, Denied, Timeout
 from ...interfaces.queue import (
     LEASE_SECONDS,

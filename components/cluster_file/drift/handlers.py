@@ -12,8 +12,8 @@ from msgspec import UNSET
 from msgspec.structs import asdict
 
 from ....bus.messages import Role
-from ....bus.rpc.interface import Interface
-from ....bus.rpc.service import verb
+from ....bus.rpc.services.service import verb
+from ....bus.rpc.typed.interface import Interface
 from ....errors import CoveyError, NoVerb
 from ...dcm.join_token import NONCE_BYTES
 from ...dcm.node.state import LocalNode

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ....bus.messages import Role
-from ....bus.rpc.service import verb
+from ....bus.rpc.services.service import verb
 from ...dcm.lifecycle.rpc_context import RpcContext
 from ...interfaces.cluster_file import Change, Origin, VersionDiff, VersionSummary
 from ...sections import versions

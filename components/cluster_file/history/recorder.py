@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....bus.wall_clock import current_timestamp
 from ....config.utilities.suggestions import closest_match, format_some
 from ....errors import Busy, ChangedMeanwhile, CoveyError, NotFound

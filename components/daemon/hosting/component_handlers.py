@@ -8,8 +8,8 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.component_context import FunctionState, Local
-from ....bus.rpc.deadlines import clamp_wait
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.services.service import Request, verb
+from ....bus.rpc.timing.deadlines import clamp_wait
 from ....errors import BadArguments, NotFound
 from ....plugins.discovery import CORE
 from ...dcm.lifecycle.rpc_context import RpcContext

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ....bus.rpc.client import Client
-from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.timing.retry_delay import RetryDelay
 from ...dcm.settings import LONG_POLL_SECONDS, READ_TIMEOUT_SECONDS, WATCH_BACKOFF_SECONDS
 from ...interfaces.registry import call_registry
 from ...registry.watch import RegistryWatch

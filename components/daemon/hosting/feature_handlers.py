@@ -6,8 +6,8 @@ import logging
 
 from .... import __version__
 from ....bus.messages import Role
-from ....bus.rpc.retry_delay import RetryDelay
-from ....bus.rpc.service import verb
+from ....bus.rpc.services.service import verb
+from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....errors import CoveyError
 from ...client.features import advertise_features, has_feature
 from ...dcm.lifecycle.rpc_context import RpcContext

@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
 
 from ....bus.rpc.driver import Background
-from ....bus.rpc.wakeups import Signal, Timer
+from ....bus.rpc.timing.wakeups import Signal, Timer
 from ....errors import CoveyError, NotFound
 from ....plugins import debugger
 from ....plugins.discovery import Candidate

@@ -12,7 +12,7 @@ from contextlib import suppress
 from msgspec.structs import asdict, replace
 
 from ....bus.messages import Role
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.services.service import Request, verb
 from ....errors import NoService, NotFound, NotOnline, Refused, UsageError
 from ....plugins.log_handlers import Level
 from ...dcm.definitions import BlockRecord

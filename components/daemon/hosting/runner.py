@@ -8,8 +8,8 @@ from pkgutil import resolve_name
 from typing import Any, Protocol
 
 from ....bus.rpc import component_context
-from ....bus.rpc.interface import Interface
-from ....bus.rpc.results import Result
+from ....bus.rpc.typed.interface import Interface
+from ....bus.rpc.typed.results import Result
 from ....errors import CoveyError, PluginError
 from ....plugins import log_handlers
 from ....plugins.tracebacks import find_plugin_root, format_failure, format_traceback_tail

@@ -26,7 +26,7 @@ from typing import Any
 from ....bus import loop
 from ....bus.rpc.client import Client, connect, opened
 from ....bus.rpc.component_context import ComponentContext, Local
-from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....bus.server.broker import BrokerSettings
 from ....bus.server.broker_service import run_broker
 from ....bus.transport.credentials_check import check_peer_credentials

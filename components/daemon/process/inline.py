@@ -11,7 +11,7 @@ from typing import Any
 
 from ....bus.loop import run
 from ....bus.rpc.client import connect
-from ....bus.rpc.wakeups import wait_for_event
+from ....bus.rpc.timing.wakeups import wait_for_event
 from ....bus.server.broker_service import run_broker
 from ....config.utilities.hangup import sighup_reloads
 from ....errors import CoveyError

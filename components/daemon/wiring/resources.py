@@ -12,12 +12,12 @@ import msgspec
 
 from ....bus import wall_clock
 from ....bus.messages import Role
+from ....bus.rpc.calls.large_results import LargeResults
 from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.driver import Background
-from ....bus.rpc.large_results import LargeResults
-from ....bus.rpc.retry_delay import jittered
-from ....bus.rpc.service import verb
+from ....bus.rpc.services.service import verb
+from ....bus.rpc.timing.retry_delay import jittered
 from ....config.utilities.timestamps import format_time
 from ....controllers.api.base import Node
 from ....controllers.runtime.interface import call_controller

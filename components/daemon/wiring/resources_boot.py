@@ -19,7 +19,7 @@ import msgspec
 from ....bus.messages import CLIENT_TOPIC, GOODBYE
 from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.driver import Background
-from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....errors import CoveyError
 from ....plugins import debugger
 from ...alerts.conditions.definition_watch import watch_conditions

@@ -9,7 +9,7 @@ import asyncio
 import random
 from collections.abc import Iterable
 
-from ....bus.rpc.retry_delay import jittered
+from ....bus.rpc.timing.retry_delay import jittered
 from ....config.cluster import ClusterSection, Server, parse_server
 from ..network.resolver import lookup_host
 from ..node.state import LocalNode

@@ -11,7 +11,7 @@ import os
 import random
 from collections import deque
 
-from ....bus.rpc.wakeups import wait_for_event
+from ....bus.rpc.timing.wakeups import wait_for_event
 from ....config.cluster import ClusterSection, Server
 from ....errors import CoveyError, IdentityUnreadable, SecretFileError
 from ...interfaces.dcm import call_dcm

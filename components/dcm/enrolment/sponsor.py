@@ -12,7 +12,7 @@ import msgspec
 
 from ....bus.codec import DECODE_ERRORS
 from ....bus.messages import Role
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.services.service import Request, verb
 from ....config.cluster import ClusterSection
 from ....errors import BadArguments, Busy, CoveyError, EnrolmentRefused, Excluded, NotFound, Refused, SecretFileError
 from ...interfaces.nodes import FORMER_NAMES_PREFIX, ReadmittedNode

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-from ....bus.rpc.wakeups import Signal
+from ....bus.rpc.timing.wakeups import Signal
 from ....errors import CoveyError
 from ..node.spawner import Spawner
 from .stop_extensions import StopExtensions

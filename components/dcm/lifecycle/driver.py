@@ -20,8 +20,8 @@ import msgspec
 
 from ....bus import wall_clock
 from ....bus.rpc.driver import Background, Driver
-from ....bus.rpc.retry_delay import RetryDelay
-from ....bus.rpc.wakeups import Signal
+from ....bus.rpc.timing.retry_delay import RetryDelay
+from ....bus.rpc.timing.wakeups import Signal
 from ....errors import CompareFailed, CoveyError, LocalDamaged, NotDefined, Overloaded, Stranded, Timeout, WrongCluster
 from ....plugins import debugger
 from ...interfaces.liveness import call_liveness

@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable
 
 from ....bus.rpc.client import Client
-from ....bus.rpc.interface import ping
+from ....bus.rpc.typed.interface import ping
 from ....bus.server.interface import call_broker
 from ....errors import CoveyError, Timeout
 from ..node.scheduling import StarvationMonitor

@@ -17,10 +17,10 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.driver import Background
-from ....bus.rpc.interface import Interface
-from ....bus.rpc.retry_delay import jittered
-from ....bus.rpc.service import Request, verb
-from ....bus.rpc.wakeups import wait_for_event
+from ....bus.rpc.services.service import Request, verb
+from ....bus.rpc.timing.retry_delay import jittered
+from ....bus.rpc.timing.wakeups import wait_for_event
+from ....bus.rpc.typed.interface import Interface
 from ....config.host.adapter_selection import Selection
 from ....errors import CoveyError, Denied, IdentityClone, Malformed, NoVerb, Unreachable
 from ...interfaces.registry import call_registry

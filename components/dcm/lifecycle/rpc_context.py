@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
 from ....bus.messages import Role
-from ....bus.rpc.service import Request
+from ....bus.rpc.services.service import Request
 from ....errors import Ambiguous, Busy, CoveyError, Denied, NodeOnline, NotFound, NotOnline, Unreachable, WrongCluster
 from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import NodeMethods, NodeState

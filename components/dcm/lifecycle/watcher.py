@@ -10,8 +10,8 @@ import logging
 from contextlib import suppress
 
 from ....bus.messages import TAPPED_TOPIC
-from ....bus.rpc.retry_delay import RetryDelay
-from ....bus.rpc.wakeups import wait_for_event
+from ....bus.rpc.timing.retry_delay import RetryDelay
+from ....bus.rpc.timing.wakeups import wait_for_event
 from ....errors import CoveyError
 from ...groups.messages import VOTED_TOPIC
 from ...liveness.messages import VIEW_TOPIC

@@ -8,7 +8,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.driver import Background
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.services.service import Request, verb
 from ....errors import CoveyError, Failed, NotFound, NotOnline, Refused
 from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import DefinedCluster, ErrorSummary, ListedCluster, NodeOutcome, UndefinedCluster

@@ -21,7 +21,7 @@ from typing import Any
 import msgspec
 
 from ....bus.rpc.driver import Background
-from ....bus.rpc.wakeups import Timer
+from ....bus.rpc.timing.wakeups import Timer
 from ....bus.transport.trust import Refusal, Refusals
 from ....errors import (
     BadArguments,

@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 
 from ....bus.messages import Role
-from ....bus.rpc.fan_out import call_each
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.calls.fan_out import call_each
+from ....bus.rpc.services.service import Request, verb
 from ....errors import AlreadyDefined, NotFound, Refused, UsageError
 from ...interfaces.dcm import call_dcm
 from ..compare_and_swap import modify_definition

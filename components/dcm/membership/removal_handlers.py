@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from ....bus.messages import Role
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.services.service import Request, verb
 from ....config.utilities.suggestions import format_some
 from ....errors import Ambiguous, CoveyError, NotFound, Refused, Timeout
 from ...interfaces.dcm import call_dcm

@@ -12,7 +12,7 @@ from contextlib import suppress
 import msgspec
 
 from ....bus.messages import Role
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.services.service import Request, verb
 from ....config.capabilities import RegistryCapability
 from ....errors import BadArguments, CoveyError, NoQuorum, ReadOnly, Refused, Timeout
 from ...client.features import require_feature

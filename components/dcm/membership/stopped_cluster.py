@@ -15,7 +15,7 @@ from typing import Literal
 import msgspec
 
 from ....bus.messages import Role
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.services.service import Request, verb
 from ....errors import CoveyError, NodeOnline, NoVerb, Refused, WrongCluster
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, NodeStatus

@@ -11,7 +11,7 @@ import logging
 from typing import Protocol
 
 from ....bus.messages import Role
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.services.service import Request, verb
 from ....config.utilities.timestamps import format_time
 from ....errors import CoveyError, Denied, NodeOnline, Refused
 from ...interfaces.dcm import call_dcm

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import msgspec
 
 from ....bus.messages import Role
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.services.service import Request, verb
 from ....errors import CoveyError
 from ...interfaces.nodes import MoveSummary, NodePlacement, Whereabouts
 from ..definitions import NodeDefinition, require_node

@@ -12,7 +12,7 @@ from typing import Annotated
 
 import msgspec
 
-from ....bus.rpc.results import Number, one_of
+from ....bus.rpc.typed.results import Number, one_of
 from ....errors import NotFound
 from ...interfaces.nodes import ErrorSummary, NodePlacement
 

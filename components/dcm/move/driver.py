@@ -8,7 +8,7 @@ import logging
 import msgspec
 
 from ....bus.rpc.driver import settle
-from ....bus.rpc.wakeups import wait_for_event
+from ....bus.rpc.timing.wakeups import wait_for_event
 from ....errors import Busy, CoveyError, NotDefined, Refused
 from ...interfaces.nodes import DefinitionStatus, ErrorSummary, MoveProgress, MoveStep, MoveSummary
 from ...interfaces.registry import call_registry

@@ -14,7 +14,7 @@ import msgspec
 from ....bus.codec import DECODE_ERRORS
 from ....bus.machine import Message
 from ....bus.rpc.client import Client
-from ....bus.rpc.interface import CallOptions, ping
+from ....bus.rpc.typed.interface import CallOptions, ping
 from ....bus.transport.trust import MAX_REVOKED_KEYS
 from ....errors import BadArguments, CoveyError, KeyNotFound, Malformed
 from ...interfaces.dcm import call_dcm

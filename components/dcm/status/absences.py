@@ -17,7 +17,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ....bus import models, wall_clock
-from ....bus.rpc.wakeups import wait_for_event
+from ....bus.rpc.timing.wakeups import wait_for_event
 from ....errors import CoveyError, Malformed
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import ClusterStatus, NodeAssessment, NodeStatus

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from ....bus.messages import Role
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.services.service import Request, verb
 from ....errors import CoveyError, Denied, NoQuorum
 from ...interfaces.health import ClusterStatus, NodeAssessment, NodeStatus
 from ...interfaces.liveness import call_liveness

@@ -17,7 +17,7 @@ from typing import get_args
 
 from ....bus import wall_clock
 from ....bus.messages import Role
-from ....bus.rpc.service import Request, verb
+from ....bus.rpc.services.service import Request, verb
 from ....errors import CoveyError, NotFound
 from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import Whereabouts

@@ -19,7 +19,7 @@ from typing import Any, BinaryIO
 
 import msgspec
 
-from ....bus.rpc.service import current_cause
+from ....bus.rpc.services.service import current_cause
 from ....config.utilities.known_secrets import scrub
 from ....config.utilities.timestamps import format_time
 from ....plugins.log_handlers import TRACEBACK

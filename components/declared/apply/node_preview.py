@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....bus.rpc.interface import Interface
+from ....bus.rpc.typed.interface import Interface
 from ....config.utilities.suggestions import format_some
 from ....controllers.schema.content import is_content_reference
 from ....errors import BadAttribute, CoveyError, NoVerb, ResourceNotFound, Timeout

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....bus.rpc.interface import OneWay
+from ....bus.rpc.typed.interface import OneWay
 from ....errors import CoveyError
 from ...interfaces.cluster_file import Change, NodeChange
 from ...interfaces.nodes import NodeDefinition

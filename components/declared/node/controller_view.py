@@ -16,7 +16,7 @@ import msgspec
 
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
-from ....bus.rpc.wakeups import wait_for_event
+from ....bus.rpc.timing.wakeups import wait_for_event
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.conformance import checked_key
 from ....controllers.schema.key_notation import ID_PATTERN, key_text, to_key_text

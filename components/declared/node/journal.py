@@ -15,7 +15,7 @@ from typing import Final, Literal, TypeVar
 import msgspec
 
 from ....bus.rpc.client import Client
-from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....config.capabilities import ResourcesCapability
 from ....config.utilities.atomic_files import write_atomic
 from ....errors import ChangedMeanwhile

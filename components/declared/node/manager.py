@@ -14,8 +14,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from ....bus.rpc.component_context import ComponentContext
-from ....bus.rpc.retry_delay import RetryDelay
-from ....bus.rpc.wakeups import wait_for_event
+from ....bus.rpc.timing.retry_delay import RetryDelay
+from ....bus.rpc.timing.wakeups import wait_for_event
 from ....controllers.api.base import Node
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.queries import Row

@@ -9,8 +9,8 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from ....bus.rpc.retry_delay import RetryDelay
-from ....bus.rpc.wakeups import wait_for_event
+from ....bus.rpc.timing.retry_delay import RetryDelay
+from ....bus.rpc.timing.wakeups import wait_for_event
 from ....controllers.schema.content import is_content_reference
 from ....errors import Busy, CoveyError
 from ...interfaces.dcm import call_dcm

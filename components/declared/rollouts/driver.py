@@ -20,8 +20,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ....bus.rpc.client import Client
-from ....bus.rpc.retry_delay import RetryDelay
-from ....bus.rpc.wakeups import wait_for_event
+from ....bus.rpc.timing.retry_delay import RetryDelay
+from ....bus.rpc.timing.wakeups import wait_for_event
 from ....bus.wall_clock import current_timestamp
 from ....errors import Busy, CoveyError, Timeout
 from ...interfaces.dcm import call_dcm

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import msgspec
 
-from ....bus.rpc.long_polls import MAX_LONG_POLLS
-from ....bus.server import open_files
+from ....bus.rpc.calls.long_polls import MAX_LONG_POLLS
+from ....bus.server.local import open_files
 from ....bus.transport.traffic import host_of
 from ....config.utilities.suggestions import format_some
 from ....errors import Stranded

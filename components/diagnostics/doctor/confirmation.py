@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from ....bus.rpc.fan_out import call_each
+from ....bus.rpc.calls.fan_out import call_each
 from ...interfaces.health import Health
 from .checks import Survey
 

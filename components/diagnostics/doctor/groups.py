@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from ....bus.rpc.calls.fan_out import call_each
 from ....bus.rpc.client import Client
-from ....bus.rpc.fan_out import call_each
 from ....config.capabilities import GroupsCapability
 from ....errors import CoveyError, NoVerb
 from ...dcm.settings import HEALTH_TIMEOUT_SECONDS

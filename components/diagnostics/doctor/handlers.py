@@ -10,7 +10,7 @@ from contextlib import suppress
 import msgspec
 
 from ....bus.messages import Role
-from ....bus.rpc.service import verb
+from ....bus.rpc.services.service import verb
 from ....bus.transport.prefix_table import Prefixes
 from ....bus.transport.traffic import host_of
 from ....config.host.adapter_selection import is_fixed

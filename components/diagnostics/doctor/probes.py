@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from ....bus.rpc.client import Client
-from ....bus.rpc.interface import ping
+from ....bus.rpc.typed.interface import ping
 from ....bus.server.interface import call_broker
 from ....config.host import interfaces
 from ....errors import CoveyError, LocalDamaged

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ....bus.messages import MAX_CLIENTS, MAX_SERVICES, MAX_SUBSCRIPTIONS, ROLE_SHARES, Role
-from ....bus.rpc.interface import Caller
+from ....bus.rpc.typed.interface import Caller
 from ....bus.server.interface import ClientStatus, call_broker
 from ....config.utilities.suggestions import format_some
 from ....errors import CoveyError

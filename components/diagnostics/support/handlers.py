@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from ....bus.messages import Role
-from ....bus.rpc.service import verb
+from ....bus.rpc.services.service import verb
 from ....config.expressions.predicate import FieldType, compile_predicate
 from ....errors import BadArguments, CoveyError
 from ...dcm.node.state import LocalNode

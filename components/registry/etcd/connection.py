@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import grpc
 from aetcd import rpc
 
-from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....config.utilities.tls import client_context
 from ....errors import TooLarge
 from .faults import Fault

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from ....bus.rpc.wakeups import Signal
+from ....bus.rpc.timing.wakeups import Signal
 from ..keys import SERVERS_KEY, USER_PREFIX
 from ..state.entries import Transaction
 from . import layout

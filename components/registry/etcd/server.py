@@ -16,8 +16,8 @@ from ....bus.machine import Message, Publish, Send
 from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import Local
 from ....bus.rpc.driver import Outbox, settle
-from ....bus.rpc.retry_delay import RetryDelay, jittered
-from ....bus.rpc.service import Request
+from ....bus.rpc.services.service import Request
+from ....bus.rpc.timing.retry_delay import RetryDelay, jittered
 from ....config.utilities.node_names import NodeNames
 from ....errors import CoveyError, NoQuorum, NotPrimary, Overloaded, Refused
 from ...interfaces.hold import Hold

@@ -16,8 +16,8 @@ from typing import Any
 
 import msgspec
 
-from ....bus.rpc.retry_delay import RetryDelay, jittered
-from ....bus.rpc.wakeups import Signal
+from ....bus.rpc.timing.retry_delay import RetryDelay, jittered
+from ....bus.rpc.timing.wakeups import Signal
 from ..raft import membership
 from ..settings import Settings
 from . import layout

@@ -7,8 +7,8 @@ import contextlib
 import itertools
 from functools import partial
 
-from ....bus.rpc.deadlines import clamp_wait
-from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.timing.deadlines import clamp_wait
+from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....errors import Compacted, Overloaded, UsageError
 from ...interfaces.registry import WatchResult
 from ..keys import check_prefixes

@@ -13,10 +13,10 @@ from typing import Any, Self
 
 from ....bus.lease_clock import lease_clock
 from ....bus.rpc.client import Client
-from ....bus.rpc.execution import run_cleanup, wait_within_deadline
 from ....bus.rpc.header_context import context_without_headers, housekeeping
-from ....bus.rpc.retry_delay import RetryDelay
-from ....bus.rpc.wakeups import Timer
+from ....bus.rpc.services.execution import run_cleanup, wait_within_deadline
+from ....bus.rpc.timing.retry_delay import RetryDelay
+from ....bus.rpc.timing.wakeups import Timer
 from ....errors import BadArguments, CoveyError, LeaseLost, LockLost, UsageError
 from ...interfaces.registry import RegistryMethods, call_registry
 from ..client import read_prefix

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from ....bus.machine import Address
-from ....bus.rpc.results import Result
+from ....bus.rpc.typed.results import Result
 from ....errors import CoveyError, RequestExpired
 from ...interfaces.registry import AppendResult, LeaseResult, RevokeResult, WriteResult
 from ..messages import DiskSpaceExhausted, Transact, TransactionBatch

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec import UNSET
 
-from ....bus.rpc.results import Maybe
+from ....bus.rpc.typed.results import Maybe
 from ....errors import DiskFull, NotPrimary, ReadOnly
 from ...interfaces.registry import FileDamage, Phase, RegistryStatus, ServerStatus, find_slow_disks
 from ..messages import Leading

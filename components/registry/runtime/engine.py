@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from ....bus.counters import LinkLoad, TrafficCounters
 from ....bus.machine import Message
 from ....bus.rpc.component_context import Local
-from ....bus.rpc.service import Request
+from ....bus.rpc.services.service import Request
 from ....errors import CoveyError
 from ...interfaces.hold import Hold
 from ...interfaces.registry import RegistryStatus, RollbackResult

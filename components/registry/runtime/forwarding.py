@@ -23,9 +23,9 @@ from ....bus.machine import Address, Effect, Message, Notify, Publish, Received,
 from ....bus.messages import MAX_CONCURRENT_REQUESTS, PEER_TOPIC
 from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background, Driver, Outbox, settle
-from ....bus.rpc.retry_delay import jittered
-from ....bus.rpc.service import Request, current_cause
-from ....bus.rpc.wakeups import Signal
+from ....bus.rpc.services.service import Request, current_cause
+from ....bus.rpc.timing.retry_delay import jittered
+from ....bus.rpc.timing.wakeups import Signal
 from ....config.utilities.node_names import NodeNames
 from ....errors import (
     BadArguments,

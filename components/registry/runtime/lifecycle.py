@@ -14,7 +14,7 @@ from typing import Any
 
 from ....bus.messages import CLIENT_TOPIC
 from ....bus.rpc.component_context import ComponentContext
-from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....config.utilities.atomic_files import sync_directory
 from ....config.utilities.node_names import NodeNames
 from ....errors import CoveyError

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from ....bus.rpc.calls.fan_out import call_each
 from ....bus.rpc.client import Client
-from ....bus.rpc.fan_out import call_each
 from ....errors import BadArguments, CoveyError, LeasesUnavailable, NoVerb, Refused
 from ...interfaces.registry import RegistryStatus, call_registry
 from ..messages import RegistryRequest

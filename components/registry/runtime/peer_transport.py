@@ -33,7 +33,7 @@ from ....bus.peers.outbound import endpoint
 from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import Local
 from ....bus.rpc.driver import Background, Outbox
-from ....bus.rpc.interface import OneWay
+from ....bus.rpc.typed.interface import OneWay
 from ....bus.server.interface import call_broker
 from ....bus.transport.compression import compress
 from ....bus.transport.keys import Keys, load_keys

@@ -13,7 +13,7 @@ import msgspec
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.header_context import headers
-from ....bus.rpc.service import Request
+from ....bus.rpc.services.service import Request
 from ....bus.transport.priorities import USER_LABEL
 from .. import messages
 from ..locks.queue import LOCKS_PREFIX

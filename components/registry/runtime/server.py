@@ -25,8 +25,8 @@ from ....bus.machine import Address, Effect, Message, Notify, Persist, Persisted
 from ....bus.rpc.client import Client
 from ....bus.rpc.component_context import Local
 from ....bus.rpc.driver import Background, Driver
-from ....bus.rpc.service import Request
-from ....bus.rpc.wakeups import Signal
+from ....bus.rpc.services.service import Request
+from ....bus.rpc.timing.wakeups import Signal
 from ....errors import CoveyError, NoQuorum, NotPrimary, Refused
 from ...interfaces.hold import Hold
 from ...interfaces.registry import RegistryStatus, RollbackResult

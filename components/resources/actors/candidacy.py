@@ -15,7 +15,7 @@ from functools import partial
 from typing import NamedTuple
 
 from ....bus.lease_clock import lease_clock
-from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....config.capabilities import ResourcesCapability
 from ....controllers.runtime.interface import ControllerMethods, call_controller
 from ....errors import CoveyError

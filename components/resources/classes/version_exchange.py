@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from ....bus.rpc.client import Client
-from ....bus.rpc.retry_delay import RetryDelay
+from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....controllers.schema.catalog import Versions
 from ....errors import CoveyError, Frozen
 from ...interfaces.groups import GroupMember, PolledEvent, call_groups

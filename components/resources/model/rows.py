@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import UNSET
 
-from ....bus.rpc.results import Maybe, Result
+from ....bus.rpc.typed.results import Maybe, Result
 from ....config.utilities.node_names import NodeNames
 from ....controllers.schema.key_notation import format_named_key, key_text, names_resource, value_text
 from ....controllers.schema.queries import LastKnown, Row

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ....bus.rpc.wakeups import Signal
+from ....bus.rpc.timing.wakeups import Signal
 from ....bus.wall_clock import current_timestamp
 from ....config.utilities.known_secrets import REDACTED
 from ....controllers.schema.queries import Progress

@@ -8,10 +8,10 @@ from typing import Annotated
 import msgspec
 
 from ....bus.messages import Role
+from ....bus.rpc.calls.fan_out import call_each
 from ....bus.rpc.client import Client
-from ....bus.rpc.deadlines import clamp_wait
-from ....bus.rpc.fan_out import call_each
-from ....bus.rpc.service import Request, Seconds, verb
+from ....bus.rpc.services.service import Request, Seconds, verb
+from ....bus.rpc.timing.deadlines import clamp_wait
 from ....controllers.schema.queries import Progress
 from ....errors import CoveyError, Denied, NotFound, NoVerb
 from ...interfaces.resources import ActionListing, ActionRun

@@ -23,8 +23,8 @@ from ....bus import models
 from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background
 from ....bus.rpc.header_context import headers
-from ....bus.rpc.interface import OneWay
-from ....bus.rpc.service import Request
+from ....bus.rpc.services.service import Request
+from ....bus.rpc.typed.interface import OneWay
 from ....controllers.runtime.interface import call_controller
 from ....controllers.schema.key_notation import key_text
 from ....controllers.schema.queries import Row

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from msgspec import UNSET
 
+from ....bus.rpc.calls.fan_out import call_each, without_errors
 from ....bus.rpc.client import Client
-from ....bus.rpc.fan_out import call_each, without_errors
 from ....config.expressions.predicate import Predicate
 from ....config.utilities.node_names import NodeNames
 from ....config.utilities.suggestions import closest_match

@@ -11,9 +11,9 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
+from ....bus.rpc.calls.fan_out import call_each, without_errors
 from ....bus.rpc.client import Client
-from ....bus.rpc.deadlines import clamp_wait
-from ....bus.rpc.fan_out import call_each, without_errors
+from ....bus.rpc.timing.deadlines import clamp_wait
 from ....config.expressions.predicate import Predicate
 from ....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, is_cluster_id
 from ....controllers.schema.queries import LocalSelection, Row, RowListing

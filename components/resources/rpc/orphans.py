@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from msgspec import UNSET
 
+from ....bus.rpc.calls.fan_out import call_each, without_errors
 from ....bus.rpc.client import Client
-from ....bus.rpc.fan_out import call_each, without_errors
 from ....config.utilities.node_names import NodeNames
 from ....controllers.api.base import GROUP
 from ....controllers.schema.classes import CLUSTER_SCOPE, is_cluster_id

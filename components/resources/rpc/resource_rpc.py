@@ -12,9 +12,9 @@ import msgspec
 
 from ....bus.machine import Address, Received
 from ....bus.messages import Role
-from ....bus.rpc.deadlines import clamp_wait
-from ....bus.rpc.large_results import LargeResults
-from ....bus.rpc.service import Request, Seconds, verb
+from ....bus.rpc.calls.large_results import LargeResults
+from ....bus.rpc.services.service import Request, Seconds, verb
+from ....bus.rpc.timing.deadlines import clamp_wait
 from ....controllers.schema.classes import for_peer, to_wire
 from ....controllers.schema.key_notation import Key, to_key_text
 from ....controllers.schema.queries import (

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 import covey
-from covey.bus.rpc.subscription import Subscription
+from covey.bus.rpc.events.subscription import Subscription
 
 from ..sites import NODES
 from ..steps import step

@@ -11,7 +11,7 @@ import psutil
 import pytest
 import zmq
 from covey.bus.rpc.client import connect
-from covey.bus.server import admission, local_sockets
+from covey.bus.server.local import admission, local_sockets
 from support.bus.local_broker import local
 from support.waiting import wait_until
 

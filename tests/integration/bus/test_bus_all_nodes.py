@@ -7,9 +7,9 @@ from pathlib import Path
 
 import covey
 import pytest
-from covey.bus.rpc import subscription
-from covey.bus.rpc.subscription import Subscription
-from covey.bus.server import retained
+from covey.bus.rpc.events import subscription
+from covey.bus.rpc.events.subscription import Subscription
+from covey.bus.server.events import retained
 from support.bus.brokers import Brokers
 from support.waiting import wait_until
 

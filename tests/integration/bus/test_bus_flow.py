@@ -14,7 +14,7 @@ import pytest
 from covey import errors
 from covey.bus.messages import Envelope, Kind
 from covey.bus.rpc.client import connect
-from covey.bus.rpc.service import verb
+from covey.bus.rpc.services.service import verb
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.bus.transport import flow_control

@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from covey.bus.rpc import subscription
 from covey.bus.rpc.client import connect
+from covey.bus.rpc.events import subscription
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.bus.transport import flow_control

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from covey.bus.messages import Peer
-from covey.bus.rpc.interface import ping
+from covey.bus.rpc.typed.interface import ping
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.bus.server.interface import call_broker

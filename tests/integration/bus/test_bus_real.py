@@ -17,8 +17,8 @@ from covey import errors
 from covey.bus import codec
 from covey.bus.messages import Envelope, Kind, NodeInfo, Peer, Role
 from covey.bus.rpc.client import Client, connect
-from covey.bus.rpc.service import Request, verb
-from covey.bus.rpc.subscription import Subscription
+from covey.bus.rpc.events.subscription import Subscription
+from covey.bus.rpc.services.service import Request, verb
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from support.bus import raw_zmtp

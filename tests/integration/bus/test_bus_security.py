@@ -18,7 +18,7 @@ from covey.bus.messages import HELLO, Envelope, Hello, Kind, NodeInfo, Peer, Rol
 from covey.bus.peers import session
 from covey.bus.peers.join_port import LIMITS
 from covey.bus.rpc.client import Client, connect
-from covey.bus.rpc.service import Request, verb
+from covey.bus.rpc.services.service import Request, verb
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.bus.transport.keys import Keys

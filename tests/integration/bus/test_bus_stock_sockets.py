@@ -6,8 +6,8 @@ import json
 import pytest
 import zmq
 from covey.bus.messages import Role
-from covey.bus.rpc.service import Request
-from covey.bus.server import json_gateway, publisher
+from covey.bus.rpc.services.service import Request
+from covey.bus.server.local import json_gateway, publisher
 from msgspec import msgpack
 from support.bus.local_broker import local
 from support.waiting import wait_until

@@ -9,9 +9,10 @@ from pathlib import Path
 import covey
 import pytest
 from covey.bus.messages import Kind
-from covey.bus.rpc import batching, subscription
-from covey.bus.rpc.subscription import Subscription
-from covey.bus.server import retained, tallies
+from covey.bus.rpc.calls import batching
+from covey.bus.rpc.events import subscription
+from covey.bus.rpc.events.subscription import Subscription
+from covey.bus.server.events import retained, tallies
 from covey.bus.transport import flow_control
 from support.bus.brokers import Brokers
 from support.bus.local_broker import break_connection, hold_reconnect

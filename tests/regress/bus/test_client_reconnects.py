@@ -127,7 +127,7 @@ async def test_an_assigned_name_cannot_be_claimed_without_its_proof(folder: Path
 
 
 async def test_a_rejected_reconnection_is_retried_until_it_succeeds(folder: Path, monkeypatch) -> None:
-    monkeypatch.setattr("covey.bus.rpc.registrar.RESTORE_RETRY_SECONDS", 0.2)
+    monkeypatch.setattr("covey.bus.rpc.services.registrar.RESTORE_RETRY_SECONDS", 0.2)
     first_broker = run_broker(settings(folder))
     await first_broker.__aenter__()
     async with connect(folder) as old, old.serve("store", {"get": lambda: "old"}), old.subscribe("app.x"):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 from covey.bus.messages import Hello, Kind, Role
-from covey.bus.server import names
-from covey.bus.server.router import Router
+from covey.bus.server.routing import names
+from covey.bus.server.routing.router import Router
 
 
 def test_each_role_may_fill_only_its_share_of_the_client_slots(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,8 +11,8 @@ import pytest
 from covey.bus import codec
 from covey.bus.capture.redaction import Redaction
 from covey.bus.messages import Envelope, Kind, Role
-from covey.bus.rpc.request_dispatch import RequestDispatcher
-from covey.bus.rpc.service import Service
+from covey.bus.rpc.services.request_dispatch import RequestDispatcher
+from covey.bus.rpc.services.service import Service
 from covey.errors import BadArguments, Malformed, TooLarge
 
 COUNT = 2_000_000

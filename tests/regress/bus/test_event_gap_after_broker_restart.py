@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 from covey.bus.messages import Subscribe
-from covey.bus.rpc.subscription import Subscriptions
+from covey.bus.rpc.events.subscription import Subscriptions
 
 
 async def test_a_remote_subscription_is_renewed_from_its_start() -> None:

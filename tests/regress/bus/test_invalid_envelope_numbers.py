@@ -12,7 +12,7 @@ from covey.bus.messages import READ, Envelope, ErrorBody, Hello, Kind, Role
 from covey.bus.rpc.client import connect
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
-from covey.bus.server.router import Router
+from covey.bus.server.routing.router import Router
 from msgspec import msgpack
 from support.waiting import wait_until
 

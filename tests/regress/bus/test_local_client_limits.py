@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 from covey.bus.rpc.client import connect
 from covey.bus.rpc.local_endpoint import find_endpoint
-from covey.bus.server import local_sockets
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
+from covey.bus.server.local import local_sockets
 from covey.errors import NameTaken
 from support.bus.raw_zmtp import handshake, opening
 from support.waiting import wait_until

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from covey.bus.messages import Envelope, Hello, Kind, NodeInfo, Role
-from covey.bus.server.requests import Exchange
-from covey.bus.server.retained import RetainedEvents
-from covey.bus.server.router import Router
+from covey.bus.server.events.retained import RetainedEvents
+from covey.bus.server.routing.requests import Exchange
+from covey.bus.server.routing.router import Router
 
 
 def test_removing_a_client_that_never_served_or_published_searches_nothing(monkeypatch: Any) -> None:

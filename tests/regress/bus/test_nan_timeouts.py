@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.bus.rpc.service import Verb
+from covey.bus.rpc.services.service import Verb
 from covey.components.daemon.wiring.resources import ResourcesService
 from covey.components.groups.service import GroupsService
 from covey.components.registry.service import RegistryService

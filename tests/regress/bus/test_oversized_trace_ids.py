@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from covey.bus import codec
 from covey.bus.messages import Envelope, Hello, Kind, Role
-from covey.bus.server.router import Router
+from covey.bus.server.routing.router import Router
 
 
 def request_with_largest_envelope(ids: tuple[int, ...], destination: str) -> Envelope:

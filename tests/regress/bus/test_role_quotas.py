@@ -8,10 +8,10 @@ from typing import Any
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import MAX_CONCURRENT_REQUESTS, Envelope, Hello, Kind, Role
-from covey.bus.rpc.request_dispatch import RequestDispatcher
-from covey.bus.rpc.service import Service, verb
-from covey.bus.server.client_queues import MAX_QUEUE_FOR_READ_ONLY
-from covey.bus.server.router import Router
+from covey.bus.rpc.services.request_dispatch import RequestDispatcher
+from covey.bus.rpc.services.service import Service, verb
+from covey.bus.server.routing.client_queues import MAX_QUEUE_FOR_READ_ONLY
+from covey.bus.server.routing.router import Router
 
 
 def test_a_service_queue_keeps_capacity_for_higher_roles() -> None:

@@ -9,9 +9,9 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import SUBSCRIBE, Envelope, Hello, Kind, Role, Subscribe
-from covey.bus.rpc.service import Service
-from covey.bus.server.requests import MAX_TIMEOUT_SECONDS
-from covey.bus.server.router import Router
+from covey.bus.rpc.services.service import Service
+from covey.bus.server.routing.requests import MAX_TIMEOUT_SECONDS
+from covey.bus.server.routing.router import Router
 
 
 def add_client(router: Router, role: Role, component: bool = False) -> str:

@@ -9,8 +9,8 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import Envelope, Kind, NodeInfo, Role
-from covey.bus.rpc.request_dispatch import RequestDispatcher
-from covey.bus.server.router import Router
+from covey.bus.rpc.services.request_dispatch import RequestDispatcher
+from covey.bus.server.routing.router import Router
 
 
 class FakeOutbox:
@@ -38,7 +38,7 @@ async def test_each_request_of_an_undecodable_body_gets_an_error(
     count: int, compressed: bool, body: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def dispatch() -> list[tuple[Kind, str, int]]:
-        from covey.bus.rpc.service import Service
+        from covey.bus.rpc.services.service import Service
 
         outbox = FakeOutbox()
         dispatcher = RequestDispatcher(outbox)  # type: ignore[arg-type]

@@ -11,8 +11,8 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import Envelope, Kind, Role
-from covey.bus.rpc.request_dispatch import RequestDispatcher
-from covey.bus.rpc.service import Service
+from covey.bus.rpc.services.request_dispatch import RequestDispatcher
+from covey.bus.rpc.services.service import Service
 from covey.cli.node import config_template
 
 

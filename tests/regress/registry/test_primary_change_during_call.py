@@ -7,7 +7,7 @@ from typing import Any
 
 from covey.bus.machine import Address, Received
 from covey.bus.messages import Role
-from covey.bus.rpc.service import Request
+from covey.bus.rpc.services.service import Request
 from covey.components.registry import messages
 from covey.components.registry.messages import Leading
 from covey.components.registry.runtime.forwarding import RequestRouter

@@ -14,8 +14,8 @@ from covey.bus.machine import Address, Received
 from covey.bus.messages import MAX_CONCURRENT_REQUESTS, Envelope, Kind, NodeInfo, Role
 from covey.bus.peers.flows import flow_of
 from covey.bus.rpc.binding import ClusterBinding
-from covey.bus.rpc.long_polls import MAX_LONG_POLLS, LongPolls
-from covey.bus.rpc.service import Request
+from covey.bus.rpc.calls.long_polls import MAX_LONG_POLLS, LongPolls
+from covey.bus.rpc.services.service import Request
 from covey.bus.transport.priorities import Priority, mixed_topic
 from covey.bus.virtual_clock import VirtualClockLoop
 from covey.components.declared.store.content_store import ContentStore

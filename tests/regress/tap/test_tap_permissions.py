@@ -9,7 +9,7 @@ import pytest
 from covey import errors
 from covey.bus.capture.tap import Taps
 from covey.bus.messages import NodeInfo, Role
-from covey.bus.rpc.service import Request
+from covey.bus.rpc.services.service import Request
 from covey.bus.server.broker_service import BrokerService
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from unittest.mock import patch
 
 from covey.bus.messages import Hello, Role
-from covey.bus.server.router import Router
+from covey.bus.server.routing.router import Router
 from msgspec.structs import replace
 
 # The user who runs the tests also runs their nodes, and so is an administrator there.

@@ -9,7 +9,7 @@ from covey import errors
 from covey.bus import codec
 from covey.bus.messages import SUBSCRIBE, Envelope, Hello, Kind, NodeInfo, Peer, Role, Subscribe
 from covey.bus.peers.endpoints import Output
-from covey.bus.server.router import Router
+from covey.bus.server.routing.router import Router
 from msgspec import msgpack
 
 LOCAL_NODE = NodeInfo(1, "n1", "id1", "c1", "lab", "b1")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from covey.bus.rpc.results import Result
+from covey.bus.rpc.typed.results import Result
 
 from support.status import registry_summary
 

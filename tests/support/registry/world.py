@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 from covey.bus.machine import Effect, Reply
-from covey.bus.rpc.results import Result
+from covey.bus.rpc.typed.results import Result
 from covey.bus.sim.simulation import Birth, Link, Operation, World
 from covey.components.interfaces.registry import Comparison
 from covey.components.interfaces.registry import Operation as Change

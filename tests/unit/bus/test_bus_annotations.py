@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import covey
 import pytest
-from covey.bus.rpc.service import Service
+from covey.bus.rpc.services.service import Service
 from covey.controllers.runtime.options import options_model
 from pydantic import BaseModel
 

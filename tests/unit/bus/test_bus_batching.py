@@ -9,7 +9,7 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import Envelope, Kind
-from covey.bus.rpc.batching import IDLE_AFTER_SINGLES, MAX_ENVELOPE_TEXT_BYTES, Outbox
+from covey.bus.rpc.calls.batching import IDLE_AFTER_SINGLES, MAX_ENVELOPE_TEXT_BYTES, Outbox
 from covey.bus.rpc.client import Client
 
 
@@ -323,7 +323,7 @@ async def test_an_idle_outbox_refuses_what_a_busy_one_does(
 async def test_new_topics_do_not_restart_the_numbering_of_an_active_one(
     outbox: Outbox, connection: FakeConnection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("covey.bus.rpc.batching.MAX_TOPICS", 2)
+    monkeypatch.setattr("covey.bus.rpc.calls.batching.MAX_TOPICS", 2)
     for topic in "abacab":
         outbox.add(Kind.EVENT, "", topic, encode(None))
         await run_loop_once()

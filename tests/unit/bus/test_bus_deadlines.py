@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from covey.bus.rpc.deadlines import GRACE_SECONDS, MAX_TIMEOUT_SECONDS, MIN_SWEEP_SIZE, Deadlines
+from covey.bus.rpc.timing.deadlines import GRACE_SECONDS, MAX_TIMEOUT_SECONDS, MIN_SWEEP_SIZE, Deadlines
 
 
 class Timer:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.bus.rpc.service import Service
+from covey.bus.rpc.services.service import Service
 from jsonschema import Draft202012Validator
 from pydantic import BaseModel
 

@@ -7,8 +7,8 @@ from covey import errors
 from covey.bus import codec
 from covey.bus.messages import RESOLVE, SUBSCRIBE, UNSUBSCRIBE, Envelope, Hello, Kind, NodeInfo, Role
 from covey.bus.peers.endpoints import Output
-from covey.bus.server import early_lookups
-from covey.bus.server.router import Router
+from covey.bus.server.routing import early_lookups
+from covey.bus.server.routing.router import Router
 from support.bus.router import LOCAL_NODE, PEERS, errors_in
 
 

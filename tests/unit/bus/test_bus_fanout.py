@@ -9,8 +9,8 @@ from covey.bus import codec
 from covey.bus.messages import READ, SUBSCRIBED, UNSUBSCRIBE, Envelope, Hello, Kind, NodeInfo, Role, Subscribe
 from covey.bus.peers.endpoints import Output
 from covey.bus.peers.session import PEER_TIMEOUT_SECONDS
-from covey.bus.server import fanout, retained
-from covey.bus.server.router import Router
+from covey.bus.server.events import fanout, retained
+from covey.bus.server.routing.router import Router
 from covey.bus.transport.flow_control import WINDOW_MESSAGES
 from msgspec import msgpack
 from support.bus.router import (

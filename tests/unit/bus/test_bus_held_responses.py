@@ -7,8 +7,8 @@ import pytest
 from covey import errors
 from covey.bus.messages import Hello, Kind, NodeInfo, Role
 from covey.bus.peers.endpoints import Output
-from covey.bus.server import held_responses
-from covey.bus.server.router import Router
+from covey.bus.server.routing import held_responses
+from covey.bus.server.routing.router import Router
 from covey.bus.transport.flow_control import WINDOW_BYTES
 from support.bus.router import envelope_of, errors_in, make_router, reply, request
 

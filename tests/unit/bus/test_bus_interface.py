@@ -8,8 +8,8 @@ from typing import Annotated, Any, Protocol
 import covey
 import msgspec
 import pytest
-from covey.bus.rpc import large_results
-from covey.bus.rpc.results import Maybe, Number, Result, one_of
+from covey.bus.rpc.calls import large_results
+from covey.bus.rpc.typed.results import Maybe, Number, Result, one_of
 from covey.cli.core.output import format_cell, to_plain
 from covey.testing import check_interface
 from msgspec import UNSET

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 from covey.bus.messages import Envelope, Kind, Peer, Subscribe
 from covey.bus.peers.endpoints import Lane, Output, node_of
-from covey.bus.server.router import Router
+from covey.bus.server.routing.router import Router
 from covey.errors import Unreachable
 from support.bus.router import LOCAL_NODE, envelope_of, errors_in, make_router, reply, request, subscribe_message
 

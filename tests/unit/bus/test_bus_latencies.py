@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 
 import pytest
-from covey.bus.server import latencies
-from covey.bus.server.latencies import OTHER, Latencies, percentile
+from covey.bus.server.routing import latencies
+from covey.bus.server.routing.latencies import OTHER, Latencies, percentile
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 from covey.bus.messages import CLIENT_TOPIC, Envelope, Hello, Kind, Role
 from covey.bus.peers.endpoints import Connection, LocalClient
-from covey.bus.rpc import inbox
-from covey.bus.server.client_queues import MAX_SENDS_FOR_COMPONENT, admit_request, admit_response
-from covey.bus.server.large_messages import LARGE_BYTES, MAX_WAITING_BYTES, LargeMessages
-from covey.bus.server.router import Router
+from covey.bus.rpc.services import inbox
+from covey.bus.server.local.large_messages import LARGE_BYTES, MAX_WAITING_BYTES, LargeMessages
+from covey.bus.server.routing.client_queues import MAX_SENDS_FOR_COMPONENT, admit_request, admit_response
+from covey.bus.server.routing.router import Router
 from covey.bus.transport.flow_control import WINDOW_BYTES
 from msgspec.structs import replace
 from support.waiting import wait_until

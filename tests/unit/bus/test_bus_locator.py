@@ -6,8 +6,8 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.peers.endpoints import Output
-from covey.bus.server import locator
-from covey.bus.server.router import Router
+from covey.bus.server.routing import locator
+from covey.bus.server.routing.router import Router
 from support.bus.router import envelope_of, errors_in, make_router, reply, request
 
 

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 from covey.bus.messages import Envelope, Kind, Role
-from covey.bus.rpc import long_polls
-from covey.bus.rpc.execution import run_cleanup
-from covey.bus.rpc.long_polls import LongPolls
+from covey.bus.rpc.calls import long_polls
+from covey.bus.rpc.calls.long_polls import LongPolls
+from covey.bus.rpc.services.execution import run_cleanup
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import Envelope, Kind
-from covey.bus.rpc.pending_calls import MAX_PENDING_CALLS, PendingCalls
+from covey.bus.rpc.calls.pending_calls import MAX_PENDING_CALLS, PendingCalls
 
 
 @pytest.fixture

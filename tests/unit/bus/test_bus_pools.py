@@ -8,9 +8,9 @@ from covey import errors
 from covey.bus import codec
 from covey.bus.messages import CANCEL, INVITE, PASS, Envelope, Hello, Kind, NodeInfo, Role, WorkerOptions
 from covey.bus.peers.endpoints import Output
-from covey.bus.server import locator, pools
-from covey.bus.server.latencies import percentile
-from covey.bus.server.router import Router
+from covey.bus.server.routing import locator, pools
+from covey.bus.server.routing.latencies import percentile
+from covey.bus.server.routing.router import Router
 from support.bus.router import control_messages, envelope_of, errors_in, make_router, reply, request
 
 CALLER = "client-1@1"

@@ -20,8 +20,8 @@ from covey.bus.messages import (
     Subscribe,
 )
 from covey.bus.peers.endpoints import Connection, Output
-from covey.bus.server import requests
-from covey.bus.server.router import Router
+from covey.bus.server.routing import requests
+from covey.bus.server.routing.router import Router
 from covey.errors import Overloaded
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -13,9 +13,9 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import Envelope, Kind, Role
-from covey.bus.rpc import waiting_requests
-from covey.bus.rpc.request_dispatch import RequestDispatcher
-from covey.bus.rpc.service import Request, Requests, Service, current_cause, verb
+from covey.bus.rpc.services import waiting_requests
+from covey.bus.rpc.services.request_dispatch import RequestDispatcher
+from covey.bus.rpc.services.service import Request, Requests, Service, current_cause, verb
 from support.waiting import wait_until
 
 

@@ -7,8 +7,8 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import READ, Envelope, Hello, Kind, NodeInfo, Role
-from covey.bus.server import requests
-from covey.bus.server.router import Router
+from covey.bus.server.routing import requests
+from covey.bus.server.routing.router import Router
 from covey.bus.transport import flow_control
 from covey.bus.transport.compression import compress
 from support.bus.router import envelope_of, errors_in, make_router, reply, request

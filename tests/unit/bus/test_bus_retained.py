@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 from covey.bus.messages import Envelope, Kind, Subscribe
-from covey.bus.server.names import read_names
-from covey.bus.server.retained import MAX_DISCONNECTED_PER_TOPIC, MAX_SUPERSEDED_EVENTS, RetainedEvents
-from covey.bus.server.retained_files import MAX_SAVED_BYTES, RetainedFiles
+from covey.bus.server.events.retained import MAX_DISCONNECTED_PER_TOPIC, MAX_SUPERSEDED_EVENTS, RetainedEvents
+from covey.bus.server.events.retained_files import MAX_SAVED_BYTES, RetainedFiles
+from covey.bus.server.routing.names import read_names
 
 ALL = Subscribe("app.*")
 
@@ -105,8 +105,8 @@ def test_saved_events_keep_their_order_and_corrupt_data_is_skipped(tmp_path: Pat
 @pytest.fixture
 def shared(monkeypatch: pytest.MonkeyPatch) -> RetainedEvents:
     """Room for 400 events, of which a component has 150, a program 20, and a command that has ended one."""
-    monkeypatch.setattr("covey.bus.server.retained.MAX_RETAINED_EVENTS", 400)
-    monkeypatch.setattr("covey.bus.server.retained_files.MAX_SAVED_EVENTS", 100)
+    monkeypatch.setattr("covey.bus.server.events.retained.MAX_RETAINED_EVENTS", 400)
+    monkeypatch.setattr("covey.bus.server.events.retained_files.MAX_SAVED_EVENTS", 100)
     retained = RetainedEvents(lambda topic: topic.startswith(("dcm.", "tally.")))
     publish(retained, "once@1", 1, topic="app.mode")
     retained.mark_disconnected("once")

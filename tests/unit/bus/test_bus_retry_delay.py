@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 from covey.bus.backoff import backoff
-from covey.bus.rpc.retry_delay import RetryDelay
+from covey.bus.rpc.timing.retry_delay import RetryDelay
 from covey.bus.virtual_clock import VirtualClockLoop
 from covey.errors import Malformed, NoQuorum
 

@@ -11,9 +11,9 @@ from covey.bus.headers import MAX_HEADERS, MAX_HEADERS_BYTES, check_headers
 from covey.bus.messages import Hello, Kind, NodeInfo, Role, WorkerOptions
 from covey.bus.peers.join_filter import JoinFilter
 from covey.bus.peers.waiting import Waiting
-from covey.bus.server.jobs import split_into_jobs
-from covey.bus.server.retained_files import RetainedFiles
-from covey.bus.server.router import Router
+from covey.bus.server.events.retained_files import RetainedFiles
+from covey.bus.server.routing.jobs import split_into_jobs
+from covey.bus.server.routing.router import Router
 from support.bus.router import envelope_of, errors_in, event, make_router, reply, request, subscribe_message
 
 A = {"tenant": "a"}

@@ -7,8 +7,8 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import GOODBYE, READ, Envelope, Hello, Kind, NodeInfo, Role
-from covey.bus.server import names, requests
-from covey.bus.server.router import TRAFFIC_COUNTERS, Router
+from covey.bus.server.routing import names, requests
+from covey.bus.server.routing.router import TRAFFIC_COUNTERS, Router
 from covey.bus.transport.flow_control import WINDOW_BYTES, WINDOW_MESSAGES
 from support.bus.router import (
     LOCAL_NODE,

@@ -8,11 +8,11 @@ import weakref
 import pytest
 from covey.bus import codec
 from covey.bus.messages import Envelope, Hello, Kind, Role
-from covey.bus.rpc.service import MAX_CACHED_METHODS, Service, verb
-from covey.bus.server import latencies
-from covey.bus.server.latencies import MAX_TOPICS, OTHER, Latencies
-from covey.bus.server.requests import MAX_ERROR_CODES
-from covey.bus.server.router import Router
+from covey.bus.rpc.services.service import MAX_CACHED_METHODS, Service, verb
+from covey.bus.server.routing import latencies
+from covey.bus.server.routing.latencies import MAX_TOPICS, OTHER, Latencies
+from covey.bus.server.routing.requests import MAX_ERROR_CODES
+from covey.bus.server.routing.router import Router
 from covey.bus.transport.counted_names import IDLE_SECONDS, MAX_UNUSED_NAMES
 from covey.bus.transport.traffic import MAX_COUNTERS, Traffic
 from covey.errors import Failed
@@ -92,7 +92,7 @@ def test_error_codes_that_no_longer_occur_make_room_and_stay_in_the_total() -> N
 
 
 def test_the_broker_numbers_only_its_latest_topics(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.bus.server.router.MAX_OWN_TOPICS", 2)
+    monkeypatch.setattr("covey.bus.server.routing.router.MAX_OWN_TOPICS", 2)
     router = make_router()
     assert [router.next_event_envelope("replay", topic).sequence for topic in "abacab"] == [1, 1, 2, 1, 3, 1]
 

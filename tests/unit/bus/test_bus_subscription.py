@@ -10,8 +10,8 @@ import pytest
 from covey import errors
 from covey.bus import codec
 from covey.bus.messages import SUBSCRIBE, UNSUBSCRIBE, Envelope, Kind, Subscribe, Subscribed, Tally
-from covey.bus.rpc import subscription
-from covey.bus.rpc.subscription import Event, Subscription, Subscriptions
+from covey.bus.rpc.events import subscription
+from covey.bus.rpc.events.subscription import Event, Subscription, Subscriptions
 
 
 class FakeBroker:

@@ -10,7 +10,7 @@ from covey import errors
 from covey.bus import codec
 from covey.bus.messages import BACKLOG, INVITE, Envelope, Hello, Kind, NodeInfo, Role, WorkerOptions
 from covey.bus.peers.endpoints import Output
-from covey.bus.server.router import is_loss
+from covey.bus.server.routing.router import is_loss
 from support.bus.router import control_messages, envelope_of, errors_in, make_router, reply
 
 CALLER = "client-1@1"

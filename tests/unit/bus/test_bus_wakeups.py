@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from covey.bus.rpc.wakeups import Signal, Timer
+from covey.bus.rpc.timing.wakeups import Signal, Timer
 from covey.bus.virtual_clock import VirtualClockLoop
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import covey
 import pytest
 
-INTERFACE_MODULES = ("interfaces.", "bus.rpc.results", "controllers.schema.queries")
+INTERFACE_MODULES = ("interfaces.", "bus.rpc.typed.results", "controllers.schema.queries")
 LABEL_MODULES = ("config.labels", "config.fields.label_types")
 """They define the form of a selector, which must be the same in all sections."""
 

@@ -10,7 +10,7 @@ import jsonschema
 import pytest
 import yaml
 from covey.bus.messages import Role
-from covey.bus.rpc.service import Request
+from covey.bus.rpc.services.service import Request
 from covey.config.json_schema import node_schema
 from covey.config.node import AnyOptions, check_node
 from covey.controllers.api.base import Controller, Found, Node, Resource, action

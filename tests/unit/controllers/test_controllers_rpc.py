@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.messages import Role
-from covey.bus.rpc.service import Request, Service
+from covey.bus.rpc.services.service import Request, Service
 from covey.components.dcm.storage.node_log import LogFile, ScrubbingFormatter, read_log
 from covey.controllers.api.base import Controller, Found, Resource, action
 from covey.controllers.runtime.binding import BoundController

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import covey
 import pytest
-from covey.bus.rpc.service import Service
+from covey.bus.rpc.services.service import Service
 from covey.controllers.runtime.binding import bind
 from covey.controllers.runtime.options import options_model
 from covey.controllers.runtime.tasks import takes_reporter

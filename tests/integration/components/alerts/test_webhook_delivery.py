@@ -16,7 +16,7 @@ import yaml
 from covey.bus import wall_clock
 from covey.bus.messages import Role
 from covey.bus.rpc.driver import Background
-from covey.bus.rpc.service import Request
+from covey.bus.rpc.services.service import Request
 from covey.bus.wall_clock import current_timestamp
 from covey.components.alerts.conditions.local_alerts import LocalAlerts
 from covey.components.alerts.conditions.payloads import build_payload, webhook_body

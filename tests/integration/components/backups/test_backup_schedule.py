@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from covey.bus.messages import Role
-from covey.bus.rpc.service import Request
+from covey.bus.rpc.services.service import Request
 from covey.components.client import features
 from covey.components.cluster_file.apply import ClusterFileHandlers
 from covey.components.registry import administration

@@ -9,7 +9,7 @@ from typing import Any
 
 import covey
 import pytest
-from covey.bus.rpc.service import Request
+from covey.bus.rpc.services.service import Request
 from covey.testing import HostedCluster, HostedNode, clock, cluster, node
 
 __all__ = ["clock", "cluster", "node"]  # fixtures

@@ -16,7 +16,7 @@ from typing import Any
 import covey
 import pytest
 from covey import errors
-from covey.bus.server import locator
+from covey.bus.server.routing import locator
 from pydantic import BaseModel, Field, SecretStr, field_validator
 from support.bus.brokers import cluster
 

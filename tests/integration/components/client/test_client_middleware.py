@@ -9,7 +9,7 @@ from contextvars import ContextVar
 import covey
 import msgspec
 import pytest
-from covey.bus.rpc.batching import Outbox
+from covey.bus.rpc.calls.batching import Outbox
 from covey.testing import clock, cluster, node
 from support.bus.local_broker import local
 from support.waiting import wait_until

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import yaml
 from covey.bus.messages import Hello, Role
-from covey.bus.rpc import service
+from covey.bus.rpc.services import service
 from covey.bus.server.grants import Grants
-from covey.bus.server.names import check_names
+from covey.bus.server.routing.names import check_names
 from covey.cli.cluster.settings_file import as_yaml
 from covey.components.cluster_file.apply import ClusterFileHandlers
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from covey.bus.messages import Role
-from covey.bus.rpc import service
+from covey.bus.rpc.services import service
 from covey.components.cluster_file.apply import ClusterFileHandlers
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.sections import versions

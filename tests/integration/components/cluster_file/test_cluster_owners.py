@@ -5,7 +5,7 @@ import sys
 import pytest
 import yaml
 from covey.bus.messages import Role
-from covey.bus.rpc.service import Request
+from covey.bus.rpc.services.service import Request
 from covey.components.cluster_file.apply import ClusterFileHandlers
 from covey.components.cluster_file.history.recorder import SettingsHistory
 from covey.components.daemon.hosting.feature_handlers import FeatureHandlers

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import yaml
-from covey.bus.rpc.subscription import ABSENT_PEER_RETRY_SECONDS, Subscription
+from covey.bus.rpc.events.subscription import ABSENT_PEER_RETRY_SECONDS, Subscription
 from covey.components.dcm.status.other_clusters import OtherClusters
 from covey.components.diagnostics.readiness import wait_until_ready
 from covey.errors import NodeOnline, Refused

@@ -6,7 +6,7 @@ from collections import Counter
 from typing import Any
 
 from covey.bus.messages import Role
-from covey.bus.rpc.service import Request
+from covey.bus.rpc.services.service import Request
 from covey.components.dcm.definitions import NetworkTable, NodeDefinition
 from covey.components.dcm.network.topology import Networks
 from covey.components.registry.messages import Get

@@ -10,7 +10,7 @@ from typing import Any
 
 import covey
 import pytest
-from covey.bus.rpc import long_polls
+from covey.bus.rpc.calls import long_polls
 from covey.components.interfaces.registry import call_registry
 from covey.components.registry import prefix_deletion
 from covey.components.registry.keys import QUOTA_KEY
@@ -88,7 +88,9 @@ async def test_polls_that_are_never_cancelled_keep_out_no_other_request(
     nodes: Servers, waiting: Count, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(long_polls, "MAX_LONG_POLLS_PER_CALLER", 1_600)  # This exceeds every role's concurrency.
-    monkeypatch.setattr("covey.bus.rpc.inbox.MAX_WAIT_SECONDS", 60.0)  # A busy host would reject some polls as late.
+    monkeypatch.setattr(
+        "covey.bus.rpc.services.inbox.MAX_WAIT_SECONDS", 60.0
+    )  # A busy host would reject some polls as late.
     async with covey.connect(nodes[2].directory) as careless, covey.connect(nodes[2].directory) as bus:
         start = await bus.registry.put("/app/a", 1) + 1
         registry = call_registry(careless, timeout=120)

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import pytest
 import yaml
 from covey.bus.messages import Role
-from covey.bus.rpc import service
+from covey.bus.rpc.services import service
 from covey.components.interfaces.hold import REMOVALS_KEY
 from covey.errors import ChangedMeanwhile, Denied
 from covey.testing import clock, cluster

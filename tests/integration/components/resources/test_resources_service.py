@@ -15,7 +15,7 @@ from covey import errors
 from covey.bus.messages import NodeInfo, Peer, Role
 from covey.bus.rpc.client import Client, connect
 from covey.bus.rpc.component_context import ComponentContext, Local
-from covey.bus.rpc.service import Request, verb
+from covey.bus.rpc.services.service import Request, verb
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.components.daemon.wiring.resources import main

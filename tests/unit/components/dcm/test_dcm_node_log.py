@@ -11,7 +11,7 @@ from subprocess import PIPE, Popen
 from typing import Any
 
 import pytest
-from covey.bus.rpc.service import current_cause
+from covey.bus.rpc.services.service import current_cause
 from covey.components.dcm.storage import node_log
 from covey.components.dcm.storage.node_log import ROTATED_FILES, LogFile, read_log
 

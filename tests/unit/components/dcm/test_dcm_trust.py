@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.messages import Role
-from covey.bus.rpc.service import Request
+from covey.bus.rpc.services.service import Request
 from covey.bus.transport.keys import make_keys
 from covey.components.dcm import node_transactions
 from covey.components.dcm.definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from covey.bus.rpc import large_results
+from covey.bus.rpc.calls import large_results
 from covey.components.resources import messages
 from covey.components.resources.settings import Settings
 from covey.controllers.schema.classes import to_wire

@@ -1,0 +1,29 @@
+"""Calls several nodes at the same time, so that neither the failure nor the silence of one affects the others."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import TypeVar
+
+from ....errors import CoveyError
+
+Node = TypeVar("Node")
+T = TypeVar("T")
+
+
+async def call_each(nodes: Iterable[Node], call: Callable[[Node], Awaitable[T]]) -> dict[Node, T | CoveyError]:
+    """Return each node's result or error, in the order of `nodes`. `call` must have a timeout."""
+
+    async def outcome_of(node: Node) -> tuple[Node, T | CoveyError]:
+        try:
+            return node, await call(node)
+        except CoveyError as error:
+            return node, error
+
+    return dict(await asyncio.gather(*map(outcome_of, nodes)))
+
+
+def without_errors(outcomes: Mapping[Node, T | CoveyError]) -> dict[Node, T]:
+    """Return the results of the nodes whose call succeeded."""
+    return {node: outcome for node, outcome in outcomes.items() if not isinstance(outcome, CoveyError)}

@@ -1,0 +1,117 @@
+"""The calls that a client has in flight. Each has a future and completes exactly once."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from ....errors import ConnectionLost, CoveyError, Malformed, Overloaded
+from ... import codec
+from ...messages import Envelope
+from ..timing.deadlines import Deadlines
+
+_item_decoder = msgspec.msgpack.Decoder()
+_batch_decoder = msgspec.msgpack.Decoder(list[Any])
+
+MAX_PENDING_CALLS = 15_000
+"""Maximum calls in flight, chosen so that all responses fit into the broker's window."""
+
+
+class PendingCalls:
+    """Futures by request id. An expired call gets a plain TimeoutError; `on_undecodable` counts invalid responses."""
+
+    def __init__(self, on_undecodable: Callable[[int], None] = lambda count: None) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._on_undecodable = on_undecodable
+        self._futures: dict[int, asyncio.Future[Any]] = {}
+        # A random start keeps a restarted client from accepting responses to its predecessor's calls.
+        self._last_id = random.randrange(1 << 31)
+        self._deadlines = Deadlines(self._loop, self._futures, self._on_expired)
+
+    def __len__(self) -> int:
+        return len(self._futures)
+
+    def begin(self, timeout: float) -> tuple[int, asyncio.Future[Any]]:
+        """Return a new request id and the future of its response; raises Overloaded."""
+        if len(self._futures) >= MAX_PENDING_CALLS:
+            raise Overloaded(f"{MAX_PENDING_CALLS} calls are already in flight", "reduce concurrency")
+        call_id = self._last_id = self._last_id + 1
+        future = self._futures[call_id] = self._loop.create_future()
+        self._deadlines.add(call_id, timeout)
+        return call_id, future
+
+    def drop(self, call_id: int) -> None:
+        """Abandon a call."""
+        self._futures.pop(call_id, None)
+
+    def handle_replies(self, envelope: Envelope, body: bytes | memoryview) -> None:
+        """Complete calls with their results."""
+        ids = envelope.ids
+        try:
+            data = codec.unpack_body(body, envelope.compressed)
+            try:
+                results = [_item_decoder.decode(data)] if envelope.count == 1 else _batch_decoder.decode(data)
+            except codec.DECODE_ERRORS as error:
+                if envelope.count == 1:
+                    raise Malformed(f"invalid response: {error}") from None
+                for item_envelope, item in codec.split_message(envelope, body):  # Only the invalid ones must fail.
+                    self.handle_replies(item_envelope, item)
+                return
+            if len(results) != len(ids):
+                raise Malformed(f"{len(results)} responses to {len(ids)} requests")
+        except Malformed as error:
+            self.fail(ids, error)
+            return
+        pop = self._futures.pop
+        for call_id, result in zip(ids, results, strict=True):
+            future = pop(call_id, None)
+            if future is not None and not future.done():
+                future.set_result(result)
+
+    def handle_errors(self, envelope: Envelope, body: bytes | memoryview) -> None:
+        """Complete calls with their errors."""
+        try:
+            items = codec.split_items(codec.unpack_body(body, envelope.compressed), len(envelope.ids))
+        except Malformed as malformed:
+            self.fail(envelope.ids, malformed)
+            return
+        for call_id, item in zip(envelope.ids, items, strict=True):
+            try:
+                self._fail(call_id, codec.decode_error(item))
+            except Malformed as malformed:
+                self.fail([call_id], malformed)
+
+    def fail(self, ids: Sequence[int], error: Malformed) -> None:
+        """Fail calls whose responses cannot be decoded."""
+        self._on_undecodable(len(ids))
+        for call_id in ids:
+            self._fail(call_id, Malformed(error.message))
+
+    def fail_all(self, reason: str) -> None:
+        """Fail all calls with ConnectionLost."""
+        for call_id in list(self._futures):
+            self._fail(
+                call_id,
+                ConnectionLost(
+                    f"{reason} before the response arrived", "the request may have taken effect; check before retrying"
+                ),
+            )
+
+    def close(self) -> None:
+        """Fail all calls and cancel the timer."""
+        self.fail_all("this connection was closed")
+        self._deadlines.close()
+
+    def _on_expired(self, call_id: int) -> None:
+        future = self._futures.pop(call_id)
+        if not future.done():
+            future.set_exception(TimeoutError())
+
+    def _fail(self, call_id: int, error: CoveyError) -> None:
+        future = self._futures.pop(call_id, None)
+        if future is not None and not future.done():
+            future.set_exception(error)

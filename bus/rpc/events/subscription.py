@@ -1,0 +1,719 @@
+"""Subscriptions as async iterators.
+
+The broker sends the retained event of each source and topic when a subscription starts, and again after a loss.
+Each subscription's queue is bounded in events and bytes; on overflow, the last event of each source and topic is kept
+and delivered after the rest. Losses are counted when a message arrives, and events are decoded when they are read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain, repeat
+from typing import Any, TypeVar
+
+import msgspec
+
+from ....errors import CoveyError, Malformed, Timeout, UnknownNode, UsageError, WrongCluster
+from ... import codec, models
+from ...headers import decoded_size
+from ...messages import (
+    ALL_NODES,
+    BACKLOG,
+    MAX_NAME_LENGTH,
+    RESOLVE,
+    SUBSCRIBE,
+    SUBSCRIBED,
+    SUBSCRIBING,
+    TALLY,
+    UNSUBSCRIBE,
+    Envelope,
+    Resolve,
+    Subscribe,
+    Subscribed,
+    Tally,
+    topic_matches,
+)
+from ..header_context import NO_HEADERS, FrozenHeaders
+from ..middleware import Message, Middleware, Wrapping
+from ..timing.wakeups import wait_for_event
+from .losses import NodeLosses
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+MAX_QUEUED_EVENTS = 10_000
+"""Maximum number of queued events per subscription."""
+
+MAX_QUEUED_BYTES = 16 * 1024 * 1024
+"""Maximum queued bytes per subscription. A single message always fits."""
+
+MAX_SOURCES = 20_000
+"""Sequence numbers tracked per subscription. The next gap of an evicted source and topic goes undetected."""
+
+TRANSIT_SECONDS = 0.02
+"""Seconds that a subscription may take to another node, or to a broker before 0.3.0, which ignores `sent_at`."""
+
+CONFIRM_TIMEOUT_SECONDS = 5.0
+"""Seconds a broker may take to confirm a subscription."""
+
+PEERS_CONFIRM_SECONDS = 2.0
+"""Seconds for which a subscription to all nodes waits for the other nodes, some of which may be down."""
+
+ABSENT_PEER_RETRY_SECONDS = 10.0
+"""Seconds until a subscription to all nodes tries again to cover a node that is in another cluster."""
+
+FOREIGN_WILDCARDS = frozenset({">", "#", "+"})
+"""The wildcards of NATS, AMQP and MQTT, which are ordinary characters here."""
+
+_any_decoder = msgspec.msgpack.Decoder()
+_list_decoder = msgspec.msgpack.Decoder(list[Any])
+
+
+class Event(msgspec.Struct, frozen=True, gc=False):
+    """An event. `missed` counts the events that were lost just before it: of its source, or of others that are gone.
+
+    `Subscription.missed` also counts the losses that no event follows.
+
+    `welcome` marks a retained event, published before the subscription started or while its node was unreachable.
+    `headers` are the publisher's claim, which nothing has verified.
+    """
+
+    topic: str
+    body: Any
+    source: str
+    sequence: int
+    missed: int = 0
+    cause: str = ""
+    welcome: bool = False
+    headers: Mapping[str, str] = NO_HEADERS
+
+    def body_as(self, annotation: type[T]) -> T:
+        """Return the body as a type such as `int`, `list[str]` or a model; raises Malformed if it does not fit."""
+        return models.convert(self.body, annotation, f"the body of '{self.topic}'")
+
+    @property
+    def node(self) -> int:
+        """The number of the node that it was published on."""
+        return int(self.source.rpartition("@")[2])
+
+
+def wildcard_hint(pattern: str) -> str:
+    """Return a hint if a pattern seems to use the wildcards of another system, or else an empty string."""
+    segments = pattern.replace("/", ".").split(".")
+    for position, segment in enumerate(segments):
+        if segment in FOREIGN_WILDCARDS:
+            suggestion = ".".join([*segments[:position], "*"])
+            return f"'{segment}' is not a wildcard, so '{pattern}' matches only itself; did you mean '{suggestion}'?"
+    return ""
+
+
+class _Message(msgspec.Struct, gc=False):
+    """A queued message. `missed` counts the events of its source and topic that were lost just before it."""
+
+    envelope: Envelope
+    body: bytes | memoryview
+    size: int  # Of the body and the headers.
+    missed: int
+    is_retained: bool
+
+    @property
+    def count(self) -> int:
+        """The number of events to deliver. Of a retained batch, that is only the last."""
+        return 1 if self.envelope.welcome else self.envelope.count
+
+
+class _Position(msgspec.Struct, gc=False):
+    """The last event of a source and topic: its publisher's run, its number including earlier runs, and the epoch of
+    the tally when it last arrived."""
+
+    run: int
+    sequence: int
+    epoch: int
+
+    def gap_before(self, envelope: Envelope) -> int | None:
+        """Return the number of events between this one and a message, or None if the message is a repeat."""
+        first_sequence = envelope.sequence + envelope.count - 1 if envelope.welcome else envelope.sequence
+        gap = envelope.earlier + first_sequence - self.sequence - 1
+        if envelope.run != self.run:  # The publisher has started a new run, which counts from 1.
+            # `earlier` gives the exact gap, unless it is below the position: then the broker has forgotten events of
+            # earlier runs, and only a lower bound is known.
+            return max(gap, 0) if envelope.earlier >= self.sequence else max(envelope.lost, first_sequence - 1)
+        if gap >= 0:
+            return gap
+        if envelope.welcome and first_sequence:
+            return None  # It was sent for another subscription of this client, or after a reconnection.
+        return envelope.lost
+
+
+class Subscription:
+    """An async iterator over events. Close it with `aclose`, or use it as an async context manager."""
+
+    def __init__(self, owner: Subscriptions, spec: Subscribe) -> None:
+        self.spec = spec
+        self.middleware: tuple[Middleware, ...] = ()
+        self.peers: set[int] | None = None
+        """For a subscription to all nodes, the nodes that it covers besides the local one."""
+        self._unconfirmed_peers: set[int] = set()
+        self._peers_confirmed = asyncio.Event()
+        self._owner = owner
+        self._events: Iterator[Event] = iter(())  # The events of the current message, built lazily.
+        self._queue: deque[_Message] = deque()
+        # The last message of each source and topic that did not fit into the queue.
+        self._overflow: dict[tuple[str, str], _Message] = {}
+        # The losses that the next message of a source and topic reports: the next to arrive, and the next to be read.
+        self._dropped: dict[tuple[str, str], int] = {}
+        self._undelivered: dict[tuple[str, str], int] = {}
+        self._discarded = 0  # The total of both kinds.
+        self.losses: defaultdict[str, NodeLosses] = defaultdict(NodeLosses)
+        """The losses before the queue, by the number of the node, which is empty for the local one."""
+        self._queued_events = self._queued_bytes = 0
+        self._readable = asyncio.Event()
+        self._confirmed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        # The run and sequence number that arrived last, by source and topic.
+        self._positions: dict[tuple[str, str], _Position] = {}
+        # The positions of publishers that may come back under another name, by topic and run.
+        self._positions_by_run: dict[tuple[str, int], _Position] = {}
+        self._closed = False
+        self._error: CoveyError | None = None
+        self.started_at = asyncio.get_running_loop().time()
+        self.missing_since = float("inf")
+        """The time from which events may be missing that no broker has redelivered yet."""
+
+    @property
+    def missed(self) -> int:
+        """The number of events that this subscription has lost so far, on any topic."""
+        # The blocking client reads this from another thread, so the values are copied first.
+        return self._discarded + sum(losses.total for losses in list(self.losses.values()))
+
+    @property
+    def backlog(self) -> int:
+        """The number of events that have arrived and wait to be read."""
+        return self._queued_events
+
+    @property
+    def missed_is_exact(self) -> bool:
+        """False once `missed` is only an estimate, as after a restart of the publishers' broker."""
+        return all(losses.is_exact for losses in list(self.losses.values()))
+
+    async def ready(self) -> None:
+        """Wait until the broker confirms the subscription; raises Timeout or the broker's error."""
+        try:
+            async with asyncio.timeout(CONFIRM_TIMEOUT_SECONDS):
+                await asyncio.shield(self._confirmed)
+        except TimeoutError:
+            raise Timeout(f"the broker did not confirm the subscription within {CONFIRM_TIMEOUT_SECONDS:g} s") from None
+        if self._unconfirmed_peers:  # A node that confirms later also reports what was published meanwhile.
+            await wait_for_event(self._peers_confirmed, until=self.started_at + PEERS_CONFIRM_SECONDS)
+        # Another node may have rejected the subscription after the local broker confirmed it.
+        if self._error and self.peers is not None:
+            raise self._error
+
+    async def aclose(self) -> None:
+        """Unsubscribe and end the iteration."""
+        if not self._closed:
+            self.end()
+            self._owner.remove(self)
+
+    async def __aenter__(self) -> Subscription:
+        try:
+            await self.ready()
+        except BaseException:
+            await self.aclose()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    def __aiter__(self) -> Subscription:
+        return self
+
+    async def __anext__(self) -> Event:
+        for event in self._events:
+            return event
+        if not self._confirmed.done() and not self._closed:
+            await self.ready()
+        while True:
+            while self._queue or self._overflow:
+                self._decode_next_message()
+                for event in self._events:
+                    return event
+            if self._error:
+                raise self._error
+            if self._closed:
+                raise StopAsyncIteration
+            self._readable.clear()
+            await self._readable.wait()
+
+    def add_peer(self, node: int) -> None:
+        """Cover one more node."""
+        assert self.peers is not None
+        self.peers.add(node)
+        self._unconfirmed_peers.add(node)
+
+    def stop_waiting_for(self, node: int) -> None:
+        """Note that another node has confirmed this subscription, or never will."""
+        self._unconfirmed_peers.discard(node)
+        if not self._unconfirmed_peers:
+            self._peers_confirmed.set()
+
+    def deliver(self, envelope: Envelope, body: bytes | memoryview) -> None:
+        """Queue a message. If the queue is full, keep only the latest message of its source and topic."""
+        message = self._record_arrival(envelope, body)
+        if message is None:
+            return
+        key = (envelope.source, envelope.topic)
+        superseded = self._overflow.pop(key, None)
+        if superseded is not None:
+            self._drop(key, superseded)
+        if self._dropped and (dropped := self._dropped.pop(key, 0)):
+            message.missed += dropped
+            message.is_retained = False
+        while self._overflow and self._has_capacity(next(iter(self._overflow.values())).envelope.count, 0):
+            self._enqueue(self._overflow.pop(next(iter(self._overflow))))
+        # A message must not overtake one in the overflow.
+        if self._overflow or not self._has_capacity(envelope.count, message.size):
+            self._overflow[key] = message
+            while len(self._overflow) > MAX_QUEUED_EVENTS or (
+                self._queued_bytes + message.size > 2 * MAX_QUEUED_BYTES and len(self._overflow) > 1
+            ):
+                oldest = next(iter(self._overflow))
+                self._drop(oldest, self._overflow.pop(oldest))
+        else:
+            self._enqueue(message)
+        self._queued_bytes += message.size
+        self._readable.set()
+
+    def _record_arrival(self, envelope: Envelope, body: bytes | memoryview) -> _Message | None:
+        """Advance the position of a message's source and topic, and count the gap. Return None for a repeat."""
+        source = self._owner.canonical_source(envelope.source)
+        node = source.partition("@")[2]
+        losses = self.losses[node]
+        key = (source, envelope.topic)
+        position = self._positions.pop(key, None)  # It returns at the end, so an active source is not evicted.
+        if position is None or position.run != envelope.run:
+            position = self._positions_by_run.pop((envelope.topic, envelope.run), position)
+        if len(self._positions) >= MAX_SOURCES:
+            del self._positions[next(iter(self._positions))]
+        missed = envelope.lost if position is None else position.gap_before(envelope)
+        if missed is None:
+            assert position is not None
+            self._positions[key] = _Position(position.run, position.sequence, losses.epoch)
+            return None
+        losses.record_arrival(envelope, missed, position.epoch if position else None)
+        self._positions[key] = _Position(
+            envelope.run, envelope.earlier + envelope.sequence + envelope.count - 1, losses.epoch
+        )
+        size = len(body) + decoded_size(envelope.headers)
+        return _Message(envelope, body, size, missed, is_retained=envelope.welcome and position is None and not missed)
+
+    def _has_capacity(self, count: int, size: int) -> bool:
+        return not self._queue or (
+            self._queued_events + count <= MAX_QUEUED_EVENTS and self._queued_bytes + size <= MAX_QUEUED_BYTES
+        )
+
+    def _enqueue(self, message: _Message) -> None:
+        self._queue.append(message)
+        self._queued_events += message.envelope.count
+
+    def _drop(self, key: tuple[str, str], message: _Message) -> None:
+        self._queued_bytes -= message.size
+        self._discarded += message.count
+        self._owner.count_losses(dropped=message.count)
+        _add_bounded(self._dropped, key, message.count + message.missed)
+
+    def note_restart(self, node: str) -> None:
+        """Remember a node's publishers by their runs, because a broker that has lost its state renames its clients."""
+        self._remember_runs(key for key in self._positions if key[0].partition("@")[2] == node)
+
+    def note_move(self) -> None:
+        """Know all publishers only by their runs, because the nodes of another cluster have other numbers."""
+        self._remember_runs(self._positions)
+        self._positions.clear()
+
+    def _remember_runs(self, keys: Iterable[tuple[str, str]]) -> None:
+        # A run that was renamed before has several positions, of which the last counts.
+        for source, topic in sorted(keys, key=lambda key: self._positions[key].sequence):
+            position = self._positions[source, topic]
+            if position.run:  # Unnumbered events do not identify their publisher.
+                self._positions_by_run[topic, position.run] = position
+        for oldest in list(self._positions_by_run)[:-MAX_SOURCES]:
+            del self._positions_by_run[oldest]
+
+    def confirm(self, error: CoveyError | None = None) -> None:
+        """Handle the broker's confirmation or rejection."""
+        self.missing_since = float("inf")
+        if self._confirmed.done():
+            if error:  # A restarted broker has rejected the renewed subscription.
+                self._error = error
+                self.end()
+            return
+        if error:
+            self._error = error
+            self._confirmed.set_exception(error)
+            self._confirmed.exception()  # This marks the exception as retrieved, since there may be no waiter.
+            self.end()
+        else:
+            self._confirmed.set_result(None)
+
+    def end(self, error: CoveyError | None = None) -> None:
+        """End the iteration, which raises `error` after the queued events."""
+        self._error = self._error or error
+        self._closed = True
+        self._readable.set()
+
+    def _decode_next_message(self) -> None:
+        """Decode the next message from the queue, or else from the overflow."""
+        if self._queue:
+            message = self._queue.popleft()
+            self._queued_events -= message.envelope.count
+            count = message.count
+        else:
+            message = self._overflow.pop(next(iter(self._overflow)))
+            # Of a batch in the overflow only the last event is delivered, so the others count as lost.
+            count = 1
+            self._discarded += message.count - 1
+            self._owner.count_losses(dropped=message.count - 1)
+        self._queued_bytes -= message.size
+        envelope = message.envelope
+        missed = message.missed + message.count - count
+        if self._undelivered:
+            missed += self._undelivered.pop((envelope.source, envelope.topic), 0)
+        try:
+            self._decode(message, count, missed)
+        except Malformed as error:
+            log.warning("dropped %d events of %s: %s", envelope.count, envelope.topic, error)
+            self._discarded += count
+            self._owner.count_losses(undecodable=envelope.count)
+            _add_bounded(self._undelivered, (envelope.source, envelope.topic), missed + count)
+        if self.middleware:
+            self._events = filter(None, map(self._pass_middleware, self._events))
+
+    def _pass_middleware(self, event: Event) -> Event | None:
+        """Run the incoming middleware on an event, and return the event with the resulting headers.
+
+        If a middleware raises, count the event as missed and return None. The middleware exits before the reader gets
+        the event, because there is no way to know when the reader has finished with an event.
+        """
+        key = (event.source, event.topic)
+        missed = event.missed + self._undelivered.pop(key, 0)
+        message = Message("event", event.topic, dict(event.headers), event.body, event.source)
+        try:
+            with Wrapping(self.middleware, "incoming", message):
+                return msgspec.structs.replace(event, missed=missed, headers=FrozenHeaders(message.headers))
+        except CoveyError as error:
+            # Only the first discarded event is a warning, so that a publisher cannot fill the log.
+            level = logging.INFO if self._discarded else logging.WARNING
+            log.log(level, "dropped an event of %s: %s", event.topic, error)
+            self._discarded += 1
+            # The next event of this source and topic reports the loss in its `missed`.
+            _add_bounded(self._undelivered, key, missed + 1)
+            return None
+
+    def _decode(self, message: _Message, wanted: int, missed: int) -> None:
+        """Make the last `wanted` events of a message the next to be read; raises Malformed."""
+        envelope = message.envelope
+        data, count = codec.unpack_body(message.body, envelope.compressed), envelope.count
+        try:
+            bodies = [_any_decoder.decode(data)] if count == 1 else _list_decoder.decode(data)
+        except codec.DECODE_ERRORS as error:
+            raise Malformed(f"a body that does not decode: {error}") from None
+        if len(bodies) != count:
+            raise Malformed(f"a batch of {len(bodies)} events, its envelope says {count}")
+        source, topic, skipped = envelope.source, envelope.topic, count - wanted
+        first_sequence = envelope.sequence + skipped
+        if skipped:
+            bodies = bodies[skipped:]
+        is_retained = message.is_retained and not missed
+        if missed:
+            self._owner.count_losses(missed=missed)
+        # In the usual case every optional field has its default, so the events are built lazily without a loop.
+        if not (envelope.causes or envelope.headers or missed or is_retained):
+            self._events = map(
+                Event, repeat(topic), bodies, repeat(source), range(first_sequence, first_sequence + len(bodies))
+            )
+            return
+        self._events = iter(
+            [
+                Event(
+                    topic,
+                    body,
+                    source,
+                    first_sequence + index,
+                    0 if index else missed,
+                    envelope.cause(skipped + index),
+                    is_retained,
+                    FrozenHeaders(envelope.item_headers(skipped + index)) if envelope.headers else NO_HEADERS,
+                )
+                for index, body in enumerate(bodies)
+            ]
+        )
+
+
+def _add_bounded(counts: dict[tuple[str, str], int], key: tuple[str, str], count: int) -> None:
+    if len(counts) >= MAX_SOURCES:
+        del counts[next(iter(counts))]
+    counts[key] = counts.get(key, 0) + count
+
+
+def _with_gap(spec: Subscribe, missing_since: float) -> Subscribe:
+    """Return a subscription that also asks for what was missed since a loop time."""
+    sent_at = time.time()  # This is read first, so that a pause between the two clocks can only widen the gap.
+    return msgspec.structs.replace(spec, since=asyncio.get_running_loop().time() - missing_since, sent_at=sent_at)
+
+
+class Subscriptions:
+    """The subscriptions of one client. `send_control` sends to the broker, and `on_loss` is called for each gap."""
+
+    def __init__(self, send_control: Callable[[str, bytes], None], on_loss: Callable[[], None] = lambda: None) -> None:
+        self._send_control = send_control
+        self._on_loss = on_loss
+        self._by_spec: dict[Subscribe, list[Subscription]] = {}
+        self._unresolved: dict[Subscription, str] = {}  # The name of the node that each is waiting for.
+        self._unconfirmed = Counter[Subscribe]()  # The requests of new subscriptions, as opposed to renewals.
+        self._local_node = 0
+        self._cluster_id = ""
+        self._peers_retry: asyncio.TimerHandle | None = None
+        self.loss_totals = (0, 0, 0)
+        """Totals of events dropped on overflow, events reported as missed, and undecodable events or responses."""
+        self._subscriber_cache: dict[tuple[str, str], tuple[Subscription, ...]] = {}  # By topic and source.
+
+    def count_losses(self, dropped: int = 0, missed: int = 0, undecodable: int = 0) -> None:
+        """Count events that a subscriber did not get."""
+        pairs = zip(self.loss_totals, (dropped, missed, undecodable), strict=True)
+        self.loss_totals = tuple(min(old + new, codec.MAX_COUNTER) for old, new in pairs)  # type: ignore[assignment]
+        if missed or undecodable:  # Dropped events alone are reported with the next acknowledgement.
+            self._on_loss()
+
+    def add(self, topic: str, node: int | str = 0) -> Subscription:
+        """Return a subscription to `name` exactly, or with `name.*` to all topics that begin with `name.`."""
+        subscription = Subscription(self, Subscribe(topic))
+        if len(topic) > MAX_NAME_LENGTH:
+            # The broker's rejection would shorten the pattern, and so match no subscription here.
+            hint = f"a topic has at most {MAX_NAME_LENGTH} characters"
+            subscription.confirm(UsageError(f"cannot subscribe to '{topic[:40]}'", hint))
+        elif isinstance(node, int) or node.isdecimal():
+            self._start(subscription, int(node))
+        else:
+            self._send_control(RESOLVE, codec.encode_item(Resolve(node)))
+            self._unresolved[subscription] = node
+        return subscription
+
+    def handle_control(self, topic: str, body: bytes | memoryview) -> None:
+        """Handle the broker's control message, if it is about subscriptions."""
+        if topic == RESOLVE:
+            self.handle_resolved(msgspec.msgpack.decode(body, type=Resolve))
+        elif topic == SUBSCRIBED:
+            self.handle_confirmation(msgspec.msgpack.decode(body, type=Subscribed))
+        elif topic == SUBSCRIBING:
+            self.confirm(msgspec.msgpack.decode(body, type=Subscribe))
+        elif topic == TALLY:
+            self.handle_tallies(msgspec.msgpack.decode(body, type=list[Tally]))
+        elif topic == BACKLOG:
+            self._report_backlogs()
+
+    def handle_resolved(self, node: Resolve) -> None:
+        """Start the subscriptions that were waiting for a node's number, and update those to all nodes."""
+        for subscription in [subscription for subscription, name in self._unresolved.items() if name == node.name]:
+            del self._unresolved[subscription]
+            if node.number is not None:
+                self._start(subscription, node.number)
+            elif node.peers is not msgspec.UNSET:
+                subscription.peers = set()
+                self._start(subscription, 0)
+            else:
+                is_too_old = node.name == ALL_NODES
+                hint = "upgrade the daemon to subscribe to all" if is_too_old else "`covey node ls` lists the nodes"
+                subscription.confirm(UnknownNode(f"unknown node '{node.name}'", hint))
+        if node.peers is not msgspec.UNSET:
+            for subscription in self._iterate():
+                self._set_peers(subscription, set(node.peers))
+
+    def _start(self, subscription: Subscription, node: int) -> None:
+        subscription.spec = Subscribe(subscription.spec.topic, node)
+        self._attach(subscription, subscription.spec)
+
+    def _set_peers(self, subscription: Subscription, peers: set[int]) -> None:
+        """Make a subscription to all nodes cover these. A new one reports its events since the subscription began."""
+        if subscription.peers is None:
+            return
+        for node in subscription.peers - peers:
+            self._remove_peer(subscription, node)
+        for node in sorted(peers - subscription.peers):
+            subscription.add_peer(node)
+            self._attach(subscription, Subscribe(subscription.spec.topic, node), subscription.started_at)
+
+    def _remove_peer(self, subscription: Subscription, node: int) -> None:
+        assert subscription.peers is not None
+        subscription.peers.remove(node)
+        subscription.stop_waiting_for(node)
+        self._detach(subscription, Subscribe(subscription.spec.topic, node))
+
+    def _retry_peers_later(self) -> None:
+        """A node that is in another cluster stays defined here, so the broker does not report its return."""
+        if self._peers_retry is None:
+            self._peers_retry = asyncio.get_running_loop().call_later(ABSENT_PEER_RETRY_SECONDS, self._retry_peers)
+
+    def _retry_peers(self) -> None:
+        self._peers_retry = None
+        if any(subscription.peers is not None for subscription in self._iterate()):
+            self._send_control(RESOLVE, codec.encode_item(Resolve(ALL_NODES)))
+
+    def _attach(self, subscription: Subscription, spec: Subscribe, missing_since: float | None = None) -> None:
+        body = codec.encode_item(spec if missing_since is None else _with_gap(spec, missing_since))
+        self._by_spec.setdefault(spec, []).append(subscription)
+        self._subscriber_cache.clear()
+        self._unconfirmed[spec] += 1
+        self._send_control(SUBSCRIBE, body)
+
+    def _detach(self, subscription: Subscription, spec: Subscribe) -> None:
+        """Stop delivering one node's events to a subscription, and unsubscribe if it was the last of its kind."""
+        siblings = self._by_spec.get(spec, [])
+        if subscription not in siblings:
+            return
+        siblings.remove(subscription)
+        self._subscriber_cache.clear()
+        if not siblings:
+            del self._by_spec[spec]
+            del self._unconfirmed[spec]
+            local = (0, self._local_node)  # To the broker, these are one subscription.
+            if not (spec.node in local and any(Subscribe(spec.topic, node) in self._by_spec for node in local)):
+                self._send_control(UNSUBSCRIBE, msgspec.msgpack.encode(spec))
+
+    def remove(self, subscription: Subscription) -> None:
+        """Remove a subscription."""
+        self._unresolved.pop(subscription, None)
+        self._set_peers(subscription, set())
+        self._detach(subscription, subscription.spec)
+
+    def resubscribe(self, since: float) -> None:
+        """Resubscribe on a new connection, `since` seconds after the last message on the previous one."""
+        now = asyncio.get_running_loop().time()
+        self._unconfirmed.clear()
+        names = set(self._unresolved.values())
+        if any(subscription.peers is not None for subscription in self._iterate()):
+            names.add(ALL_NODES)
+        for spec, subscriptions in self._by_spec.items():
+            # A remote subscription looks back to its start, because the old broker's knowledge of the link is gone.
+            missing_since = min(subscription.started_at for subscription in subscriptions) - TRANSIT_SECONDS
+            if spec.node in (0, self._local_node):
+                for subscription in subscriptions:
+                    gap_start = max(subscription.started_at - TRANSIT_SECONDS, now - since)
+                    subscription.missing_since = min(subscription.missing_since, gap_start)
+                missing_since = min(subscription.missing_since for subscription in subscriptions)
+            self._send_control(SUBSCRIBE, codec.encode(_with_gap(spec, missing_since)))
+        for name in sorted(names):
+            self._send_control(RESOLVE, codec.encode(Resolve(name)))
+
+    def configure(self, local_node: int, cluster_id: str = "") -> None:
+        """Set this node's number and cluster."""
+        if local_node != self._local_node:
+            self._local_node = local_node
+            self._subscriber_cache.clear()
+        if cluster_id and cluster_id != self._cluster_id:  # A restarted broker has no cluster id at first.
+            for subscription in self._iterate() if self._cluster_id else ():
+                subscription.note_move()
+            self._cluster_id = cluster_id
+
+    def close(self, error: CoveyError | None = None) -> None:
+        """End all subscriptions."""
+        for subscription in (*self._iterate(), *self._unresolved):
+            subscription.end(error)
+        self._unresolved.clear()
+        self._by_spec.clear()
+        self._subscriber_cache.clear()
+
+    def reject_all(self, error: CoveyError) -> None:
+        """End all subscriptions with an error, also those that wait for their confirmation."""
+        for subscription in (*self._iterate(), *self._unresolved):
+            subscription.confirm(error)
+        self._unconfirmed.clear()
+        self.close(error)
+
+    def handle_confirmation(self, confirmation: Subscribed) -> None:
+        """Start to count a subscription's losses from the broker's tally, and confirm it."""
+        spec = Subscribe(confirmation.topic, confirmation.node)
+        is_renewal = not self._unconfirmed[spec]
+        if not is_renewal:
+            self._unconfirmed[spec] -= 1
+        now, node = asyncio.get_running_loop().time(), self._node_key(spec.node)
+        for subscription in self._by_spec.get(spec, ()):
+            is_late = now - subscription.started_at > PEERS_CONFIRM_SECONDS
+            losses = subscription.losses[node]
+            previous_epoch = losses.epoch
+            losses.confirm(confirmation.tally, is_renewal, is_late)
+            if previous_epoch not in (0, losses.epoch):
+                subscription.note_restart(node)
+        self.confirm(spec)
+
+    def handle_tallies(self, tallies: list[Tally]) -> None:
+        """Count the events that the broker has counted, but that have not arrived."""
+        for tally in tallies:
+            for node in {tally.node, tally.node or self._local_node}:
+                for subscription in self._by_spec.get(Subscribe(tally.topic, node), ()):
+                    subscription.losses[self._node_key(node)].compare(tally)
+
+    def _report_backlogs(self) -> None:
+        totals: dict[str, tuple[int, int, bool]] = {}
+        for subscription in self._iterate():
+            queued, lost, is_exact = totals.get(subscription.spec.topic, (0, 0, True))
+            is_exact &= subscription.missed_is_exact
+            totals[subscription.spec.topic] = queued + subscription.backlog, lost + subscription.missed, is_exact
+        self._send_control(BACKLOG, codec.encode(totals))
+
+    def _node_key(self, node: int) -> str:
+        return "" if node in (0, self._local_node) else str(node)
+
+    def confirm(self, spec: Subscribe, error: CoveyError | None = None) -> None:
+        """Handle the broker's confirmation or rejection of a subscription."""
+        subscriptions = list(self._by_spec.get(spec, ()))
+        if error and self._by_spec.pop(spec, None):
+            del self._unconfirmed[spec]
+            self._subscriber_cache.clear()
+        for subscription in subscriptions:
+            is_peer = spec != subscription.spec
+            if is_peer and isinstance(error, UnknownNode | WrongCluster):  # The node has left the cluster.
+                self._remove_peer(subscription, spec.node)
+                self._retry_peers_later()
+            elif is_peer and not error:
+                subscription.stop_waiting_for(spec.node)
+            else:
+                subscription.confirm(error)
+                if error:
+                    self.remove(subscription)
+
+    def deliver(self, envelope: Envelope, body: bytes | memoryview) -> None:
+        """Pass a message of events to the matching subscriptions."""
+        key = (envelope.topic, envelope.source)
+        subscribers = self._subscriber_cache.get(key)
+        if subscribers is None:
+            if len(self._subscriber_cache) >= MAX_SOURCES:
+                self._subscriber_cache.clear()
+            subscribers = self._subscriber_cache[key] = self._find_subscribers(*key)
+        for subscription in subscribers:
+            subscription.deliver(envelope, body)
+
+    def _iterate(self) -> Iterator[Subscription]:
+        return iter(dict.fromkeys(chain.from_iterable(self._by_spec.values())))
+
+    def canonical_source(self, source: str) -> str:
+        """Return a source without this node's number, because a restarted broker has no number at first."""
+        name, _, number = source.rpartition("@")
+        return name if number in ("0", str(self._local_node)) else source
+
+    def _find_subscribers(self, topic: str, source: str) -> tuple[Subscription, ...]:
+        number = source.rpartition("@")[2]
+        # Events published before the node had a number are local too.
+        is_local = number in ("0", str(self._local_node))
+        matching = (
+            subscriptions
+            for spec, subscriptions in self._by_spec.items()
+            if topic_matches(spec.topic, topic)
+            and (is_local if spec.node in (0, self._local_node) else number == str(spec.node))
+        )
+        return tuple(dict.fromkeys(chain.from_iterable(matching)))

@@ -1,0 +1,88 @@
+"""The deadlines of running handlers, which the calls that they await inherit.
+
+A deadline belongs to the handler's task rather than to its context, so a task that the handler starts in the background
+has none. Tasks that it waits for are cancelled with it, and so are their calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextvars import ContextVar
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from ....errors import Timeout
+from ..timing.wakeups import wait_for_event
+
+CALLER_CHECK_SECONDS = 0.1
+"""Seconds between a waiting blocking handler's checks of its deadline, which a cancellation moves into the past."""
+
+
+class Execution(msgspec.Struct):
+    """One run of a handler. `deadline` is on the loop's clock. `thread_job` is set for a blocking handler."""
+
+    deadline: float
+    thread_job: Future[Any] | None = None
+
+    def next_wait_seconds(self, now: float) -> float:
+        """Return how long a blocking handler may wait before it must ask again; raises Timeout after the deadline."""
+        if now >= self.deadline:
+            raise Timeout("the wait has ended: the caller of this handler has given up")
+        return min(self.deadline - now, CALLER_CHECK_SECONDS)
+
+
+executions: dict[asyncio.Future[Any] | None, Execution] = {}
+"""The execution of each task that runs a handler, or a call of a blocking one."""
+
+thread_execution: ContextVar[Execution | None] = ContextVar("thread_execution", default=None)
+"""Set on the thread of a blocking handler."""
+
+
+_cleanups: set[asyncio.Task[None]] = set()
+"""Keeps these tasks from being garbage-collected."""
+
+
+async def run_cleanup(cleanup: Coroutine[Any, Any, None]) -> None:
+    """Run a clean-up in a task of its own, which has no handler's deadline and outlasts the caller's cancellation."""
+    task = asyncio.create_task(cleanup)
+    _cleanups.add(task)
+    task.add_done_callback(_cleanups.discard)
+    await asyncio.shield(task)
+
+
+def remaining_seconds() -> float:
+    """Return the time until the deadline of the current task's handler, which is infinite outside a handler."""
+    execution = executions.get(asyncio.current_task())
+    return execution.deadline - asyncio.get_running_loop().time() if execution else math.inf
+
+
+async def wait_within_deadline(event: asyncio.Event) -> None:
+    """Wait for an event. In a blocking handler, which cannot be cancelled, raise Timeout once its caller gives up."""
+    execution = executions.get(asyncio.current_task())
+    if execution is None or execution.thread_job is None:
+        await event.wait()
+        return
+    while not event.is_set():
+        await wait_for_event(event, execution.next_wait_seconds(asyncio.get_running_loop().time()))
+
+
+def with_thread_deadline(function: Callable[[], Any]) -> Callable[[], Any]:
+    """Wrap a function that this thread submits to a loop, so that its calls inherit its handler's deadline."""
+    execution = thread_execution.get()
+    return function if execution is None else partial(_run_as, execution, function)
+
+
+async def _run_as(execution: Execution, function: Callable[[], Any]) -> Any:
+    task = asyncio.current_task()
+    executions[task] = execution
+    try:
+        result = function()
+        return await result if inspect.isawaitable(result) else result
+    finally:
+        del executions[task]

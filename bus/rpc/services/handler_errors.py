@@ -1,0 +1,115 @@
+"""The errors that a caller gets when its request has reached a handler."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import traceback
+from typing import Any
+
+from ....errors import (
+    BadArguments,
+    CoveyError,
+    Denied,
+    InternalError,
+    NoDaemon,
+    NoService,
+    NoVerb,
+    Overloaded,
+    Timeout,
+    TooLarge,
+    Unreachable,
+    UpstreamError,
+    WrongCluster,
+    from_wire,
+)
+from ...messages import Envelope
+from ...transport.priorities import without_user_label
+
+log = logging.getLogger(__name__)
+
+_HOST_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
+"""Errors caused by the host, such as a full disk, rather than by a bug in the handler."""
+
+CANCELLED = "the handler was cancelled"
+"""Reported to the caller when a handler is cancelled by its own code."""
+
+NOT_EXECUTED_ERRORS = (
+    BadArguments,
+    Denied,
+    NoDaemon,
+    NoService,
+    NoVerb,
+    Overloaded,
+    TooLarge,
+    Unreachable,
+    WrongCluster,
+)
+"""The errors with which the bus rejects a request. They invite a retry, so those of a nested call are not passed on."""
+
+PARTIAL_EFFECT_HINT = "the request may have partly taken effect; check before retrying"
+
+
+def error_for_caller(envelope: Envelope, error: CoveyError, relays_errors: bool) -> CoveyError:
+    """Return the error to send to the caller when a handler has raised `error`.
+
+    If `error.failed_call` is set, the error comes from a nested call: one that the handler made itself. The caller must
+    not mistake a rejection of that call for a rejection of its own request, which has run. Such a rejection therefore
+    becomes an UpstreamError, unless the service `relays_errors`.
+    """
+    if not error.failed_call:
+        return error
+    if relays_errors:
+        if isinstance(error, Overloaded) and not error.may_have_run:
+            # The original hint suggests a retry, which would repeat the work that the handler has already done.
+            error.hint = PARTIAL_EFFECT_HINT
+    elif isinstance(error, NOT_EXECUTED_ERRORS):
+        return _upstream_error(envelope, error)
+    elif isinstance(error, Timeout):
+        error.details.setdefault("call", error.failed_call)
+    return error
+
+
+def _upstream_error(envelope: Envelope, error: CoveyError) -> UpstreamError:
+    upstream = UpstreamError(
+        f"'{envelope.topic}' ran, but its call of '{error.failed_call}' failed: {error.message}", PARTIAL_EFFECT_HINT
+    )
+    upstream.details = {"call": error.failed_call, "code": error.code, "message": error.message, "hint": error.hint}
+    if error.class_names:
+        upstream.details["classes"] = list(error.class_names)
+    return upstream
+
+
+def unsendable_error(envelope: Envelope, error: Exception) -> CoveyError:
+    """Return the error that replaces a result which cannot be encoded."""
+    summary = f"'{without_user_label(envelope.topic)}' ran, but the result cannot be sent"
+    if isinstance(error, TooLarge):
+        return TooLarge(f"{summary}: {error.message}", "request less data, or make the method return it in parts")
+    if isinstance(error, CoveyError):
+        return from_wire(error.code, f"{summary}: {error.message}", error.hint)
+    return CoveyError(f"{summary}: {error}")
+
+
+def result_or_error(envelope: Envelope, future: asyncio.Future[Any]) -> Any:
+    """Return a completed future's result, or its exception as a CoveyError."""
+    error = RuntimeError(CANCELLED) if future.cancelled() else future.exception()
+    if error is None:
+        return future.result()
+    return error if isinstance(error, CoveyError) else report_failure(envelope, error)
+
+
+def report_failure(envelope: Envelope, error: BaseException) -> CoveyError:
+    """Log a handler's unexpected exception, and return the error for the caller."""
+    if isinstance(error, OSError) and error.errno in _HOST_ERRNOS:
+        log.error("%s failed: %s", envelope.topic, error)
+        return CoveyError(
+            f"'{envelope.topic}' failed: {error}", "check the host's disk, memory and file limits, then retry"
+        )
+    log.error("%s failed", envelope.topic, exc_info=error)
+    frames = traceback.extract_tb(error.__traceback__)
+    location = f" ({frames[-1].name}, line {frames[-1].lineno})" if frames else ""
+    return InternalError(
+        f"'{envelope.topic}' failed: {type(error).__name__}: {error}{location}",
+        "this is a bug; the service's log has the traceback",
+    )

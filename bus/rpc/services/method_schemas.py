@@ -1,0 +1,76 @@
+"""The JSON Schemas with which `describe` reports a method's arguments and result. Each is complete in itself."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Awaitable, Callable
+from functools import reduce
+from types import UnionType
+from typing import Any, Union, get_args, get_origin
+
+import msgspec
+
+from ... import models
+from ...annotations import evaluate_annotation
+
+
+def describe_arguments(arguments_type: type[msgspec.Struct]) -> dict[str, Any]:
+    """Return the `properties` and `required` of an argument struct, and the `$defs` to which they refer."""
+    try:
+        schema = _make_schema(arguments_type)
+    except TypeError:  # msgspec cannot write a default such as a path or a sentinel.
+        fields = map(_describable_field, msgspec.structs.fields(arguments_type))
+        schema = _make_schema(msgspec.defstruct(arguments_type.__name__, list(fields), kw_only=True))
+    # msgspec puts the struct itself in `$defs`. That entry is needed only if a definition refers to the struct.
+    definitions = schema["$defs"]
+    name = schema["$ref"].removeprefix("#/$defs/")
+    arguments = {key: value for key, value in definitions[name].items() if key in ("properties", "required")}
+    is_recursive = msgspec.json.encode(schema["$ref"]) in msgspec.json.encode(definitions)
+    if not is_recursive:
+        del definitions[name]
+    if definitions:
+        arguments["$defs"] = definitions
+    return arguments
+
+
+def describe_result(handler: Callable[..., Any], handles_batches: bool) -> dict[str, Any]:
+    """Return the schema of a method's result, or the empty schema, which allows anything, if the type is unknown."""
+    if handles_batches:
+        return {}  # The annotation describes the whole batch, including its errors.
+    try:
+        return _make_schema(_awaited_type(evaluate_annotation(handler, "return")))
+    except Exception:  # Serving never evaluates this annotation, so it can be any expression.
+        return {}
+
+
+def _describable_field(field: msgspec.structs.FieldInfo) -> tuple[str, Any, Any]:
+    """Return a field's definition for `msgspec.defstruct`, without the parts that JSON Schema cannot express.
+
+    A type for which no schema can be made becomes `Any`. A default that cannot be serialized becomes `UNSET`.
+    """
+    annotation = field.type
+    try:
+        _make_schema(annotation)
+    except TypeError:
+        annotation = Any
+    default = field.default
+    if not field.required:
+        try:
+            msgspec.to_builtins(default)
+        except TypeError:
+            default = msgspec.UNSET
+    return field.name, annotation, msgspec.field(default=default, name=field.encode_name)
+
+
+def _awaited_type(annotation: Any) -> Any:
+    """Replace futures and other awaitables by the types of their results, also within a union."""
+    origin = get_origin(annotation)
+    if origin in (Union, UnionType):
+        return reduce(operator.or_, map(_awaited_type, get_args(annotation)))
+    if isinstance(origin, type) and issubclass(origin, Awaitable):
+        return get_args(annotation)[-1]
+    return annotation
+
+
+def _make_schema(annotation: Any) -> dict[str, Any]:
+    return msgspec.json.schema(annotation, schema_hook=models.schema)

@@ -1,0 +1,520 @@
+"""Dispatch of incoming requests to handlers. Every call gets exactly one response.
+
+A handler returns a result, a coroutine, or a future, which is cheaper because it needs no task. Overload must be
+reported before a handler starts, or the caller's retry would repeat its work. A plain function is therefore subject to
+the concurrency limit from the first time it returns an awaitable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from functools import partial
+from types import CoroutineType
+from typing import Any
+
+import msgspec
+
+from ....errors import (
+    Cancelled,
+    CoveyError,
+    NoService,
+    Overloaded,
+    ServiceDied,
+    Timeout,
+    TooLarge,
+)
+from ... import codec
+from ...messages import Envelope, Kind, Role
+from ...transport.priorities import is_for_user, serves_cluster, without_user_label
+from ..calls.batching import Outbox
+from ..calls.long_polls import LongPolls
+from ..calls.lost_sends import LostSends
+from ..header_context import NO_HEADERS, current_headers
+from ..middleware import Message, Wrapping
+from ..timing.deadlines import Deadlines
+from .execution import Execution, executions
+from .handler_errors import error_for_caller, report_failure, result_or_error, unsendable_error
+from .progress import Progress
+from .service import Request, Requests, Service, Verb, current_cause, request_factory, role_of
+from .waiting_requests import Position, Waiting, WaitingRequests, count_requests
+from .wrapped_handler import WrappedHandler
+
+MAX_READ_ONLY_REQUEST_BYTES = 1024 * 1024
+"""Maximum request size for the read-only role. Decoding millions of small values would stall a service."""
+
+_CONCURRENCY_SHARES = {Role.LOOK: 0.5, Role.OPERATOR: 1.0, Role.ADMIN: 1.0, Role.COMPONENT: 1.5}
+"""Each role's share of the concurrency limit, so that users cannot starve components."""
+
+REQUEST, REPLY, ERROR, *_ = Kind  # Looking up an enum member costs as much as a function call.
+LOOK = Role.LOOK
+
+_PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes, dict, list, tuple})
+"""Result types that are known not to be awaitable."""
+
+
+class _Running(msgspec.Struct, frozen=True):
+    """A handler that has not finished. `on_done` is the callback that was added to its future."""
+
+    future: asyncio.Future[Any]
+    envelope: Envelope
+    position: Position
+    on_done: Callable[[asyncio.Future[Any]], None]
+    is_long_poll: bool
+
+
+class RequestDispatcher:
+    """Runs the requests for the services of one client."""
+
+    def __init__(self, outbox: Outbox, is_component: bool = False, progress: Progress | None = None) -> None:
+        """With `is_component`, the calls that a handler makes do not inherit the deadline of its request."""
+        self.inherits_headers = not is_component
+        self.relays_errors = is_component
+        """Whether handlers pass on the errors of their calls unchanged."""
+        self._is_component = is_component
+        self.services: dict[str, Service] = {}
+        self.cluster_id = ""
+        """The local cluster. Requests for another are rejected."""
+        self._outbox = outbox
+        self._record_progress = progress.record if progress else lambda: None
+        self._loop = asyncio.get_running_loop()
+        self._numbers = itertools.count(1)
+        self._running: dict[int, _Running] = {}
+        self._running_count = 0  # The requests in `_running`, except long polls; a batch handler has several.
+        self._long_polls = LongPolls()
+        self._waiting = WaitingRequests()
+        self._lost_sends = LostSends()
+        self._deadlines = Deadlines(self._loop, self._running, self._on_expired)
+
+    def dispatch(self, envelope: Envelope, body: bytes | memoryview) -> None:
+        """Handle a request message. Invalid calls get an error but are not logged, since anyone can send them."""
+        name = envelope.destination.partition("@")[0]
+        service = self.services.get(name)
+        try:
+            if service is None:
+                raise NoService(f"service '{name}' has stopped")
+            service.received_messages += 1
+            verb = service.find(envelope, self.cluster_id, self._is_component)
+            if (
+                envelope.role <= LOOK
+                and (size := codec.uncompressed_size(body, envelope.compressed)) > MAX_READ_ONLY_REQUEST_BYTES
+            ):
+                raise TooLarge(
+                    f"request of {size} bytes; the role look is limited to {MAX_READ_ONLY_REQUEST_BYTES}",
+                    "split the request",
+                )
+            decoded = verb.decode_arguments(codec.unpack_body(body, envelope.compressed), envelope.count)
+        except CoveyError as error:
+            self.reject(envelope, error)
+            return
+        role = Role.COMPONENT if serves_cluster(envelope.role, envelope) else role_of(envelope)
+        limit = int(service.max_concurrent * _CONCURRENCY_SHARES[role])
+        if is_for_user(envelope.topic):
+            limit = limit // 2  # The rest is for locks and components.
+        make_request = request_factory(envelope) if verb.signature.takes_request else None
+        runs: Iterable[tuple[Position, Any]] = enumerate(decoded)
+        if verb.handles_batches:
+            runs = _as_batches_of_one(envelope, decoded) if service.middleware else _as_batch(envelope, decoded)
+        run = self._choose_runner(service, verb)
+        for position, arguments in runs:
+            if isinstance(arguments, CoveyError):
+                self._refuse(envelope, position, arguments)
+            elif not verb.is_async or verb.is_long_poll or self._has_capacity(position, limit):
+                service.context.copy().run(run, envelope, position, verb, make_request, arguments)
+            else:
+                size = codec.uncompressed_size(body, envelope.compressed) * count_requests(position) // envelope.count
+                waiting = Waiting(service, verb, envelope, position, arguments, size, self._loop.time())
+                self._queue_or_refuse(waiting, limit)
+
+    def reject(self, envelope: Envelope, error: CoveyError) -> None:
+        """Fail every request in a message that no handler has seen."""
+        self._refuse(envelope, range(envelope.count), error)
+
+    def cancel(self, source: str, call_id: int) -> None:
+        """Cancel the handler of one request, unless it handles a whole batch."""
+        number = self._long_polls.find(source, call_id)
+        # A component finishes what it has begun, such as adding a node, even if the operator presses Ctrl-C.
+        if number is None and not self._is_component:
+            number = self._find_request(source, call_id)
+        if number is not None:
+            self._abort(number, Cancelled("the caller cancelled the request", "it may have taken effect"))
+            return
+        for waiting in self._waiting.take_matching(partial(_is_call, source, call_id)):
+            error = Cancelled("the caller cancelled the request before it started")
+            self._refuse(waiting.envelope, waiting.position, error)
+
+    def _find_request(self, source: str, call_id: int) -> int | None:
+        return next((number for number, running in self._running.items() if _is_call(source, call_id, running)), None)
+
+    def is_idle(self, name: str) -> bool:
+        """Whether no request for a service is running or waiting."""
+        requests: list[_Running | Waiting] = [*self._running.values(), *self._waiting]
+        return not any(_service_of(request.envelope) == name for request in requests)
+
+    async def wait_for_handlers(self, name: str) -> None:
+        """Wait until no handler of a service is running."""
+        while futures := [
+            running.future for running in self._running.values() if _service_of(running.envelope) == name
+        ]:
+            await asyncio.wait(futures)
+
+    def remove_service(self, name: str) -> None:
+        """Remove a service, cancel its running handlers and fail its requests."""
+        del self.services[name]
+        for waiting in self._waiting.take_matching(lambda each: each.service.name == name):
+            self._refuse(waiting.envelope, waiting.position, NoService(f"service '{name}' has stopped"))
+        for number, running in list(self._running.items()):
+            if _service_of(running.envelope) == name:
+                self._cancel_thread_job_and_log_loss(running)
+                self._stop_tracking(number)
+                running.future.cancel()
+                self._respond(running.envelope, running.position, _stopped_error(name))
+
+    async def close(self) -> None:
+        """Cancel the running handlers and wait for them, without responding."""
+        self._deadlines.close()
+        for waiting in self._waiting.take_matching(lambda _: True):
+            self._log_if_lost(waiting.envelope, waiting.position, "the connection was closed")
+        for running in self._running.values():
+            self._cancel_thread_job_and_log_loss(running)
+        self._lost_sends.close()
+        futures = [running.future for running in self._running.values()]
+        self._running.clear()
+        for future in futures:
+            executions.pop(future, None)
+            future.cancel()
+        await asyncio.gather(*futures, return_exceptions=True)
+
+    # --- waiting requests -----------------------------------------------------------------------------------
+
+    def _has_capacity(self, position: Position, limit: int) -> bool:
+        return self._running_count + count_requests(position) <= limit and limit not in self._waiting.queues
+
+    def _queue_or_refuse(self, waiting: Waiting, limit: int) -> None:
+        """Queue a request that the concurrency `limit` keeps from starting, or else refuse it with Overloaded."""
+        if not self._waiting.add(limit, waiting):
+            self._refuse(waiting.envelope, waiting.position, _overloaded_error(waiting.envelope, limit))
+        elif not self._running_count:
+            # Queued requests normally start when a handler ends, but none is running. That happens if one batch has
+            # more requests than the limit.
+            self._loop.call_soon(self._start_waiting)
+
+    def _start_waiting(self) -> None:
+        """Start as many waiting requests as the limits allow."""
+        while waiting := self._waiting.take_next(self._running_count):
+            envelope = waiting.envelope
+            if envelope.budget > 0:  # The request has a timeout. Deduct the time spent in the queue.
+                remaining = waiting.since + envelope.budget - self._loop.time()
+                if remaining <= 0:
+                    self._refuse(envelope, waiting.position, Timeout(f"'{envelope.topic}' timed out before it started"))
+                    continue
+                envelope = msgspec.structs.replace(envelope, budget=remaining)
+            run = self._choose_runner(waiting.service, waiting.verb)
+            waiting.service.context.copy().run(
+                run, envelope, waiting.position, waiting.verb, request_factory(envelope), waiting.arguments
+            )
+
+    def _log_if_lost(self, envelope: Envelope, position: Position, reason: str) -> None:
+        """Log dropped requests if they are one-way and come from a user. Components tolerate the loss of theirs."""
+        if envelope.is_one_way and envelope.role != Role.COMPONENT:
+            self._lost_sends.add(count_requests(position), envelope.topic, reason)
+
+    def _cancel_thread_job_and_log_loss(self, running: _Running) -> None:
+        """Prepare to cancel a handler: cancel its queued thread job, if any, and log a one-way request as lost.
+
+        A handler that has already started in a thread cannot be cancelled and will finish, so it is not logged.
+        """
+        execution = executions.get(running.future)
+        job = execution.thread_job if execution else None
+        is_interrupted = job is None or job.cancel()  # `cancel` returns False once the thread has started the job.
+        if is_interrupted:
+            self._log_if_lost(running.envelope, running.position, "the service has stopped")
+
+    # --- running handlers -----------------------------------------------------------------------------------
+
+    def _choose_runner(self, service: Service, verb: Verb) -> Callable[..., None]:
+        if service.middleware and verb.name not in service.built_in_verbs:
+            return partial(self._run_in_middleware, service)
+        return self._run_handler
+
+    def _run_in_middleware(
+        self,
+        service: Service,
+        envelope: Envelope,
+        position: Position,
+        verb: Verb,
+        make_request: Callable[[int, str], Request] | None,
+        arguments: Any,
+    ) -> None:
+        """Enter the service's middleware and run the handler for one request. If entering fails, refuse the request.
+
+        `position` is the request's index in the envelope. For a batch handler, it is a list of that one index, and
+        `arguments` is a `Requests` with that one request.
+        """
+        index = position if isinstance(position, int) else position[0]
+        current_cause.set(envelope.cause(index))
+        message = Message(
+            "send" if envelope.is_one_way else "call",
+            f"{service.name}.{verb.name}",  # The sender can append any label to the envelope's topic.
+            dict(envelope.item_headers(index)),
+            msgspec.structs.asdict(arguments.arguments[0]) if verb.handles_batches else arguments,
+            envelope.source,
+        )
+        wrapping = Wrapping(service.middleware, "incoming", message)
+        try:
+            wrapping.enter()
+        except CoveyError as error:
+            self._refuse(envelope, position, error)
+            return
+        wrapped = WrappedHandler(verb, wrapping)
+        wrapping.handler_context().run(self._run_handler, envelope, position, verb, make_request, arguments, wrapped)
+
+    def _run_handler(
+        self,
+        envelope: Envelope,
+        position: Position,
+        verb: Verb,
+        make_request: Callable[[int, str], Request] | None,
+        arguments: Any,
+        wrapped: WrappedHandler | None = None,
+    ) -> None:
+        """Call a handler and respond with its result or error, now or when its awaitable is done.
+
+        This must run in a new copy of the service's context, which the handler's task or thread then inherits.
+        """
+        index = position if isinstance(position, int) else position[0]
+        cause = envelope.cause(index)
+        current_cause.set(cause)
+        if envelope.headers and wrapped is None and self.inherits_headers:
+            current_headers.set(_headers_to_inherit(envelope, position))
+        request = make_request(index, cause) if make_request else None
+        self._record_progress()
+        try:
+            result = (wrapped or verb).run(request, arguments)
+        except CoveyError as error:
+            self._respond(envelope, position, error)
+        except (Exception, asyncio.CancelledError) as error:
+            # A CancelledError comes from a future that the handler read, not from a cancellation.
+            self._respond(envelope, position, report_failure(envelope, error))
+        except BaseException as error:  # The program is exiting, but the caller gets a response first.
+            self._respond(envelope, position, report_failure(envelope, error))
+            raise
+        else:
+            if type(result) in _PLAIN_TYPES:
+                self._respond(envelope, position, result)
+            elif isinstance(result, asyncio.Future):
+                # This handler has already begun its work. From now on, `dispatch` checks the limit before calling it.
+                verb.is_async = True
+                self._respond_when_done(next(self._numbers), envelope, position, verb, result)
+            elif type(result) is not CoroutineType and not isinstance(result, Awaitable):
+                self._respond(envelope, position, result)
+            else:
+                verb.is_async = True
+                number = next(self._numbers)
+                task = self._loop.create_task(self._await_handler(number, result))
+                if wrapped:
+                    task.add_done_callback(wrapped.on_task_done)
+                if not self._is_component:
+                    executions[task] = Execution(
+                        self._loop.time() + envelope.budget if envelope.budget > 0 else math.inf
+                    )
+                self._respond_when_done(number, envelope, position, verb, task, result)
+
+    async def _await_handler(self, number: int, awaitable: Awaitable[Any]) -> Any:
+        """Respond with a handler's result, one loop iteration before `_on_done` could. That handles all other ends."""
+        self._record_progress()
+        try:
+            result = await awaitable
+        finally:
+            self._record_progress()
+        if running := self._stop_tracking(number):
+            running.future.remove_done_callback(running.on_done)
+            self._finish(running, result)
+        return result
+
+    def _stop_tracking(self, number: int) -> _Running | None:
+        """Stop tracking a running handler, and return its entry unless that was done before."""
+        running = self._running.pop(number, None)
+        if running:
+            executions.pop(running.future, None)  # The calls with which a cancelled handler cleans up have no deadline.
+            if running.is_long_poll:
+                self._long_polls.remove(number)
+            else:
+                self._running_count -= count_requests(running.position)
+                if self._waiting.queues:
+                    self._loop.call_soon(self._start_waiting)
+        return running
+
+    def _respond_when_done(
+        self,
+        number: int,
+        envelope: Envelope,
+        position: Position,
+        verb: Verb,
+        future: asyncio.Future[Any],
+        awaited: object = None,
+    ) -> None:
+        """Respond with a future's result, now or when it completes. `awaited` is what a task is going to await."""
+        if future.done():
+            executions.pop(future, None)  # A task can start eagerly.
+            self._respond(envelope, position, result_or_error(envelope, future))
+            return
+        self._track(number, envelope, position, future, awaited, verb.is_long_poll)
+        if envelope.budget > 0:
+            self._deadlines.add(number, envelope.budget)
+
+    def _track(
+        self,
+        number: int,
+        envelope: Envelope,
+        position: Position,
+        future: asyncio.Future[Any],
+        awaited: object = None,
+        is_long_poll: bool = False,
+    ) -> None:
+        on_done = partial(self._on_done, number, envelope, awaited)
+        self._running[number] = _Running(future, envelope, position, on_done, is_long_poll)
+        future.add_done_callback(on_done)
+        if not isinstance(position, int):
+            self._running_count += len(position)
+        elif not is_long_poll:
+            self._running_count += 1
+        elif (evicted := self._long_polls.add(number, envelope, position)) is not None:
+            self._abort(evicted, Overloaded(f"too many long polls wait at {envelope.destination}", "try again later"))
+
+    def _on_done(self, number: int, envelope: Envelope, awaited: object, future: asyncio.Future[Any]) -> None:
+        if future.cancelled() and isinstance(awaited, Coroutine):
+            awaited.close()  # A task that is cancelled before its first step has not started the handler.
+        if running := self._stop_tracking(number):
+            name = _service_of(envelope)
+            # A program that exits cancels all tasks, and its services then begin to drain.
+            is_exiting = future.cancelled() and name in self.services and self.services[name].is_draining
+            self._finish(running, _stopped_error(name) if is_exiting else result_or_error(envelope, future))
+        elif not future.cancelled():
+            # The request was already answered, but a bug in the handler is still logged.
+            result_or_error(envelope, future)
+
+    def _finish(self, running: _Running, result: Any) -> None:
+        self._respond(running.envelope, running.position, result)
+        if not self._running:  # No other reply can join this batch.
+            self._outbox.flush()
+
+    def _on_expired(self, number: int) -> None:
+        envelope = self._running[number].envelope
+        message = f"'{without_user_label(envelope.topic)}' did not finish within {envelope.budget:.3g} s"
+        self._abort(number, Timeout(message, "the request may still take effect"))
+
+    def _abort(self, number: int, error: CoveyError) -> None:
+        """Cancel a running handler whose caller has given up, and respond with an error."""
+        running = self._running[number]
+        future, envelope, position = running.future, running.envelope, running.position
+        execution = executions.get(future)
+        self._stop_tracking(number)
+        future.cancel()
+        if execution and (job := execution.thread_job):
+            execution.deadline = -math.inf  # A thread cannot be interrupted, but its further calls fail.
+            if not (job.cancel() or job.done()) and self.services[_service_of(envelope)].shared:
+                # The response frees a slot in the broker, so it has to wait for the thread.
+                self._track(next(self._numbers), envelope, position, asyncio.wrap_future(job))
+                return
+        self._respond(envelope, position, error)
+
+    def _respond(self, envelope: Envelope, position: Position, result: Any) -> None:
+        """Respond to one request, or to several with a list of results or with one error for all."""
+        if not isinstance(position, int):
+            if isinstance(result, CoveyError):
+                result = [result] * len(position)
+            elif type(result) is not list or len(result) != len(position):
+                type_error = TypeError(f"a list with {len(position)} results was expected, not {type(result).__name__}")
+                result = [report_failure(envelope, type_error)] * len(position)
+            for index, item_result in zip(position, result, strict=True):
+                self._respond(envelope, index, item_result)
+            return
+        try:
+            if isinstance(result, CoveyError):
+                kind, item = ERROR, codec.encode_error(error_for_caller(envelope, result, self.relays_errors))
+            elif envelope.ids and envelope.ids[position]:
+                kind, item = REPLY, codec.encode_item(result)
+            else:
+                return  # Nobody wants the result of a one-way request.
+        except (CoveyError, TypeError, ValueError) as error:
+            kind, item = ERROR, codec.encode_error(unsendable_error(envelope, error))
+        self._send_response(envelope, position, kind, item)
+
+    def _refuse(self, envelope: Envelope, position: Position, error: CoveyError) -> None:
+        """Fail requests whose handler has not been called."""
+        self._log_if_lost(envelope, position, error.message)
+        try:
+            item = codec.encode_error(error, may_have_run=False)
+        except (CoveyError, TypeError, ValueError) as problem:  # A middleware's error can have any details.
+            message = f"'{envelope.topic}' was refused with an error that cannot be sent: {problem}"
+            item = codec.encode_error(CoveyError(message), may_have_run=False)
+        for index in (position,) if isinstance(position, int) else position:
+            self._send_response(envelope, index, ERROR, item)
+
+    def _send_response(self, envelope: Envelope, index: int, kind: Kind, item: bytes) -> None:
+        number = envelope.ids[index] if envelope.ids else 0
+        causes = envelope.causes or ("",)
+        cause = causes[index] if len(causes) > 1 else causes[0]
+        # A one-way request has the number 0. Its error has no destination, and is sent only for the broker to count.
+        self._outbox.add(kind, envelope.source if number else "", envelope.topic, item, number, cause)
+
+
+def _service_of(envelope: Envelope) -> str:
+    return envelope.destination.partition("@")[0]
+
+
+def _stopped_error(name: str) -> ServiceDied:
+    return ServiceDied(f"the service '{name}' stopped before responding", "the request may have taken effect")
+
+
+def _overloaded_error(envelope: Envelope, limit: int) -> Overloaded:
+    return Overloaded(f"{envelope.destination} is already handling {limit} requests", "try again later")
+
+
+def _is_call(source: str, call_id: int, request: _Running | Waiting) -> bool:
+    """Whether `request` is the call `call_id` of the client `source`.
+
+    The requests of a batch handler, whose `position` is a list of indexes, never match.
+    """
+    envelope = request.envelope
+    if not envelope.ids or not isinstance(request.position, int):
+        return False
+    return envelope.source == source and envelope.ids[request.position] == call_id
+
+
+def _headers_to_inherit(envelope: Envelope, position: Position) -> dict[str, str]:
+    """Return the headers that a handler's own calls inherit from the request or requests at `position`.
+
+    A batch handler acts for several requests, so it inherits headers only if all those requests have the same ones.
+    """
+    if len(envelope.headers) == 1:  # All requests in the envelope share these headers.
+        return envelope.headers[0]
+    if isinstance(position, int):
+        return envelope.headers[position]
+    first = envelope.headers[position[0]]
+    return first if all(envelope.headers[index] == first for index in position) else NO_HEADERS
+
+
+def _as_batches_of_one(envelope: Envelope, decoded: list[Any]) -> Iterator[tuple[Position, Any]]:
+    """Yield the error of each invalid request, and each valid request as a batch of its own.
+
+    The batch handler then runs once per request, so each request can have its own context variables.
+    """
+    for index, arguments in enumerate(decoded):
+        if isinstance(arguments, CoveyError):
+            yield index, arguments
+        else:
+            yield [index], Requests(envelope, [index], [arguments])
+
+
+def _as_batch(envelope: Envelope, decoded: list[Any]) -> Iterator[tuple[Position, Any]]:
+    """Yield the error of each invalid request, and then all valid ones as the argument of a batch handler."""
+    positions = [index for index, arguments in enumerate(decoded) if not isinstance(arguments, CoveyError)]
+    if len(positions) < len(decoded):
+        yield from ((index, error) for index, error in enumerate(decoded) if isinstance(error, CoveyError))
+        decoded = [decoded[index] for index in positions]
+    if positions:
+        yield positions, Requests(envelope, positions, decoded)

@@ -1,0 +1,495 @@
+"""Services and their RPC methods (verbs), each with a required role and typed arguments.
+
+Only registered methods can be called. Arguments are validated against the handler's signature before it runs. Every
+service also has `ping` and `describe`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
+from contextvars import ContextVar
+from functools import cached_property, lru_cache, partial
+from types import FunctionType, MethodType
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+
+import msgspec
+
+from ....errors import BadArguments, CoveyError, Denied, Malformed, NoVerb, UsageError, WrongCluster
+from ... import models
+from ...annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
+from ...codec import DECODE_ERRORS, check_body, split_items
+from ...messages import MAX_CONCURRENT_REQUESTS, Envelope, Role, split_address
+from ..header_context import NO_HEADERS, FrozenHeaders, context_without_headers
+from ..middleware import Middleware
+from .method_schemas import describe_arguments, describe_result
+
+MAX_CACHED_METHODS = 1024
+"""Methods and classes whose analysis is cached. A program may define a new class for each job."""
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+Arguments = TypeVar("Arguments", bound=msgspec.Struct)
+
+Seconds = Annotated[float, msgspec.Meta(ge=0.0)]
+"""A duration argument. Rejects negative numbers and NaN."""
+
+Sharing = bool | Literal["cluster"]
+"""Whether several clients may provide a service, and whether its requests are also balanced across nodes."""
+
+current_cause: ContextVar[str] = ContextVar("current_cause", default="")
+"""The trace id of the request being handled. Calls made by its handler inherit it."""
+
+
+class Request(msgspec.Struct, frozen=True):
+    """The context of a call: the caller's name (`service`), node and role, the trace id and the remaining timeout.
+
+    `uid` is the caller's user, verified on its node (-1: unknown). `key` is the calling node's authenticated public key
+    in hex; it is empty for local callers and with `mode: open`. A caller on the join port is named `join-N`, has node
+    0, and is identified only by that key. `headers` are the caller's claim, which nothing has verified.
+    """
+
+    service: str
+    node: int
+    role: Role
+    cause: str = ""
+    request_id: str = ""
+    cluster: str = ""
+    budget: float = 0.0
+    uid: int = -1
+    key: str = ""
+    headers: Mapping[str, str] = NO_HEADERS
+
+    @property
+    def source(self) -> str:
+        """The caller as `service@node`."""
+        return f"{self.service}@{self.node}"
+
+
+def verb(
+    role: Role = Role.LOOK,
+    *,
+    anywhere: bool = False,
+    together: type[msgspec.Struct] | None = None,
+    long_poll: bool = False,
+) -> Callable[[Function], Function]:
+    """Mark an RPC method for callers with at least `role`. `anywhere` also admits callers from other clusters.
+
+    Arguments are passed by name; a parameter named `request` receives the `Request`. If it is keyword-only, it must
+    have no default, and the method no `**kwargs`.
+
+    With `together`, a struct type for the arguments, the method handles a whole batch: it takes `Requests` and returns
+    a list with a result or `CoveyError` for each, or an awaitable of that list.
+
+    A `long_poll` only waits. Such requests have limits of their own, beyond which an older one fails with Overloaded,
+    and their callers can cancel them even in a component.
+    """
+
+    def mark(function: Function) -> Function:
+        function.__covey_role__ = role  # type: ignore[attr-defined]
+        function.__covey_anywhere__ = anywhere  # type: ignore[attr-defined]
+        function.__covey_together__ = together  # type: ignore[attr-defined]
+        function.__covey_long_poll__ = long_poll  # type: ignore[attr-defined]
+        return function
+
+    return mark
+
+
+class Requests(Generic[Arguments]):
+    """The requests passed to a batch handler."""
+
+    __slots__ = ("_envelope", "_make_request", "_positions", "arguments", "role")
+
+    def __init__(self, envelope: Envelope, positions: Sequence[int], arguments: list[Arguments]) -> None:
+        self.arguments = arguments
+        self.role = role_of(envelope)
+        self._envelope = envelope
+        self._positions = positions  # Indexes into the message, without those of invalid requests.
+        self._make_request: Callable[[int, str], Request] | None = None
+
+    @property
+    def ids(self) -> Sequence[str]:
+        """The request ids set by the caller, if any."""
+        ids = self._envelope.request_ids
+        return ids and [ids[position] for position in self._positions]
+
+    def request(self, index: int) -> Request:
+        """Return the context of one request."""
+        if self._make_request is None:
+            self._make_request = request_factory(self._envelope)
+        position = self._positions[index]
+        return self._make_request(position, self._envelope.cause(position))
+
+    def replace_headers(self, headers: dict[str, str]) -> None:
+        """Give all requests these headers."""
+        self._make_request = request_factory(msgspec.structs.replace(self._envelope, headers=(headers,)))
+
+
+_RequestPassing = Literal["by position", "by name"] | None
+
+
+class Signature(NamedTuple):
+    """A handler's argument struct, how it takes `request`, whether it takes `**kwargs`, and its decoders."""
+
+    arguments: Any
+    takes_request: _RequestPassing
+    takes_any_keyword: bool
+    item_decoder: msgspec.msgpack.Decoder[Any]
+    batch_decoder: msgspec.msgpack.Decoder[list[Any]]
+
+
+def annotated_function(function: Any) -> Any:
+    """Return the function that carries the annotations and docstring of a partial or a callable object."""
+    while isinstance(function, partial):
+        function = function.func
+    is_annotated = inspect.isroutine(function) or inspect.isclass(function) or hasattr(function, "__wrapped__")
+    return function if is_annotated or not callable(function) else function.__call__
+
+
+def _get_mark(function: Any, name: str, default: Any) -> Any:
+    """Return a mark set by `verb`, looking through partials."""
+    while isinstance(function, partial) and not hasattr(function, name):
+        function = function.func
+    return getattr(function, name, getattr(annotated_function(function), name, default))
+
+
+def _bound_keywords(function: Callable[..., Any]) -> set[str]:
+    """Return the keywords that a partial has bound. Remote callers must not override them."""
+    return {*function.keywords, *_bound_keywords(function.func)} if isinstance(function, partial) else set()
+
+
+def unbound_parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
+    """Return a function's parameters, except those that `functools.partial` has already bound."""
+    bound = _bound_keywords(function)
+    if isinstance(function, partial):
+        # After `functools.update_wrapper`, a partial reports the whole signature of its function. A new partial
+        # reports the signature without the bound positional arguments.
+        function = partial(function.func, *function.args)
+    parameters = read_parameters(function)
+    return [parameter for name, parameter in parameters.items() if name not in bound]
+
+
+def _analyze_signature(name: str, function: Callable[..., Any]) -> Signature:
+    """Build the struct type and the decoders that validate a handler's arguments, from its annotations."""
+    arguments_type = _get_mark(function, "__covey_together__", None)
+    if arguments_type is not None:
+        return Signature(arguments_type, None, False, *_make_decoders(arguments_type))
+    parameters = unbound_parameters(function)
+    fields: list[Any] = []
+    for parameter in parameters:
+        if parameter.name == "request" or parameter.kind in (
+            parameter.VAR_KEYWORD,
+            parameter.VAR_POSITIONAL,
+        ):
+            continue
+        annotation = evaluate_annotation(annotated_function(function), parameter.name)
+        if parameter.default is parameter.empty:
+            fields.append((parameter.name, annotation))
+        else:
+            fields.append((parameter.name, annotation, parameter.default))
+    takes_any_keyword = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
+    arguments_type = msgspec.defstruct(name, fields, kw_only=True, forbid_unknown_fields=not takes_any_keyword)
+    takes_request = _choose_request_passing(parameters, takes_any_keyword)
+    return Signature(arguments_type, takes_request, takes_any_keyword, *_make_decoders(arguments_type))
+
+
+def _choose_request_passing(parameters: list[inspect.Parameter], takes_any_keyword: bool) -> _RequestPassing:
+    """Return how a handler receives the `Request`, or None if it does not."""
+    request = next((parameter for parameter in parameters if parameter.name == "request"), None)
+    if request is None or request.kind is request.VAR_KEYWORD:
+        return None
+    if request.kind is not request.KEYWORD_ONLY:
+        return "by position" if request is parameters[0] else "by name"
+    # Releases up to 0.6.0 did not pass the Request to a keyword-only `request`. A handler still worked if the parameter
+    # had a default, or if `**keywords` let callers supply it. Such handlers keep that behaviour.
+    if request.default is not request.empty or takes_any_keyword:
+        return None
+    return "by name"
+
+
+def _make_decoders(arguments_type: Any) -> tuple[msgspec.msgpack.Decoder[Any], msgspec.msgpack.Decoder[list[Any]]]:
+    decoder = partial(msgspec.msgpack.Decoder, dec_hook=models.decode)
+    with explaining_unresolved(f"an argument of '{arguments_type.__name__}'"):
+        return decoder(arguments_type), decoder(list[arguments_type])
+
+
+@lru_cache(MAX_CACHED_METHODS)
+def _analyze_method(name: str, method: FunctionType) -> Signature:
+    """Return the signature of a method, cached because it is the same for all instances of its class."""
+    # Binding it to a dummy object removes `self` from the signature.
+    return _analyze_signature(name, MethodType(method, object()))
+
+
+_is_async = lru_cache(MAX_CACHED_METHODS)(inspect.iscoroutinefunction)
+"""Used only for methods, which all instances of a class share."""
+
+
+class Verb:
+    """A registered method. Its signature is analysed on first use, to keep startup fast."""
+
+    def __init__(self, name: str, function: Callable[..., Any], role: Role) -> None:
+        self.name = name
+        self.role = role
+        self.anywhere = _get_mark(function, "__covey_anywhere__", False) or name in ("ping", "describe")
+        self.handles_batches = _get_mark(function, "__covey_together__", None) is not None
+        self.is_long_poll = _get_mark(function, "__covey_long_poll__", False) and not self.handles_batches
+        self.function = function
+        method = getattr(function, "__func__", None)
+        # The dispatcher also sets this when a plain function returns an awaitable.
+        self.is_async = inspect.iscoroutinefunction(function) if method is None else _is_async(method)
+
+    @property
+    def summary(self) -> str:
+        """The first paragraph of the handler's docstring."""
+        return (inspect.getdoc(annotated_function(self.function)) or "").partition("\n\n")[0].replace("\n", " ")
+
+    @cached_property
+    def signature(self) -> Signature:
+        """The handler's signature. Raises if its annotations are unsupported."""
+        method = getattr(self.function, "__func__", None)
+        return _analyze_signature(self.name, self.function) if method is None else _analyze_method(self.name, method)
+
+    def decode_arguments(self, body: bytes | memoryview, count: int) -> list[Any]:
+        """Return each item's arguments (a dict, or a struct for batch handlers) or its CoveyError; raises Malformed."""
+        signature = self.signature
+        if not signature.takes_any_keyword:
+            try:
+                decoded = [signature.item_decoder.decode(body)] if count == 1 else signature.batch_decoder.decode(body)
+                if len(decoded) == count:
+                    return decoded if self.handles_batches else list(map(msgspec.structs.asdict, decoded))
+            except (*DECODE_ERRORS, CoveyError):
+                pass
+        # Decoding item by item is slower, but keeps unknown keywords, and lets an invalid request fail alone.
+        return [self._decode_item(item) for item in split_items(body, count)]
+
+    def run(self, request: Request | None, arguments: Any) -> Any:
+        """Call the handler. The result may be awaitable."""
+        if self.handles_batches:
+            return self.function(arguments)
+        if not self.signature.takes_request:
+            return self.function(**arguments)
+        if self.signature.takes_request == "by name":
+            return self.function(request=request, **arguments)
+        if isinstance(self.function, partial) and self.function.keywords:  # Bound keywords may precede `request`.
+            return self.function(request=request, **arguments)
+        return self.function(request, **arguments)
+
+    def _decode_item(self, item: Any) -> Any:
+        """Return the arguments of one request, or the CoveyError with which to respond to it."""
+        try:
+            decoded = self.signature.item_decoder.decode(item)
+            if self.handles_batches:
+                return decoded
+            arguments = msgspec.structs.asdict(decoded)
+            if self.signature.takes_any_keyword:
+                # The struct has dropped the keywords that it does not declare, which `**kwargs` must receive.
+                arguments = msgspec.msgpack.decode(item) | arguments
+                if bound := _bound_keywords(self.function).intersection(arguments):
+                    raise msgspec.ValidationError(f"`{min(bound)}` is set by the service")
+        except DECODE_ERRORS as error:
+            try:
+                check_body(item)
+            except Malformed as malformed:
+                return malformed
+            hint = self.usage()
+            if str(error).endswith("unknown field `headers`"):
+                hint += "; to send headers, use `with covey.headers(...)` or --header"
+            return BadArguments(f"invalid arguments for '{self.name}': {error}", hint)
+        except CoveyError as error:  # from a model's validator
+            return error
+        return arguments
+
+    def usage(self) -> str:
+        """Return a usage string such as `get(key, consistency=…)`."""
+        fields = msgspec.structs.fields(self.signature.arguments)
+        return f"{self.name}({', '.join(field.name if field.required else f'{field.name}=…' for field in fields)})"
+
+    def describe(self) -> dict[str, Any]:
+        """Return name, summary, role and the JSON Schemas of the arguments and the result."""
+        return {
+            "verb": self.name,
+            "summary": self.summary,
+            "role": self.role.name.lower(),
+            "arguments": describe_arguments(self.signature.arguments),
+            "result": describe_result(annotated_function(self.function), self.handles_batches),
+        }
+
+
+class Offloaded(NamedTuple):
+    """Handlers that may block. Each plain one is called through `await run(function, *arguments)`."""
+
+    verbs: object
+    run: Callable[..., Awaitable[Any]]
+
+
+class _WrappedVerb(Verb):
+    """A method that is called through `await wrapper(function, *arguments)`."""
+
+    def __init__(self, inner: Verb, wrapper: Callable[..., Awaitable[Any]]) -> None:
+        super().__init__(inner.name, inner.function, inner.role)
+        self.is_async = True
+        self._inner, self._wrapper = inner, wrapper
+
+    def run(self, request: Request | None, arguments: Any) -> Any:
+        return self._wrapper(self._inner.run, request, arguments)
+
+
+async def _run_limited(slots: asyncio.Semaphore, function: Callable[..., Any], *arguments: Any) -> Any:
+    async with slots:
+        result = function(*arguments)
+        return await result if inspect.isawaitable(result) else result
+
+
+def check_concurrency(concurrency: int | None) -> None:
+    """Raise UsageError unless this is a valid number of handlers to run at once."""
+    if not (concurrency is None or (type(concurrency) is int and 1 <= concurrency <= MAX_CONCURRENT_REQUESTS)):
+        raise UsageError(f"concurrency must be an integer from 1 to {MAX_CONCURRENT_REQUESTS}, not {concurrency!r}")
+
+
+@lru_cache(MAX_CACHED_METHODS)
+def _marked_methods(cls: type) -> tuple[tuple[str, Role], ...]:
+    """Return the name and the required role of each `@verb` method of a class."""
+    roles = ((key, getattr(member, "__covey_role__", None)) for key, member in list_class_members(cls))
+    return tuple((key, role) for key, role in roles if role is not None)
+
+
+def _collect_handlers(source: object) -> dict[str, tuple[Callable[..., Any], Role]]:
+    """Return each handler and its required role by name, from a dict of functions or an object's `@verb` methods."""
+    if isinstance(source, Mapping):
+        return {
+            name: (function, _get_mark(function, "__covey_role__", Role.OPERATOR)) for name, function in source.items()
+        }
+    cls: type = type(source)
+    return {name: (getattr(source, name), role) for name, role in _marked_methods(cls)}
+
+
+class Service:
+    """A named set of RPC methods.
+
+    `verbs` is an object with `@verb` methods or a dict of functions. Either may be wrapped in `Offloaded`, so that its
+    blocking handlers do not run in the event loop. `Client.serve` describes `shared` and `concurrency`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        verbs: Mapping[str, Callable[..., Any]] | object,
+        shared: Sharing = False,
+        concurrency: int | None = None,
+    ) -> None:
+        if isinstance(shared, str) and shared != "cluster":
+            raise UsageError(f'shared must be True, False or "cluster", not {shared!r}')
+        check_concurrency(concurrency)
+        self.name = name
+        self.shared = shared
+        self.context = context_without_headers()
+        """The context variables of the code that serves it. Each request runs in a copy of them."""
+        self.drain_deadline: float | None = None
+        """The loop time at which its drain ends, once that has begun."""
+        self.is_drained = False
+        self.received_messages = 0
+        self.error: CoveyError | None = None
+        """Why the broker does not accept this service after a reconnection. The client keeps trying."""
+        self.cluster_id = ""
+        """The cluster that the service belongs to, if it can differ from the node's."""
+        self.on_denied: Callable[[Envelope, str], None] | None = None
+        """Called with the envelope and method name of each denied request."""
+        self.checks_callers_of: Container[str] = ()
+        """The methods that admit callers below their role, because their handlers decide what those may do."""
+        self.middleware: tuple[Middleware, ...] = ()
+        self.max_concurrent = MAX_CONCURRENT_REQUESTS
+        source, offload = (verbs.verbs, verbs.run) if isinstance(verbs, Offloaded) else (verbs, None)
+        handlers = _collect_handlers(source)
+        # Every service has these two, and the read-only role may call them.
+        handlers.setdefault("ping", (self.ping, Role.LOOK))
+        handlers.setdefault("describe", (self.describe, Role.LOOK))
+        self.verbs = {key: Verb(key, function, role) for key, (function, role) in sorted(handlers.items())}
+        own = {key: method for key, method in self.verbs.items() if method.function not in (self.ping, self.describe)}
+        self.built_in_verbs = self.verbs.keys() - own.keys()
+        """The methods that covey provides. Others poll them, so middleware does not wrap them."""
+        has_one_thread = offload is not None and not any(method.is_async for method in own.values())
+        self.concurrency = concurrency or (1 if has_one_thread else None)
+        """How many handlers can run at once, if that is limited."""
+        if offload:
+            self.verbs |= {key: _WrappedVerb(method, offload) for key, method in own.items() if not method.is_async}
+        if concurrency:
+            limited = partial(_run_limited, asyncio.Semaphore(concurrency))
+            self.verbs |= {key: _WrappedVerb(self.verbs[key], limited) for key in own}
+        if isinstance(source, Mapping):
+            # Report unsupported annotations now. `@verb` methods are analysed on first use.
+            for method in self.verbs.values():
+                if not (inspect.ismethod(method.function) and hasattr(method.function, "__covey_role__")):
+                    _ = method.signature
+        self._description: list[dict[str, Any]] | None = None
+        self._verbs_by_topic = {f"{name}.{key}": method for key, method in self.verbs.items()}
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether it takes no new requests."""
+        return self.drain_deadline is not None
+
+    def arguments_named(self, names: Container[str]) -> Iterator[tuple[str, str]]:
+        """Yield the method and the argument for each argument that has one of these names."""
+        for name, method in self.verbs.items():
+            yield from (
+                (name, parameter.name) for parameter in unbound_parameters(method.function) if parameter.name in names
+            )
+
+    def ping(self) -> dict[str, Any]:
+        """Check that the service is responsive."""
+        return {"service": self.name}
+
+    def describe(self) -> list[dict[str, Any]]:
+        """List the methods with their arguments, results and required roles."""
+        if self._description is None:  # It takes 2 ms for each method, and any user may call it.
+            self._description = [method.describe() for method in self.verbs.values()]
+        return self._description
+
+    def find(self, envelope: Envelope, cluster_id: str = "", is_component: bool = False) -> Verb:
+        """Return the requested method; raises NoVerb, Denied, WrongCluster. `cluster_id` is the local node's."""
+        method = self._verbs_by_topic.get(envelope.topic)
+        if method is None:
+            name = envelope.topic.removeprefix(f"{self.name}.").partition(".")[0]
+            method = self.verbs.get(name)
+            if method is None:
+                raise NoVerb(f"'{self.name}' has no verb '{name}'", f"available verbs: {', '.join(self.verbs)}")
+        if envelope.role < method.role and method.name not in self.checks_callers_of:
+            if self.on_denied:
+                self.on_denied(envelope, method.name)
+            required, actual = method.role.name.lower(), role_of(envelope).name.lower()
+            hint = ""
+            if method.role is Role.OPERATOR and not is_component:
+                hint = f"add '{self.name}' to `calls` in the caller's entry of `applications` in the cluster file"
+            raise Denied(f"'{self.name}.{method.name}' needs the role {required}, you have {actual}", hint)
+        own_cluster = self.cluster_id or cluster_id
+        if own_cluster and envelope.cluster not in ("", own_cluster) and not method.anywhere:
+            raise WrongCluster(f"this node is in cluster {own_cluster}, the request is for {envelope.cluster}")
+        return method
+
+
+_ROLES = tuple(Role)
+
+
+def role_of(envelope: Envelope) -> Role:
+    """Return the sender's role, clamped to the valid range."""
+    role = envelope.role
+    return _ROLES[0 if role < 0 else role if role < len(_ROLES) else -1]
+
+
+def request_factory(envelope: Envelope) -> Callable[[int, str], Request]:
+    """Return a function that builds an item's `Request` from its index and trace id."""
+    service, node = split_address(envelope.source)
+    number, role = node if isinstance(node, int) else 0, role_of(envelope)
+    ids, cluster, timeout, uid, key = (
+        envelope.request_ids,
+        envelope.cluster,
+        envelope.budget,
+        envelope.uid,
+        envelope.key,
+    )
+
+    def make_request(index: int, cause: str) -> Request:
+        headers = FrozenHeaders(envelope.item_headers(index)) if envelope.headers else NO_HEADERS
+        return Request(service, number, role, cause, ids[index] if ids else "", cluster, timeout, uid, key, headers)
+
+    return make_request

@@ -1,0 +1,73 @@
+"""Runs a handler inside middleware, and exits the middleware after the handler ends, before the response is sent."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Coroutine
+from typing import Any
+
+import msgspec
+
+from ....errors import CoveyError
+from ..header_context import FrozenHeaders
+from ..middleware import Wrapping
+from .service import Request, Verb
+
+
+class WrappedHandler:
+    """Runs the method `verb` for one request. `wrapping` is its middleware, which the caller has already entered."""
+
+    def __init__(self, verb: Verb, wrapping: Wrapping) -> None:
+        self._verb = verb
+        self._wrapping = wrapping
+        self._unawaited: Awaitable[Any] | None = None
+        """The awaitable that the handler has returned, until a task starts to await it."""
+
+    def run(self, request: Request | None, arguments: Any) -> Any:
+        """Like `Verb.run`. The handler sees the headers as the middleware has left them."""
+        headers = FrozenHeaders(self._wrapping.message.headers)
+        if self._verb.handles_batches:
+            arguments.replace_headers(headers)
+        elif request is not None:
+            request = msgspec.structs.replace(request, headers=headers)
+        try:
+            result = self._verb.run(request, arguments)
+        except BaseException as error:
+            self._wrapping.leave(error)
+            raise
+        if not inspect.isawaitable(result):
+            return self._leave_with(result)
+        self._unawaited = result
+        return self._await_and_leave(result)
+
+    def on_task_done(self, task: asyncio.Future[Any]) -> None:
+        """Clean up if the task that was to await the result of `run` was cancelled before its first step."""
+        if self._unawaited is None:  # No result of the handler is left waiting for its task to start.
+            return
+        if isinstance(self._unawaited, Coroutine):
+            self._unawaited.close()
+        elif isinstance(self._unawaited, asyncio.Future):
+            self._unawaited.cancel()
+        self._wrapping.leave(asyncio.CancelledError())
+
+    async def _await_and_leave(self, awaitable: Awaitable[Any]) -> Any:
+        """Await a handler's result, and then exit the middleware with that result or the exception."""
+        self._unawaited = None  # The task has started, so `on_task_done` has nothing to clean up.
+        try:
+            result = await awaitable
+        except BaseException as error:
+            self._wrapping.leave(error)
+            raise
+        return self._leave_with(result)
+
+    def _leave_with(self, result: Any) -> Any:
+        """Exit the middleware and return `result`. If the result is a CoveyError, the middleware sees a failure.
+
+        A batch handler returns a list, whose only item is the result of this request.
+        """
+        outcome = result
+        if self._verb.handles_batches and isinstance(result, list) and result:
+            outcome = result[0]
+        self._wrapping.leave(outcome if isinstance(outcome, CoveyError) else None)
+        return result

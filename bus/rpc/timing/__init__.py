@@ -1,0 +1,1 @@
+"""Deadlines, wake-ups and delays between retries."""

@@ -1,0 +1,1 @@
+"""Interfaces, which give types to a service's methods and results."""

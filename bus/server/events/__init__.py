@@ -1,0 +1,1 @@
+"""The delivery of events, and those that the broker retains."""

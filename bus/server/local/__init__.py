@@ -1,0 +1,1 @@
+"""The sockets for programs on the broker's own host."""

@@ -1,0 +1,1 @@
+"""Where each message goes. Start with `router.py`; nothing here knows of sockets."""
