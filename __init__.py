@@ -31,6 +31,13 @@ if TYPE_CHECKING:
     from .components.client.connection import connect as connect
     from .components.client.context import ComponentContext as ComponentContext
     from .components.client.features import require_feature as require_feature
+    from .components.client.groups import Group as Group
+    from .components.client.groups import GroupEvent as GroupEvent
+    from .components.client.groups import GroupProposal as GroupProposal
+    from .components.client.locks.client import Lease as Lease
+    from .components.client.locks.client import Lock as Lock
+    from .components.client.locks.queue import LockHolder as LockHolder
+    from .components.client.locks.queue import lock_prefix as lock_prefix
     from .components.client.operations.cluster import Cluster as Cluster
     from .components.client.operations.nodes import Nodes as Nodes
     from .components.client.operations.overview import Overview as Overview
@@ -40,33 +47,26 @@ if TYPE_CHECKING:
     from .components.client.queues.blocking import SyncJob as SyncJob
     from .components.client.queues.blocking import SyncQueue as SyncQueue
     from .components.client.queues.handler import RunningJob as RunningJob
+    from .components.client.registry.api import Registry as Registry
+    from .components.client.registry.api import RegistryListing as RegistryListing
+    from .components.client.registry.api import TransactionResult as TransactionResult
+    from .components.client.registry.mirror import RegistryMirror as RegistryMirror
+    from .components.client.registry.prefix_deletion import PrefixDeletion as PrefixDeletion
+    from .components.client.registry.watch import RegistryBatch as RegistryBatch
+    from .components.client.registry.watch import RegistryChange as RegistryChange
+    from .components.client.registry.watch import RegistryWatch as RegistryWatch
     from .components.client.resource_results import ActionResult as ActionResult
     from .components.client.resource_results import ResourceChange as ResourceChange
     from .components.client.resource_results import ResourceList as ResourceList
     from .components.client.resource_results import ResourceRow as ResourceRow
     from .components.client.resource_watch import ResourceWatch as ResourceWatch
     from .components.client.resources import Resources as Resources
-    from .components.groups.client import Group as Group
-    from .components.groups.client import GroupEvent as GroupEvent
-    from .components.groups.client import GroupProposal as GroupProposal
     from .components.interfaces.cluster_file import Applied as Applied
     from .components.interfaces.health import Finding as Finding
     from .components.interfaces.nodes import NodeDetails as NodeDetails
     from .components.interfaces.nodes import NodeState as NodeState
     from .components.interfaces.nodes import UndefinedNode as UndefinedNode
     from .components.interfaces.registry import RegistryEntry as RegistryEntry
-    from .components.registry.api import Registry as Registry
-    from .components.registry.api import RegistryListing as RegistryListing
-    from .components.registry.api import TransactionResult as TransactionResult
-    from .components.registry.locks.client import Lease as Lease
-    from .components.registry.locks.client import Lock as Lock
-    from .components.registry.locks.queue import LockHolder as LockHolder
-    from .components.registry.locks.queue import lock_prefix as lock_prefix
-    from .components.registry.mirror import RegistryMirror as RegistryMirror
-    from .components.registry.prefix_deletion import PrefixDeletion as PrefixDeletion
-    from .components.registry.watch import RegistryBatch as RegistryBatch
-    from .components.registry.watch import RegistryChange as RegistryChange
-    from .components.registry.watch import RegistryWatch as RegistryWatch
     from .components.sections.section import Section as Section
     from .components.sections.section import SectionDraft as SectionDraft
     from .config.fields.field_types import Secret as Secret
@@ -147,16 +147,16 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Queue", "Job"), "components.client.queues.api"),
     **dict.fromkeys(("SyncQueue", "SyncJob"), "components.client.queues.blocking"),
     "RunningJob": "components.client.queues.handler",
-    **dict.fromkeys(("Group", "GroupEvent", "GroupProposal"), "components.groups.client"),
-    **dict.fromkeys(("Lease", "Lock"), "components.registry.locks.client"),
+    **dict.fromkeys(("Group", "GroupEvent", "GroupProposal"), "components.client.groups"),
+    **dict.fromkeys(("Lease", "Lock"), "components.client.locks.client"),
     "lease_clock": "bus.lease_clock",
-    **dict.fromkeys(("LockHolder", "lock_prefix"), "components.registry.locks.queue"),
+    **dict.fromkeys(("LockHolder", "lock_prefix"), "components.client.locks.queue"),
     "RegistryEntry": "components.interfaces.registry",
-    **dict.fromkeys(("Registry", "RegistryListing", "TransactionResult"), "components.registry.api"),
-    "RegistryMirror": "components.registry.mirror",
+    **dict.fromkeys(("Registry", "RegistryListing", "TransactionResult"), "components.client.registry.api"),
+    "RegistryMirror": "components.client.registry.mirror",
     "Setting": "config.fields.setting_marks",
-    "PrefixDeletion": "components.registry.prefix_deletion",
-    **dict.fromkeys(("RegistryWatch", "RegistryChange", "RegistryBatch"), "components.registry.watch"),
+    "PrefixDeletion": "components.client.registry.prefix_deletion",
+    **dict.fromkeys(("RegistryWatch", "RegistryChange", "RegistryBatch"), "components.client.registry.watch"),
     "Resources": "components.client.resources",
     **dict.fromkeys(
         ("ResourceRow", "ResourceList", "ActionResult", "ResourceChange"), "components.client.resource_results"

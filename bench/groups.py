@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from covey.components.client.connection import Connection, connect
-from covey.components.groups.client import Group, GroupEvents
+from covey.components.client.groups import Group, GroupEvents
 from covey.testing import Cluster
 from lib.rounds import describe_machine
 
@@ -47,7 +47,7 @@ MEMBERS_PROGRAM = """
 import asyncio, json, sys, time
 from contextlib import AsyncExitStack
 from covey.components.client.connection import connect
-from covey.components.groups.client import Group
+from covey.components.client.groups import Group
 from covey.errors import Timeout
 
 state, names, count = sys.argv[1], sys.argv[2].split(","), int(sys.argv[3])

@@ -16,7 +16,7 @@ from ..core.session import Session, run_in_session, run_query
 from ..core.waiting import confirm_subject, yes_option
 
 if TYPE_CHECKING:
-    from ...components.groups.client import GroupEvent, GroupEvents
+    from ...components.client.groups import GroupEvent, GroupEvents
     from ...components.interfaces.groups import (
         Default,
         GroupDetails,
@@ -92,7 +92,7 @@ def watch(name: str, count: int | None) -> int:
     """
 
     async def follow(session: Session) -> int:
-        from ...components.groups.client import GroupEvents
+        from ...components.client.groups import GroupEvents
 
         stream = Stream(settings())
         stream.print_status(f"watching {name}; press Ctrl-C to stop")
@@ -127,7 +127,7 @@ def join(name: str, value: str | None, voted: tuple[str, ...], vote: str | None,
     """
 
     async def follow(session: Session) -> int:
-        from ...components.groups.client import Group
+        from ...components.client.groups import Group
 
         stream = Stream(settings())
         async with Group(session.bus, name, value, voted) as group:

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 
 from ...bus.rpc.timing.wakeups import wait_for_event
 from ...components.client.connection import Connection
-from ...components.registry.locks.client import Lock
-from ...components.registry.locks.lease_machine import default_margin
+from ...components.client.locks.client import Lock
+from ...components.client.locks.lease_machine import default_margin
 from ...errors import LockLost, UsageError
 from ..core.output import escape, print_note, print_warning
 from . import guard

@@ -86,7 +86,7 @@ class DevNode:
 def _start(file: Path, debug: bool) -> subprocess.Popen[bytes]:
     """Start a daemon that dies with this process, and that Ctrl-C does not reach."""
     program = (
-        "from covey.cli import run; from covey.components.interfaces.parent_death import die_with_parent; "
+        "from covey.cli import run; from covey.config.host.parent_death import die_with_parent; "
         f"die_with_parent({os.getpid()}) and run()"
     )
     command = [sys.executable, "-B", "-P", "-c", program, "node", "start", str(file)]

@@ -215,7 +215,7 @@ def _equal_as_json(first: Any, second: Any) -> bool:
 
 async def _write_all(session: Session, changes: dict[str, Any], data: dict[str, Any]) -> None:
     from ...components.interfaces.registry import Operation
-    from ...components.registry.keys import pack_value
+    from ...components.interfaces.registry_keys import pack_value
 
     items = [(key, value, len(key.encode()) + len(pack_value(key, value))) for key, value in changes.items()]
     max_keys, max_bytes = MAX_TRANSACTION_KEYS, MAX_TRANSACTION_BYTES

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from ...components.registry.prefix_deletion import PrefixDeletion, check_deletable_prefix, delete_prefix
+from ...components.client.registry.prefix_deletion import PrefixDeletion, check_deletable_prefix, delete_prefix
 from ...errors import CoveyError
 from ..core.output import Block, print_note
 from ..core.session import Session, run_in_session, run_query

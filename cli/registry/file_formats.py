@@ -17,7 +17,7 @@ from typing import Any, Literal, TypedDict, TypeVar
 from pydantic import BaseModel, ConfigDict, Field
 
 from ...components.interfaces import registry
-from ...components.registry.keys import USER_PREFIX, check_key, pack_value
+from ...components.interfaces.registry_keys import USER_PREFIX, check_key, pack_value
 from ...config.loading.findings import printable, render_findings
 from ...config.loading.loader import Check, Problem, read_bytes
 from ...config.loading.yaml_tree import Limits

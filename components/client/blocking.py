@@ -27,15 +27,15 @@ from ...bus.rpc.services.handler_threads import HandlerThreads
 from ...bus.rpc.services.service import Offloaded, Service, Sharing, check_concurrency
 from ...bus.rpc.typed.interface import BlockingCaller
 from ...errors import ConnectionLost, CoveyError
-from ..groups.client import Group, GroupEvent, GroupEvents, GroupProposal
 from ..interfaces.groups import GroupMember
-from ..registry.api import Registry
-from ..registry.locks.blocking import SyncLease, SyncLock
-from ..registry.locks.queue import LockHolder
 from .blocking_methods import SyncApi, make_blocking, make_iterating
 from .connection import Connection, check_hosted_node, load_middleware
+from .groups import Group, GroupEvent, GroupEvents, GroupProposal
+from .locks.blocking import SyncLease, SyncLock
+from .locks.queue import LockHolder
 from .loop_thread import LoopThread, SyncIterator
 from .queues.blocking import SyncQueue
+from .registry.api import Registry
 from .resources import Resources
 
 if TYPE_CHECKING:

@@ -15,13 +15,13 @@ from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client, opened
 from ...bus.rpc.local_endpoint import find_endpoint
 from ...bus.rpc.middleware import Middleware
 from ...errors import ConnectionLost, CoveyError, ServiceDied, Timeout, UsageError
-from ..groups.client import Group, GroupEvents
-from ..registry.api import Registry
-from ..registry.locks.client import Lease, Lock, Renewal, describe_contender, read_holders
-from ..registry.locks.lease_machine import LeaseMachine
-from ..registry.locks.lock_machine import LockMachine
-from ..registry.locks.queue import LOCKS_PREFIX, LockHolder, escape_name, lock_prefix
+from .groups import Group, GroupEvents
+from .locks.client import Lease, Lock, Renewal, describe_contender, read_holders
+from .locks.lease_machine import LeaseMachine
+from .locks.lock_machine import LockMachine
+from .locks.queue import LOCKS_PREFIX, LockHolder, escape_name, lock_prefix
 from .many_nodes import call_all
+from .registry.api import Registry
 from .resources import Resources
 
 if TYPE_CHECKING:

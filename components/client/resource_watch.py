@@ -21,8 +21,8 @@ from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
 from ...bus.rpc.timing.retry_delay import RetryDelay, jittered
 from ...errors import CoveyError, Denied, ResourceNotFound, UnknownNode, UsageError
 from ..interfaces.resources import LocalChange, LocalChanges, call_resources
-from ..registry.client import NODES_PREFIX
-from ..registry.watch import RegistryChange, RegistryWatch
+from ..registry.system_log import NODES_PREFIX
+from .registry.watch import RegistryChange, RegistryWatch
 from .resource_results import ResourceChange, ResourceList, ResourceRow
 
 log = logging.getLogger(__name__)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ...bus.rpc.typed.interface import Caller
 from ...errors import NoService
 from ..interfaces.failover import STATES, Dependent, State, query_failover
-from ..registry.client import read_prefix
+from ..registry.system_log import read_prefix
 
 TIMEOUT_SECONDS = 10.0
 

@@ -25,7 +25,7 @@ from ..interfaces.failover import SERVICES, query_failover
 from ..interfaces.hold import HOLD_KEY, Hold, Resumed, ServiceStep
 from ..interfaces.resources import call_resources
 from ..interfaces.rollouts import FAILED_STATES
-from ..registry.client import read_prefix
+from ..registry.system_log import read_prefix
 from ..sections.versions import HEAD_KEY
 from .apply import ClusterFileHandlers
 from .history.recorder import SettingsHistory

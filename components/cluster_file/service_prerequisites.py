@@ -32,7 +32,7 @@ from ..interfaces.cluster_file import NodeChange
 from ..interfaces.dcm import call_dcm
 from ..interfaces.failover import SERVICES, STATES, Definition, ServiceRecords, State
 from ..interfaces.label_states import LABEL_PREFIXES, read_label_states
-from ..registry.client import NODES_PREFIX, read_prefix
+from ..registry.system_log import NODES_PREFIX, read_prefix
 from ..sections.owners import OWNERS_KEY, entry_path
 from ..sections.plan import GUARDS, ClusterFile, Plan
 from ..sections.service import read_stored, revision_of

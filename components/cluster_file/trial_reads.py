@@ -18,7 +18,7 @@ from ...errors import CoveyError
 from ..dcm.node.local_settings import LocalSettings
 from ..interfaces.failover import SERVICES, STATES, Definition, ResourceRef, State
 from ..interfaces.resource_states import evaluate_requirement
-from ..registry.client import read_prefix
+from ..registry.system_log import read_prefix
 
 READS_TIMEOUT_SECONDS = 10.0
 """The time for all reads. A resource that takes longer counts as readable, since a slow read may still succeed."""

@@ -20,7 +20,7 @@ from ..interfaces.failover import MEMBERS, SERVICES, STATES, Definition, MemberS
 from ..interfaces.health import ClusterStatus, NodeStatus
 from ..interfaces.label_states import LABEL_PREFIXES, read_label_states
 from ..interfaces.resources import ClassListing, ResourcesMethods, call_resources
-from ..registry.client import read_prefix
+from ..registry.system_log import read_prefix
 
 CALL_TIMEOUT_SECONDS = 5.0
 """How long a node may take to respond."""

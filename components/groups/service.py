@@ -43,8 +43,8 @@ from ..interfaces.groups import (
 from ..interfaces.liveness import call_liveness
 from ..interfaces.registry import call_registry
 from ..liveness.messages import VIEW_TOPIC, ViewChanged
-from ..registry.client import SystemLog, fetch_leading, parse_leading, read_nodes
 from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
+from ..registry.system_log import SystemLog, fetch_leading, parse_leading, read_nodes
 from .forgetting import CHECK_SUPPORT
 from .machine import MISSED, SYNCED, GroupsMachine
 from .messages import FORGETTING_KEY, SERVICE, ClientGone, GroupsMessage, SupportChecked, VoteRules

@@ -9,7 +9,7 @@ import msgspec
 
 from ...bus.rpc.client import Client
 from ..interfaces.registry import Comparison, Operation, call_registry
-from ..registry.client import read_prefix
+from ..registry.system_log import read_prefix
 
 DEPARTURES_PREFIX = "/departures/"
 """A departure is stored under the node's number until the node is seen again."""

@@ -33,8 +33,8 @@ from ...errors import ConnectionLost, CoveyError, Denied, NotFound, Timeout
 from ..interfaces.failover import GUARD_DIRECTORY, started_services
 from ..interfaces.liveness import LivenessStatus, PastView, PathObservation, PathStatus, ViewReached, call_liveness
 from ..interfaces.registry import call_registry
-from ..registry.client import SystemLog, fetch_leading, parse_leading, read_nodes
 from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
+from ..registry.system_log import SystemLog, fetch_leading, parse_leading, read_nodes
 from .machine import LivenessMachine
 from .messages import (
     Adapters,

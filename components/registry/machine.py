@@ -30,8 +30,8 @@ from ...errors import (
     UsageError,
 )
 from ..interfaces.registry import Phase, TransferResult, WatchResult
+from ..interfaces.registry_keys import check_prefixes
 from . import messages
-from .keys import check_prefixes
 from .messages import SERVICE, AppendSystem, Leading
 from .raft import membership
 from .raft.interfaces import LeaderStatus, RandomSource

@@ -44,9 +44,9 @@ from ..interfaces.registry import (
     WatchResult,
     WriteResult,
 )
+from ..interfaces.registry_keys import check_key, check_user_keys, pack_value
 from . import messages
 from .admin.backup_download import BackupDownload
-from .keys import check_key, check_user_keys, pack_value
 from .messages import SERVICE, Caller, Change
 from .permissions import APPLICATION_METHODS, Permissions, may_write_unchecked, needs_check
 from .runtime.engine_choice import usable_engines

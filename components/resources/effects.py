@@ -16,7 +16,7 @@ from ...controllers.api.base import requested_pause
 from ...controllers.runtime.interface import ReportedAttributes, call_controller
 from ...errors import CoveyError, Malformed, NoService
 from ..interfaces.registry import Comparison, Operation, call_registry
-from ..registry.client import read_prefix
+from ..registry.system_log import read_prefix
 from .messages import (
     AwaitReports,
     CallFailed,

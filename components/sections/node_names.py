@@ -16,7 +16,7 @@ from ...config.labels import NO_NODE, matches
 from ...config.utilities.suggestions import format_some
 from ..interfaces.cluster_file import Change
 from ..interfaces.nodes import FORMER_NAMES_PREFIX
-from ..registry.client import read_prefix
+from ..registry.system_log import read_prefix
 from .plan import ClusterFile
 
 NODE_FIELDS = ("nodes", "per_node")

@@ -15,7 +15,7 @@ from ...errors import KeyNotFound
 from ..interfaces.cluster_file import Change, Origin
 from ..interfaces.dcm import call_dcm
 from ..interfaces.registry import call_registry
-from ..registry.client import read_prefix
+from ..registry.system_log import read_prefix
 from .plan import SERVICE, ClusterFile, Plan, Planner, Stored
 
 TIMEOUT_SECONDS = 60.0

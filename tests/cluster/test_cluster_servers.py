@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 from covey.components.client.connection import connect
-from covey.components.groups.client import Group
+from covey.components.client.groups import Group
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
 from support.nodes.boot_order import out_of_order

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 import msgspec
-from covey.components.registry.keys import SERVERS_KEY
+from covey.components.interfaces.registry_keys import SERVERS_KEY
 from covey.components.registry.state import records
 from covey.components.registry.state.store import Image, Store
 from fuzz.harness import pack, released_files, unpack

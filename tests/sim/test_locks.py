@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.sim.simulation import Link, SimulationFailure
+from covey.components.client.locks import lease_machine
 from covey.components.registry import messages
-from covey.components.registry.locks import lease_machine
 from covey.components.registry.machine import RegistryMachine
 from covey.components.registry.requests.lease_timers import LeaseTimers
 from support.registry.cluster import CLIENT_NODES

@@ -58,7 +58,7 @@ ENCODED = {
     "components.failover.interface": "Inspection",
     "components.failover.model.messages": "Device Member Event Command Report",
     "components.failover.model.worker_messages": "Perform Interrupt Result Heartbeat LogLine",
-    "components.groups.client": "GroupMember",
+    "components.client.groups": "GroupMember",
     "components.groups.messages": "Entry Takeover Propose Outdated Announce Heartbeat Fetch FastSend FastRefused Fast"
     " RecoverFast RecoverFastResponse FetchResponse CallVote Votes",
     "components.interfaces.catch_up": "Prerequisites CaughtUp",

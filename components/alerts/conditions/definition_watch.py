@@ -13,9 +13,9 @@ from ....bus import wall_clock
 from ....bus.rpc.client import Client
 from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....errors import CoveyError
+from ...client.registry.mirror import RegistryMirror
+from ...client.registry.watch import RegistryBatch, RegistryWatch
 from ...interfaces.registry import call_registry, last_recovery_time
-from ...registry.mirror import RegistryMirror
-from ...registry.watch import RegistryBatch, RegistryWatch
 from ..definitions import (
     CLEARED_KEY,
     CONDITIONS_PREFIX,

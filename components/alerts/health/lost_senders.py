@@ -14,7 +14,7 @@ import msgspec
 
 from ....bus.rpc.client import Client
 from ...interfaces.registry import Operation, call_registry
-from ...registry.client import read_prefix
+from ...registry.system_log import read_prefix
 from ..conditions.sent_alerts import REPORTS_PREFIX, SenderReport, are_all_lists_kept
 
 FIRST_LISTINGS_PREFIX = "/alerts/first-listings/"

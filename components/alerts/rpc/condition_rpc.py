@@ -41,7 +41,7 @@ from ...interfaces.conditions import (
 from ...interfaces.health import Finding
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from ...interfaces.resources import Purged
-from ...registry.client import read_prefix
+from ...registry.system_log import read_prefix
 from ...resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
 from ...resources.rpc.change_router import audit
 from ...resources.rpc.class_variants import Variant

@@ -33,7 +33,7 @@ from ...interfaces.conditions import (
 )
 from ...interfaces.dcm import call_dcm
 from ...liveness.departures import read_departures
-from ...registry.client import read_prefix
+from ...registry.system_log import read_prefix
 from ...resources.rpc.class_variants import ClassVariants, Variant
 from ...resources.rpc.orphans import Orphan, Orphans, defined_nodes
 from ...resources.settings import Settings

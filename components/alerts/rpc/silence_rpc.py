@@ -22,7 +22,7 @@ from ...interfaces.conditions import Silence
 from ...interfaces.health import Finding
 from ...interfaces.limits import check_limit
 from ...interfaces.registry import Comparison, Operation
-from ...registry.client import NODES_PREFIX, read_prefix
+from ...registry.system_log import NODES_PREFIX, read_prefix
 from ...resources.model.health_classes import FAILOVER_SERVICE
 from ..silences import SILENCES_PREFIX, active_silences
 

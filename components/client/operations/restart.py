@@ -17,8 +17,8 @@ from ...interfaces.failover import SERVICES
 from ...interfaces.health import ClusterStatus
 from ...interfaces.maintenance import call_maintenance
 from ...interfaces.registry import call_registry
-from ...registry.locks.client import Lock, read_holders
-from ...registry.locks.queue import lock_prefix
+from ..locks.client import Lock, read_holders
+from ..locks.queue import lock_prefix
 from . import restart_safety as safety
 from .hazards import IDLE_STATES, describe_lost_quorum
 from .operation import Operation

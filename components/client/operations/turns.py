@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ....bus.rpc.client import Client
-from ...registry.locks.client import Lock, Renewal, describe_contender
-from ...registry.locks.lock_machine import LockMachine
+from ..locks.client import Lock, Renewal, describe_contender
+from ..locks.lock_machine import LockMachine
 
 LOCK_NAME = "covey.restart"
 """Held while a node restarts or leaves, so that two concurrent operations do not each rely on the other's node."""

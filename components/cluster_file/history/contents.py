@@ -24,7 +24,7 @@ from ...declared.store.content_store import COLLECTED_KEY, DATA_PREFIX, SIZES_PR
 from ...interfaces.cluster_file import Change
 from ...interfaces.registry import call_registry
 from ...interfaces.resources import call_resources
-from ...registry.client import read_prefix
+from ...registry.system_log import read_prefix
 from ...sections.service import read_stored, revision_of
 from ...sections.versions import HEAD_KEY
 from .recorder import SettingsHistory

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from ....bus.rpc.client import Client
 from ....bus.rpc.timing.retry_delay import RetryDelay
+from ...client.registry.watch import RegistryWatch
 from ...dcm.settings import LONG_POLL_SECONDS, READ_TIMEOUT_SECONDS, WATCH_BACKOFF_SECONDS
 from ...interfaces.registry import call_registry
-from ...registry.watch import RegistryWatch
 
 
 async def has_key(bus: Client, prefix: str) -> bool:

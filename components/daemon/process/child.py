@@ -32,7 +32,9 @@ from ....bus.server.broker_service import run_broker
 from ....bus.transport.credentials_check import check_peer_credentials
 from ....bus.transport.keys import load_keys
 from ....config.host.host_addresses import usable_addresses
+from ....config.host.parent_death import die_with_parent
 from ....config.utilities.known_secrets import scrub
+from ....config.utilities.thread_reserve import PoolWithReserve
 from ....errors import CoveyError
 from ....plugins import log_handlers
 from ....plugins.discovery import CORE, rescan
@@ -44,8 +46,6 @@ from ...dcm.node.config_file import roles_by_uid
 from ...dcm.settings import JOIN_TOPICS, STOP_TIMEOUT_SECONDS
 from ...dcm.storage.node_log import LogFile
 from ...interfaces.dcm import call_dcm
-from ...interfaces.parent_death import die_with_parent
-from ...interfaces.thread_reserve import PoolWithReserve
 from ...liveness.messages import PROBE_KEY_TOPIC
 from ..hosting.middleware import attach_middleware, is_controller_work
 from ..hosting.runner import run_plugin

@@ -13,14 +13,14 @@ from ....bus.loop import run
 from ....bus.rpc.client import connect
 from ....bus.rpc.timing.wakeups import wait_for_event
 from ....bus.server.broker_service import run_broker
+from ....config.host.priority import drop_priority
 from ....config.utilities.hangup import sighup_reloads
+from ....config.utilities.thread_reserve import PoolWithReserve
 from ....errors import CoveyError
 from ....plugins import log_handlers
 from ....plugins.manager import PluginManager
 from ...dcm.node.spawner import Exit
 from ...dcm.storage.layout import Layout
-from ...interfaces.priority import drop_priority
-from ...interfaces.thread_reserve import PoolWithReserve
 from . import printed_output, systemd_notify
 from .child import (
     TERMINATION_SIGNALS,

@@ -12,9 +12,9 @@ import os
 import sys
 from pathlib import Path
 
+from ....config.host.parent_death import die_with_parent
 from ....plugins import log_handlers
 from ....plugins.manager import PluginManager
-from ...interfaces.parent_death import die_with_parent
 from . import child, console
 
 

@@ -28,6 +28,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from ....bus.rpc.component_context import Local
+from ....config.host.priority import drop_priority
 from ....config.utilities.hangup import sighup_reloads
 from ....controllers.commands.pidfd import pidfd_open
 from ....controllers.runtime.runner import preload
@@ -40,7 +41,6 @@ from ...dcm.node.config_file import reloadable_settings, with_reloaded_settings
 from ...dcm.node.scheduling import StarvationMonitor
 from ...dcm.storage.layout import Layout
 from ...groups.messages import GroupsMessage
-from ...interfaces.priority import drop_priority
 from ...liveness.messages import LivenessMessage
 from . import child, new_interpreter, systemd_notify
 from .child import TERMINATION_SIGNALS

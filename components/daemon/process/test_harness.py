@@ -28,10 +28,10 @@ from ....config.node import NodeConfig
 from ....errors import CoveyError, Timeout, UsageError
 from ....plugins.manager import PluginManager
 from ...client.connection import Connection, hosted_nodes
+from ...client.locks.queue import lock_prefix
 from ...interfaces.dcm import call_dcm
 from ...interfaces.registry import call_registry
 from ...interfaces.resources import ACTOR_LOCKS, ActorStatus, call_resources
-from ...registry.locks.queue import lock_prefix
 from .inline import run_node
 
 T = TypeVar("T")

@@ -17,7 +17,7 @@ from ....config.cluster import ClusterSection
 from ....errors import BadArguments, Busy, CoveyError, EnrolmentRefused, Excluded, NotFound, Refused, SecretFileError
 from ...interfaces.nodes import FORMER_NAMES_PREFIX, ReadmittedNode
 from ...interfaces.registry import Operation, call_registry
-from ...registry.client import read_prefix
+from ...registry.system_log import read_prefix
 from ..definitions import NodeDefinition, endpoint
 from ..join_token import Token
 from ..lifecycle.rpc_context import RpcContext

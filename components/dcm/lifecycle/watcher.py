@@ -13,9 +13,9 @@ from ....bus.messages import TAPPED_TOPIC
 from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....bus.rpc.timing.wakeups import wait_for_event
 from ....errors import CoveyError
+from ...client.registry.watch import RegistryBatch, RegistryWatch
 from ...groups.messages import VOTED_TOPIC
 from ...liveness.messages import VIEW_TOPIC
-from ...registry.watch import RegistryBatch, RegistryWatch
 from ..node import lifecycle_events
 from ..node.cluster_queries import GLOBAL_PREFIXES, GlobalConfig, GlobalMirror, read_global, read_mirror
 from ..node.crash_points import reach_step

@@ -39,7 +39,7 @@ from ....errors import (
     from_wire,
 )
 from ...interfaces.health import Finding
-from ...registry.keys import SERVERS_KEY
+from ...interfaces.registry_keys import SERVERS_KEY
 from .. import node_transactions
 from ..compare_and_swap import compare_and_swap
 from ..definitions import Clusters, IssuedToken, NodeDefinition, PendingDefine

@@ -19,7 +19,7 @@ from ....bus.transport.trust import RateLimit
 from ....errors import CoveyError
 from ...interfaces.nodes import HostClaim
 from ...interfaces.registry import call_registry
-from ...registry.client import read_prefix
+from ...registry.system_log import read_prefix
 from ..definitions import NodeDefinition
 from ..node.cluster_queries import read_value
 from ..node.state import LocalNode

@@ -18,7 +18,7 @@ from ....errors import BadArguments, CoveyError, NoQuorum, ReadOnly, Refused, Ti
 from ...client.features import require_feature
 from ...interfaces.dcm import call_dcm
 from ...interfaces.registry import RegistryMethods, ServersResult, call_registry
-from ...registry.keys import QUOTA_KEY
+from ...interfaces.registry_keys import QUOTA_KEY
 from ...registry.settings import DEFAULT_QUOTA_BYTES, GIB, MAX_QUOTA_BYTES, MIB, MIN_QUOTA_BYTES
 from ..definitions import Replica
 from ..lifecycle.rpc_context import RpcContext

@@ -30,7 +30,7 @@ from ...alerts.silences import SILENCES_PREFIX
 from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import DefinitionStatus, UndefinedCluster, UndefinedMember, UndefinedNode
 from ...interfaces.registry import call_registry
-from ...registry.client import read_prefix
+from ...registry.system_log import read_prefix
 from ..compare_and_swap import MAX_WRITE_ATTEMPTS, compare_and_swap, submit_transaction
 from ..definitions import NodeDefinition, Replica, ServerList
 from ..endpoints import join_endpoints, other_join_endpoints

@@ -13,6 +13,8 @@ from contextlib import suppress
 from typing import TypeVar
 
 from ....errors import Busy, CoveyError, Refused
+from ...client.locks.client import read_holders
+from ...client.locks.queue import lock_prefix
 from ...interfaces.failover import (
     FENCING,
     GUARD_DIRECTORY,
@@ -25,9 +27,7 @@ from ...interfaces.failover import (
     started_services,
 )
 from ...interfaces.resources import call_resources
-from ...registry.client import read_prefix
-from ...registry.locks.client import read_holders
-from ...registry.locks.queue import lock_prefix
+from ...registry.system_log import read_prefix
 from ..lifecycle.driver import Daemon
 from ..node.state import LocalNode
 from ..settings import STATUS_TIMEOUT_SECONDS

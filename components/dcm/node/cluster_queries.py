@@ -17,13 +17,13 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.typed.interface import CallOptions, ping
 from ....bus.transport.trust import MAX_REVOKED_KEYS
 from ....errors import BadArguments, CoveyError, KeyNotFound, Malformed
+from ...client.registry.mirror import RegistryMirror
+from ...client.registry.watch import RegistryBatch, read_listing
 from ...interfaces.dcm import call_dcm
 from ...interfaces.hold import HOLD_KEY, Hold
 from ...interfaces.liveness import ViewMember, call_liveness
 from ...interfaces.nodes import MAX_CLAIMED_ENDPOINTS, DefinitionStatus, HostClaim
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, WriteResult, call_registry
-from ...registry.mirror import RegistryMirror
-from ...registry.watch import RegistryBatch, read_listing
 from ..definitions import ClusterDefinition, NetworkTable, NodeDefinition, NodeTable, Replica, ServerList
 from ..endpoints import is_join_port, peer_endpoints
 from ..messages import DefineMessage, Resolve, Resolved

@@ -12,10 +12,10 @@ from typing import Any
 
 from ....bus.rpc.client import Client
 from ....config.utilities.suggestions import format_some
+from ...client.locks.queue import LOCKS_PREFIX, holders
 from ...interfaces.dcm import call_dcm
 from ...interfaces.failover import FENCING, LOCKS, STANDBY, STATES, State
-from ...registry.client import read_prefix
-from ...registry.locks.queue import LOCKS_PREFIX, holders
+from ...registry.system_log import read_prefix
 from ...sections.node_names import list_mentions
 
 

@@ -18,11 +18,11 @@ from typing import TypeVar, get_type_hints
 import msgspec
 
 from ....bus.threads import run_on_daemon_thread, thread_policy
+from ....config.host.parent_death import die_with_parent
+from ....config.host.priority import drop_priority
 from ....errors import PluginError
 from ....plugins.manager import PluginManager
 from ...interfaces.cluster_file import Contributions
-from ...interfaces.parent_death import die_with_parent
-from ...interfaces.priority import drop_priority
 from ..settings import INSPECT_TIMEOUT_SECONDS
 from .declaration import COMPONENTS_GROUP, Inspection, contributions_of
 from .loading import InspectionRequest, inspect_plugin, shipped_components

@@ -15,6 +15,7 @@ import msgspec
 
 from ....errors import Ambiguous, CoveyError, NotDefined, Refused
 from ...interfaces.failover import RESTORED_KEY, SERVICES
+from ...interfaces.registry_keys import unpack_value
 from ...registry.administration import (
     InspectedReplica,
     check_embedded,
@@ -24,7 +25,6 @@ from ...registry.administration import (
     install,
     next_generation,
 )
-from ...registry.keys import unpack_value
 from ...registry.messages import Operation
 from ..definitions import ClusterDefinition, NodeDefinition, ServerList
 from ..node_transactions import node_key, parse_entry

@@ -26,9 +26,9 @@ from ...client.features import FEATURES_PREFIX
 from ...declared.model.declaration import PREFIX as DECLARATIONS_PREFIX
 from ...interfaces.failover import RESTORED_KEY, SERVICES
 from ...interfaces.hold import HOLD_KEY, RESET_KEYS, Hold
+from ...interfaces.registry_keys import SERVERS_KEY, unpack_value
 from ...registry import administration
 from ...registry.administration import Backup, BackupHeader, Conflict, NewReplica, Section, next_generation
-from ...registry.keys import SERVERS_KEY, unpack_value
 from ...registry.messages import Comparison, Operation
 from ...sections.versions import HEAD_KEY, Head, Restore
 from ..definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList

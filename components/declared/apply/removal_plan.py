@@ -23,7 +23,7 @@ from ....errors import ChangedMeanwhile, Refused, Unsupported
 from ...client.features import has_feature, require_feature
 from ...interfaces.cluster_file import CancelledRemoval, NodeChange
 from ...interfaces.hold import REMOVALS_KEY
-from ...registry.client import NODES_PREFIX, read_prefix
+from ...registry.system_log import NODES_PREFIX, read_prefix
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored

@@ -28,7 +28,7 @@ from ....errors import CoveyError
 from ...interfaces.cluster_file import Change, NodeChange
 from ...interfaces.nodes import NodeDefinition
 from ...interfaces.rollouts import FAILED_STATES
-from ...registry.client import NODES_PREFIX, read_prefix
+from ...registry.system_log import NODES_PREFIX, read_prefix
 from ...resources.actors.directory import ActorDirectory
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.node_names import find_former_names, warn_of_former_names

@@ -13,7 +13,7 @@ from ....controllers.schema.key_notation import key_text
 from ...interfaces.hold import HELD
 from ...interfaces.resources import DeclaredCorrection, DeclaredDifference, DeclaredStatus
 from ...interfaces.rollouts import FAILED_STATES
-from ...registry.client import NODES_PREFIX, read_prefix
+from ...registry.system_log import NODES_PREFIX, read_prefix
 from ..model.declaration import source_name
 from ..rollouts.blame import is_held_up
 from . import reports

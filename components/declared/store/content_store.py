@@ -35,7 +35,7 @@ from ...client.features import require_feature
 from ...interfaces.cluster_file import Change
 from ...interfaces.declarations import TOO_LARGE, Place, list_places
 from ...interfaces.registry import Consistency, Operation, call_registry
-from ...registry.keys import CONTENT_PREFIX
+from ...interfaces.registry_keys import CONTENT_PREFIX
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored, revision_of

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import msgspec
 
+from ....config.host.guard_process import read_guard_pid
 from ...interfaces.failover import GUARD_DIRECTORY, GUARD_SOCKET, VERSION
-from ...interfaces.guard_process import read_guard_pid
 from ..lines import MAX_LINE_BYTES, PeerHung, encode_line, read_timely_lines
 from ..model.messages import Command, Order, Plan, Report, Status
 

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 import covey
 import msgspec
 
+from ....controllers.commands.service_processes import cgroup_root, delegated_cgroup
 from ...interfaces.failover import Definition, ResourceRef
 from ...interfaces.resource_states import is_unit
 from ...interfaces.resources import call_resources
-from ...interfaces.service_processes import cgroup_root, delegated_cgroup
 from ..host.watchdog import inspect_watchdog
 from ..model.messages import Digests, Hazard, Status
 from ..model.resources import is_address, is_delegated, is_mount, narrow_source, observe_unit, observed_hazards

@@ -22,9 +22,9 @@ import covey
 import psutil
 from msgspec.structs import replace
 
+from ....controllers.commands.service_processes import cgroup_root, service_tag
 from ...interfaces.failover import Phase, ResourceRef
 from ...interfaces.resource_states import is_unit
-from ...interfaces.service_processes import cgroup_root, service_tag
 from ..host.processes import Targets, find_leaders, find_orphans, find_processes, find_sessions
 from ..model.messages import Hazard, Order, Plan, SlowStart, Source, Status
 from ..model.resources import observed_hazards

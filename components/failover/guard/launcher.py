@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from ...interfaces.thread_reserve import PoolWithReserve
+from ....config.utilities.thread_reserve import PoolWithReserve
 from ..host.processes import Targets, kill_targets, service_cgroup
 from ..model.worker_messages import FORK_OPTION, OWN_WORKER, SHARED_WORKER
 

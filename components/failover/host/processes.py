@@ -23,7 +23,7 @@ from pathlib import Path
 import covey
 import psutil
 
-from ...interfaces.service_processes import delegated_cgroup, find_by_tag_variable, service_tag
+from ....controllers.commands.service_processes import delegated_cgroup, find_by_tag_variable, service_tag
 from ..model.worker_messages import KEEPER_NAME
 from .mounts import find_mount_users
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import psutil
 
-from ...interfaces.service_processes import cgroup_root
+from ....controllers.commands.service_processes import cgroup_root
 
 MEMBERSHIPS = Path("/proc/self/cgroup")
 

@@ -19,7 +19,7 @@ from ....bus.codec import DECODE_ERRORS
 from ....config.utilities.atomic_files import write_atomic
 from ....errors import BackupDamaged, CoveyError, Refused
 from ...interfaces.registry import Consistency
-from ..keys import unpack_value
+from ...interfaces.registry_keys import unpack_value
 from ..raft.replay import recover
 from ..settings import NEWEST_FORMAT, Settings
 from ..state import records

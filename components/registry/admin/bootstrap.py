@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from ....errors import AlreadyDefined, NotImplementedYet
-from ..keys import check_key, pack_value
+from ...interfaces.registry_keys import check_key, pack_value
 from ..state import entries, records
 from ..storage.layout import activate_staging, create_staging, registry_directory, write_replica
 

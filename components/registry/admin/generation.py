@@ -16,7 +16,7 @@ from collections.abc import Iterable
 import msgspec
 
 from ...interfaces.registry import Comparison, Operation
-from ..keys import SERVERS_KEY, check_key, pack_value
+from ...interfaces.registry_keys import SERVERS_KEY, check_key, pack_value
 from ..raft.replay import encode_snapshot
 from ..state import entries, records
 from ..state.store import Store

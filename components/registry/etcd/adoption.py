@@ -7,7 +7,7 @@ from contextlib import suppress
 import msgspec
 
 from ....errors import Busy, Refused
-from ..keys import SERVERS_KEY
+from ...interfaces.registry_keys import SERVERS_KEY
 from ..settings import Settings
 from ..state.store import Store
 from . import layout

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from ....bus.rpc.timing.wakeups import Signal
-from ..keys import SERVERS_KEY, USER_PREFIX
+from ...interfaces.registry_keys import SERVERS_KEY, USER_PREFIX
 from ..state.entries import Transaction
 from . import layout
 from .mirror import Mirror

@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from ..keys import pack_value, unpack_value
+from ...interfaces.registry_keys import pack_value, unpack_value
 from ..state.lease_table import Lease
 
 FORMAT = 1

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from ....errors import BadKey
-from ..keys import check_key
+from ...interfaces.registry_keys import check_key
 from ..settings import Settings
 from ..state.entries import SystemEntry
 from ..state.jobs import ROW_COST_BYTES, Steps

@@ -7,7 +7,7 @@ import asyncio
 from ....bus.rpc.client import Client
 from ....errors import CoveyError, NotFound, NotPrimary, NoVerb, Refused
 from ...interfaces.registry import ServersResult, call_registry
-from ..keys import SERVERS_KEY, unpack_value
+from ...interfaces.registry_keys import SERVERS_KEY, unpack_value
 from ..messages import ChangeServers
 from ..raft import membership
 from ..state.entries import Configuration

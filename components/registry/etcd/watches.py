@@ -11,7 +11,7 @@ from ....bus.rpc.timing.deadlines import clamp_wait
 from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....errors import Compacted, Overloaded, UsageError
 from ...interfaces.registry import WatchResult
-from ..keys import check_prefixes
+from ...interfaces.registry_keys import check_prefixes
 from ..messages import Watch
 from ..requests import queries
 from ..requests.watchers import PendingWatch, Watchers

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from ....errors import Refused
 from ...interfaces.registry import ServersResult
-from ..keys import SERVERS_KEY, unpack_server_list
+from ...interfaces.registry_keys import SERVERS_KEY, unpack_server_list
 from ..messages import Change
 from ..state.entries import Configuration
 from ..state.store import Store

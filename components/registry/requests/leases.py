@@ -8,7 +8,7 @@ from typing import Any
 from ....bus.messages import Role
 from ....errors import BadArguments, Denied, LeaseNotFound, LeasesUnavailable, Overloaded, TooLarge
 from ...interfaces.registry import LeaseDetails, LeaseResult, LeaseSummary
-from ..keys import check_lease_id, check_ttl
+from ...interfaces.registry_keys import check_lease_id, check_ttl
 from ..messages import Caller, GrantLease, LeasedTransact, LeaseQuery, ListLeases, RenewLease, RevokeLease, ShowLease
 from ..raft import membership
 from ..raft.node import Raft

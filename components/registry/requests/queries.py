@@ -19,7 +19,7 @@ from ...interfaces.registry import (
     WatchEvent,
     WatchResult,
 )
-from ..keys import check_key, check_prefixes, unpack_value
+from ...interfaces.registry_keys import check_key, check_prefixes, unpack_value
 from ..messages import Get, List, ListSystem, StoreQuery
 from ..state.store import Store, WatchBatch
 from ..state.watch_history import EVENT_OVERHEAD_BYTES

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from ....errors import Overloaded
-from ..keys import CONTENT_PREFIX, USER_PREFIX
-from ..locks.queue import LOCKS_PREFIX, MAX_LOCK_VALUE_BYTES
+from ...client.locks.queue import LOCKS_PREFIX, MAX_LOCK_VALUE_BYTES
+from ...interfaces.registry_keys import CONTENT_PREFIX, USER_PREFIX
 from ..raft.byte_window import ByteWindow
 from ..raft.node import Raft
 from ..raft.states import State

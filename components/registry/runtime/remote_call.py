@@ -15,8 +15,8 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.header_context import headers
 from ....bus.rpc.services.service import Request
 from ....bus.transport.priorities import USER_LABEL
+from ...client.locks.queue import LOCKS_PREFIX
 from .. import messages
-from ..locks.queue import LOCKS_PREFIX
 from ..messages import SERVICE, RegistryRequest
 
 TIMEOUT_MARGIN_SECONDS = 0.25

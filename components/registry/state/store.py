@@ -19,7 +19,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from ....errors import Compacted
-from ..keys import QUEUES_PREFIX, SERVERS_KEY, unpack_server_list
+from ...interfaces.registry_keys import QUEUES_PREFIX, SERVERS_KEY, unpack_server_list
 from ..settings import BASE_FORMAT, LEASE_FORMAT, Settings
 from .entries import (
     BatchedTransactions,

@@ -21,8 +21,8 @@ from ....controllers.runtime.interface import ControllerMethods, call_controller
 from ....errors import CoveyError
 from ...client.connection import Connection
 from ...client.features import require_feature
+from ...client.locks.client import Lock
 from ...interfaces.resources import ACTOR_LOCKS, CandidateStatus
-from ...registry.locks.client import Lock
 from ..effects import EffectRunner
 from ..machine import ResourcesMachine
 from ..messages import Term, TermBegun, TermEnded

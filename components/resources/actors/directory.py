@@ -6,10 +6,10 @@ import asyncio
 
 from ....bus.rpc.client import Client
 from ....errors import CoveyError, Retry
+from ...client.locks.client import read_holders
+from ...client.locks.queue import LockHolder, lock_prefix
 from ...interfaces.health import Finding
 from ...interfaces.resources import ACTOR_LOCKS, ActorStatus, CandidateStatus
-from ...registry.locks.client import read_holders
-from ...registry.locks.queue import LockHolder, lock_prefix
 from ..model.class_table import VersionTable
 from ..peers import call_peer
 

@@ -24,7 +24,7 @@ from ...interfaces.health import Finding
 from ...interfaces.limits import check_limit
 from ...interfaces.registry import Comparison, Consistency, Operation, RegistryEntry, WatchEvent, call_registry
 from ...interfaces.resources import ClassListing, StoredEvent, StoredEvents, call_resources
-from ...registry.client import NODES_PREFIX, read_prefix
+from ...registry.system_log import NODES_PREFIX, read_prefix
 from ..actors.directory import ActorDirectory
 from ..effects import EffectRunner
 from ..local.pending_requests import MAX_REASONS

@@ -7,7 +7,7 @@ from ....controllers.schema.key_notation import UNIT_CLASS, names_resource
 from ....errors import NoQuorum
 from ...interfaces.failover import SERVICES, STATES
 from ...interfaces.registry import call_registry
-from ...registry.client import NODES_PREFIX, read_prefix
+from ...registry.system_log import NODES_PREFIX, read_prefix
 from ..messages import ChangeRequest
 from .cluster_queries import ClusterQueries
 from .failover_rules import affected_units, is_among_units, managed_resources, needs_check

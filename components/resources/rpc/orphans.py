@@ -24,7 +24,7 @@ from ...interfaces.dcm import call_dcm
 from ...interfaces.plugins import PluginRow
 from ...interfaces.registry import Operation, RegistryEntry, call_registry
 from ...interfaces.resources import call_resources
-from ...registry.client import NODES_PREFIX, read_prefix
+from ...registry.system_log import NODES_PREFIX, read_prefix
 from ..messages import PREFIX
 from ..settings import Settings
 

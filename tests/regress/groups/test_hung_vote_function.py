@@ -7,7 +7,7 @@ import logging
 from typing import Any
 
 import pytest
-from covey.components.groups.client import Group, GroupProposal
+from covey.components.client.groups import Group, GroupProposal
 from covey.components.interfaces.groups import GroupMember, VoteCall
 from msgspec.structs import replace
 

@@ -18,11 +18,11 @@ from covey.bus.rpc.calls.long_polls import MAX_LONG_POLLS, LongPolls
 from covey.bus.rpc.services.service import Request
 from covey.bus.transport.priorities import Priority, mixed_topic
 from covey.bus.virtual_clock import VirtualClockLoop
+from covey.components.client.registry.watch import RegistryWatch
 from covey.components.declared.store.content_store import ContentStore
 from covey.components.registry import messages
 from covey.components.registry.messages import Caller, Leading, Operation
 from covey.components.registry.runtime.forwarding import RequestRouter
-from covey.components.registry.watch import RegistryWatch
 from covey.controllers.schema.content import MAX_CONTENT_BYTES, content_reference
 from covey.errors import Busy, Overloaded, Timeout
 

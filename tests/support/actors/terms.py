@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
+from covey.components.client.locks.queue import contenders, lock_prefix
 from covey.components.interfaces.registry import call_registry
 from covey.components.interfaces.resources import ACTOR_LOCKS
-from covey.components.registry.locks.queue import contenders, lock_prefix
 from covey.errors import CoveyError
 from covey.testing import Node
 

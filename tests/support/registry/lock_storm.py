@@ -16,9 +16,7 @@ from typing import Any
 import msgspec
 from covey.bus.machine import Effect
 from covey.bus.sim.simulation import Link
-from covey.components.interfaces.registry import LeaseResult, ListResult, WatchResult, WriteResult
-from covey.components.registry import messages
-from covey.components.registry.locks.lease_machine import (
+from covey.components.client.locks.lease_machine import (
     MAX_CLOCK_DRIFT,
     Call,
     CallResult,
@@ -28,7 +26,9 @@ from covey.components.registry.locks.lease_machine import (
     Renew,
     WatchKeys,
 )
-from covey.components.registry.locks.lock_machine import LockMachine
+from covey.components.client.locks.lock_machine import LockMachine
+from covey.components.interfaces.registry import LeaseResult, ListResult, WatchResult, WriteResult
+from covey.components.registry import messages
 from covey.components.registry.machine import RegistryMachine
 from covey.errors import Timeout
 

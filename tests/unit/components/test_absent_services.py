@@ -7,11 +7,11 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from covey.components.client.groups import GroupEvents
 from covey.components.failover.component.device_checks import DeviceChecks
 from covey.components.failover.component.fencer import Fencer
 from covey.components.failover.component.history import append_event, new_event, read_history
 from covey.components.failover.component.inspection import inspect_nodes
-from covey.components.groups.client import GroupEvents
 from covey.errors import KeyNotFound, NoService, NotFound
 
 MIRROR = SimpleNamespace(nodes={"n2": SimpleNamespace(number=2, state="online")})

@@ -11,9 +11,9 @@ from typing import Any
 import covey
 import pytest
 from covey.bus.rpc.calls import long_polls
+from covey.components.client.registry import prefix_deletion
 from covey.components.interfaces.registry import call_registry
-from covey.components.registry import prefix_deletion
-from covey.components.registry.keys import QUOTA_KEY
+from covey.components.interfaces.registry_keys import QUOTA_KEY
 from covey.components.registry.requests.watchers import Watchers
 from support.registry.etcd import needs_etcd, running_etcd
 from support.registry.real_nodes import Servers, three_nodes

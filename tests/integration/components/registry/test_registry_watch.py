@@ -11,7 +11,7 @@ from typing import Any
 import covey
 import msgspec
 import pytest
-from covey.components.registry import watch as watch_module
+from covey.components.client.registry import watch as watch_module
 from support.registry.real_nodes import Node, server_and_client
 from support.waiting import wait_until
 

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import covey
 import pytest
 import yaml
+from covey.components.client.locks.client import Lock
+from covey.components.client.locks.lease_machine import default_margin
 from covey.components.declared.node import turn
-from covey.components.registry.locks.client import Lock
-from covey.components.registry.locks.lease_machine import default_margin
 from covey.components.resources.actors import candidacy
 from covey.errors import Refused
 from covey.testing import clock, cluster

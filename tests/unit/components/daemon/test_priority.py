@@ -6,7 +6,7 @@ import os
 from unittest.mock import Mock
 
 import pytest
-from covey.components.interfaces import priority
+from covey.config.host import priority
 
 
 @pytest.mark.parametrize(("before", "after"), [(-10, 0), (0, 0), (5, 5)])

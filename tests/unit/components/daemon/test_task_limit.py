@@ -19,7 +19,7 @@ from covey.components.daemon.process.control_channel import read_lines, write_li
 from covey.components.daemon.process.supervisor import MAX_CRASHES, Supervisor
 from covey.components.failover.guard.launcher import Launcher
 from covey.components.failover.host.processes import Targets
-from covey.components.interfaces.thread_reserve import PoolWithReserve
+from covey.config.utilities.thread_reserve import PoolWithReserve
 
 
 def refusing_threads():

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.components.client.registry.watch import RegistryBatch, RegistryChange
 from covey.components.dcm.definitions import (
     NetworkDefinition,
     NetworkTable,
@@ -19,7 +20,6 @@ from covey.components.dcm.network.topology import Networks
 from covey.components.dcm.node.cluster_queries import GlobalMirror
 from covey.components.dcm.node.node_changes import NodeChanges
 from covey.components.interfaces.registry import RegistryEntry
-from covey.components.registry.watch import RegistryBatch, RegistryChange
 from covey.errors import Malformed
 
 BASE = {"/cluster/definition": {"name": "lab", "id": "c"}, "/cluster/servers": {"servers": [1]}}

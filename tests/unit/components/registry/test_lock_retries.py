@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 from covey.bus.virtual_clock import VirtualClockLoop
-from covey.components.registry.locks import client
-from covey.components.registry.locks.lease_machine import LeaseMachine
+from covey.components.client.locks import client
+from covey.components.client.locks.lease_machine import LeaseMachine
 from covey.errors import NoQuorum
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 from covey import RegistryMirror
+from covey.components.client.registry.watch import RegistryBatch, RegistryChange
 from covey.components.interfaces.registry import RegistryEntry
-from covey.components.registry.watch import RegistryBatch, RegistryChange
 from covey.errors import Malformed
 
 

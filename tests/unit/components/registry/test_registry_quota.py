@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 from covey.bus.messages import Role
+from covey.components.client.locks.queue import MAX_LOCK_VALUE_BYTES
 from covey.components.interfaces import queue
 from covey.components.interfaces.registry import Comparison, Operation
-from covey.components.registry.keys import QUOTA_KEY
-from covey.components.registry.locks.queue import MAX_LOCK_VALUE_BYTES
+from covey.components.interfaces.registry_keys import QUOTA_KEY
 from covey.components.registry.messages import (
     Caller,
     DiskSpaceExhausted,

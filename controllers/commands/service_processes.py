@@ -8,7 +8,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from ...config.host.cgroups import cgroup_root, delegated_cgroup
-from ...controllers.commands.process_tags import find_by_tag_variable
+from .process_tags import find_by_tag_variable
 
 __all__ = ["cgroup_root", "delegated_cgroup", "find_by_tag_variable", "service_tag"]
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from ....errors import Compacted, CoveyError, LockBusy, TooLarge
 from ...interfaces.registry import ListResult, WatchResult
-from ..keys import pack_value
+from ...interfaces.registry_keys import pack_value
 from .lease_machine import Call, Enqueue, Grant, LeaseMachine, ListQueue, Outcome, Renew, WatchKeys
 from .queue import MAX_LOCK_VALUE_BYTES, LockHolder, contenders, holders, lock_prefix
 

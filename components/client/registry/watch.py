@@ -11,12 +11,12 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
-from ...bus import models
-from ...bus.rpc.calls.long_polls import PollingIterator
-from ...bus.rpc.client import Client
-from ...bus.rpc.timing.retry_delay import RetryDelay, jittered
-from ...errors import Compacted, CoveyError, Denied, Timeout, UsageError, WrongCluster
-from ..interfaces.registry import Consistency, Prefix, RegistryEntry, RegistryMethods, call_registry
+from ....bus import models
+from ....bus.rpc.calls.long_polls import PollingIterator
+from ....bus.rpc.client import Client
+from ....bus.rpc.timing.retry_delay import RetryDelay, jittered
+from ....errors import Compacted, CoveyError, Denied, Timeout, UsageError, WrongCluster
+from ...interfaces.registry import Consistency, Prefix, RegistryEntry, RegistryMethods, call_registry
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from urllib.parse import unquote
 
 from ....errors import BadArguments
 from ...interfaces.registry import RegistryEntry
-from ..keys import USER_PREFIX
+from ...interfaces.registry_keys import USER_PREFIX
 
 LOCKS_PREFIX = f"{USER_PREFIX}locks/"
 MAX_NAME_BYTES = 256

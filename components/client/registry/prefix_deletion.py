@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from ...errors import BadArguments, CoveyError, ReservedKey
-from ..interfaces.registry import Comparison, Operation, RegistryEntry, RegistryMethods
-from .keys import USER_PREFIX, check_prefix
-from .locks.queue import LOCKS_PREFIX
+from ....errors import BadArguments, CoveyError, ReservedKey
+from ...interfaces.registry import Comparison, Operation, RegistryEntry, RegistryMethods
+from ...interfaces.registry_keys import USER_PREFIX, check_prefix
+from ..locks.queue import LOCKS_PREFIX
 from .watch import PAGE_KEYS
 
 BATCH_KEYS = 100

@@ -11,8 +11,15 @@ import msgspec
 
 from ...bus.codec import DECODE_ERRORS
 from ...errors import BadArguments, BadKey, ReservedKey, TooLarge
-from ..interfaces.registry import Prefix
-from .settings import MAX_KEY_BYTES, MAX_PREFIXES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, MAX_VALUE_DEPTH, MIN_TTL_SECONDS
+from ..registry.settings import (
+    MAX_KEY_BYTES,
+    MAX_PREFIXES,
+    MAX_TTL_SECONDS,
+    MAX_VALUE_BYTES,
+    MAX_VALUE_DEPTH,
+    MIN_TTL_SECONDS,
+)
+from .registry import Prefix
 
 USER_PREFIX = "/app/"
 CONTENT_PREFIX = "/content/"

@@ -7,10 +7,10 @@ from typing import Any
 
 import msgspec
 
-from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
-from ...bus.rpc.timing.retry_delay import RetryDelay
-from ...errors import CompareFailed
-from ..interfaces.registry import Consistency, RegistryEntry, WriteResult, call_registry
+from ....bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
+from ....bus.rpc.timing.retry_delay import RetryDelay
+from ....errors import CompareFailed
+from ...interfaces.registry import Consistency, RegistryEntry, WriteResult, call_registry
 from .prefix_deletion import PrefixDeletion, delete_prefix
 from .watch import RegistryWatch, read_listing, to_prefix
 

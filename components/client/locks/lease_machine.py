@@ -14,7 +14,7 @@ import msgspec
 from .... import errors
 from ....errors import BadArguments, CoveyError, LeaseNotFound, LeasesUnavailable, NoVerb
 from ...interfaces.registry import LeaseResult, ListResult, WatchResult, WriteResult
-from ..keys import check_lease_id, check_ttl
+from ...interfaces.registry_keys import check_lease_id, check_ttl
 
 MAX_CLOCK_DRIFT = 0.01
 """The difference between the clock rates of two hosts that the default margin allows for."""

@@ -1,0 +1,1 @@
+"""`bus.registry`: reads, writes and watches."""
