@@ -27,7 +27,7 @@ SOURCES = sorted(
 )
 LAYERS = {"errors": -1, "config": 0, "plugins": 1, "bus": 1, "controllers": 2, "components": 3, "cli": 4, "testing": 4}
 COMPONENT_PACKAGES = (
-    "interfaces", "registry", "liveness", "groups", "client", "sections", "resources", "alerts", "declared", "dcm",
+    "interfaces", "client", "registry", "liveness", "groups", "sections", "resources", "alerts", "declared", "dcm",
     "cluster_file", "backups", "diagnostics", "daemon", "tracing", "queue", "failover",
 )  # fmt: skip
 """The packages in `components/`. Each may import only those before it."""
@@ -116,6 +116,14 @@ def test_imports_follow_the_layers() -> None:
         if is_between_packages and COMPONENT_PACKAGES.index(parts[2]) > COMPONENT_PACKAGES.index(path.parts[1]):
             violations.append(f"{path}:{line}: {path.parts[1]} imports {parts[2]}, which is above it")
     assert not violations, "\n".join(violations)
+
+
+def test_connecting_loads_no_code_of_a_server() -> None:
+    code = "import covey, sys; covey.connect, covey.connect_sync; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
+    components = {name.split(".")[2] for name in loaded if name.startswith("covey.components.")}
+    assert components == {"client", "interfaces"}
+    assert not [name for name in loaded if name.startswith("covey.bus.server")]
 
 
 def test_only_the_registry_knows_its_engines() -> None:

@@ -98,7 +98,8 @@ def locks(prefix: str) -> int:
     """
 
     async def fetch(session: Session) -> Any:
-        from ...components.client.locks.queue import LOCKS_PREFIX, escape_name, holders
+        from ...components.client.locks.queue import escape_name, holders
+        from ...components.interfaces.registry_keys import LOCKS_PREFIX
 
         items = (await session.registry().ls(prefix=LOCKS_PREFIX + escape_name(prefix))).items
         return [asdict(holder) for holder in holders(items)]

@@ -15,11 +15,12 @@ from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client, opened
 from ...bus.rpc.local_endpoint import find_endpoint
 from ...bus.rpc.middleware import Middleware
 from ...errors import ConnectionLost, CoveyError, ServiceDied, Timeout, UsageError
+from ..interfaces.registry_keys import LOCKS_PREFIX
 from .groups import Group, GroupEvents
 from .locks.client import Lease, Lock, Renewal, describe_contender, read_holders
 from .locks.lease_machine import LeaseMachine
 from .locks.lock_machine import LockMachine
-from .locks.queue import LOCKS_PREFIX, LockHolder, escape_name, lock_prefix
+from .locks.queue import LockHolder, escape_name, lock_prefix
 from .many_nodes import call_all
 from .registry.api import Registry
 from .resources import Resources

@@ -13,7 +13,7 @@ from ..interfaces.dcm import call_dcm
 from ..interfaces.failover import FailoverCapability
 from ..interfaces.liveness import call_liveness
 from ..interfaces.registry import call_registry
-from ..registry.system_log import read_prefix
+from .registry.listing import read_prefix
 
 FEATURES_PREFIX = "/features/"
 """Each node stores its features here under its number, for the times when it does not respond."""

@@ -20,8 +20,8 @@ from ...bus.rpc.calls.long_polls import PollingIterator
 from ...bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
 from ...bus.rpc.timing.retry_delay import RetryDelay, jittered
 from ...errors import CoveyError, Denied, ResourceNotFound, UnknownNode, UsageError
+from ..interfaces.registry_keys import NODES_PREFIX
 from ..interfaces.resources import LocalChange, LocalChanges, call_resources
-from ..registry.system_log import NODES_PREFIX
 from .registry.watch import RegistryChange, RegistryWatch
 from .resource_results import ResourceChange, ResourceList, ResourceRow
 

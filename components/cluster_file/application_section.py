@@ -23,7 +23,6 @@ from ...config.loading.findings import quoted
 from ...errors import BadKey, CoveyError, Refused
 from ...plugins.discovery import RESERVED
 from ..client.features import QUERY_TIMEOUT_SECONDS, require_feature
-from ..client.locks.queue import LOCKS_PREFIX
 from ..dcm.lifecycle.watcher import Watcher
 from ..dcm.node.applications import APPLICATIONS_PREFIX
 from ..dcm.node.config_file import roles_by_uid
@@ -33,7 +32,7 @@ from ..interfaces import failover, queue
 from ..interfaces.cluster_file import Change
 from ..interfaces.dcm import call_dcm
 from ..interfaces.liveness import call_liveness
-from ..interfaces.registry_keys import USER_PREFIX, check_prefix
+from ..interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
 from ..sections.plan import APPLICATIONS_SECTION
 from ..sections.section import Section, SectionDraft, SectionPlanner
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from ...bus.rpc.typed.interface import Caller
 from ...errors import NoService
+from ..client.registry.listing import read_prefix
 from ..interfaces.failover import STATES, Dependent, State, query_failover
-from ..registry.system_log import read_prefix
 
 TIMEOUT_SECONDS = 10.0
 

@@ -14,6 +14,7 @@ from ...bus.rpc.services.service import Request, verb
 from ...config.capabilities import ResourcesCapability
 from ...errors import ChangedMeanwhile, CoveyError, Denied, NoService, Refused
 from ..client.features import require_feature
+from ..client.registry.listing import read_prefix
 from ..dcm.compare_and_swap import submit_transaction
 from ..dcm.lifecycle.rpc_context import RpcContext
 from ..dcm.node.cluster_queries import read_hold, read_value
@@ -25,7 +26,6 @@ from ..interfaces.failover import SERVICES, query_failover
 from ..interfaces.hold import HOLD_KEY, Hold, Resumed, ServiceStep
 from ..interfaces.resources import call_resources
 from ..interfaces.rollouts import FAILED_STATES
-from ..registry.system_log import read_prefix
 from ..sections.versions import HEAD_KEY
 from .apply import ClusterFileHandlers
 from .history.recorder import SettingsHistory

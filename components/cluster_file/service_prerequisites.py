@@ -23,6 +23,7 @@ from ...config.labels import matches
 from ...config.loading.error_locator import Problem
 from ...config.loading.findings import Finding
 from ...config.utilities.suggestions import format_some
+from ..client.registry.listing import read_prefix
 from ..declared.model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
 from ..declared.model.declaration import GUARD_KEY, PREFIX, SECTION, Declaration
 from ..declared.rollouts.state import Node, Rollout, concerns
@@ -32,7 +33,7 @@ from ..interfaces.cluster_file import NodeChange
 from ..interfaces.dcm import call_dcm
 from ..interfaces.failover import SERVICES, STATES, Definition, ServiceRecords, State
 from ..interfaces.label_states import LABEL_PREFIXES, read_label_states
-from ..registry.system_log import NODES_PREFIX, read_prefix
+from ..interfaces.registry_keys import NODES_PREFIX
 from ..sections.owners import OWNERS_KEY, entry_path
 from ..sections.plan import GUARDS, ClusterFile, Plan
 from ..sections.service import read_stored, revision_of

@@ -15,10 +15,10 @@ import msgspec
 from ...bus.rpc.client import Client
 from ...controllers.runtime.trial import TrialRequest
 from ...errors import CoveyError
+from ..client.registry.listing import read_prefix
 from ..dcm.node.local_settings import LocalSettings
 from ..interfaces.failover import SERVICES, STATES, Definition, ResourceRef, State
 from ..interfaces.resource_states import evaluate_requirement
-from ..registry.system_log import read_prefix
 
 READS_TIMEOUT_SECONDS = 10.0
 """The time for all reads. A resource that takes longer counts as readable, since a slow read may still succeed."""

@@ -18,9 +18,9 @@ from urllib.parse import quote
 import msgspec
 
 from ..interfaces.nodes import FORMER_NAMES_PREFIX, DefinitionState
+from ..interfaces.registry_keys import NODES_PREFIX
 from .definitions import NodeDefinition, to_builtins
 
-NODES_PREFIX = "/nodes/"
 ADDRESSES_PREFIX = "/addresses/"
 
 

@@ -7,9 +7,9 @@ import msgspec
 
 from ...config.labels import matches
 from .catch_up import CAUGHT_UP_PREFIX, PREREQUISITES_PREFIX, Backlog, CaughtUp, Prerequisites
+from .registry_keys import NODES_PREFIX
 
-_NODES_PREFIX = "/nodes/"
-LABEL_PREFIXES = (_NODES_PREFIX, CAUGHT_UP_PREFIX)
+LABEL_PREFIXES = (NODES_PREFIX, CAUGHT_UP_PREFIX)
 
 
 class LabelState(msgspec.Struct, frozen=True):
@@ -29,7 +29,7 @@ class LabelState(msgspec.Struct, frozen=True):
 
 def read_label_states(entries: Mapping[str, Any]) -> dict[str, LabelState]:
     """Return the state of each defined node by its name, given the values under `LABEL_PREFIXES`."""
-    nodes = [value for key, value in entries.items() if key.startswith(_NODES_PREFIX)]
+    nodes = [value for key, value in entries.items() if key.startswith(NODES_PREFIX)]
     prerequisites = {
         key.removeprefix(PREREQUISITES_PREFIX): msgspec.convert(value, Prerequisites)
         for key, value in entries.items()

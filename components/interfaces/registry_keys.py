@@ -1,4 +1,4 @@
-"""Validation and packing of keys and values, and validation of lease arguments. Pure: no I/O."""
+"""The keys, values and lease arguments that the registry accepts. Clients and servers both check them. Pure: no I/O."""
 
 from __future__ import annotations
 
@@ -11,17 +11,18 @@ import msgspec
 
 from ...bus.codec import DECODE_ERRORS
 from ...errors import BadArguments, BadKey, ReservedKey, TooLarge
-from ..registry.settings import (
-    MAX_KEY_BYTES,
-    MAX_PREFIXES,
-    MAX_TTL_SECONDS,
-    MAX_VALUE_BYTES,
-    MAX_VALUE_DEPTH,
-    MIN_TTL_SECONDS,
-)
 from .registry import Prefix
 
+MAX_KEY_BYTES = 512
+MAX_PREFIXES = 16  # Every change is matched against every watcher's prefixes.
+MAX_VALUE_BYTES = 1024 * 1024
+MAX_VALUE_DEPTH = 64
+MIN_TTL_SECONDS = 1.0
+MAX_TTL_SECONDS = 365 * 86_400.0
+
 USER_PREFIX = "/app/"
+LOCKS_PREFIX = f"{USER_PREFIX}locks/"
+NODES_PREFIX = "/nodes/"
 CONTENT_PREFIX = "/content/"
 """Declared contents. Only components write them, but they count against the quota like the users' keys."""
 QUEUES_PREFIX = "/queues/"

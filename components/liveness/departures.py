@@ -8,8 +8,8 @@ from typing import Literal
 import msgspec
 
 from ...bus.rpc.client import Client
+from ..client.registry.listing import read_prefix
 from ..interfaces.registry import Comparison, Operation, call_registry
-from ..registry.system_log import read_prefix
 
 DEPARTURES_PREFIX = "/departures/"
 """A departure is stored under the node's number until the node is seen again."""

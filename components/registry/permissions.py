@@ -15,10 +15,9 @@ from ...bus.rpc.services.service import Request
 from ...bus.server.grant_lookup import fetch_grant
 from ...bus.server.grants import Grant
 from ...errors import BadKey, Denied, KeyNotFound, LeaseNotFound
-from ..client.locks.queue import LOCKS_PREFIX
 from ..interfaces import failover
 from ..interfaces.registry import LeaseDetails, Operation
-from ..interfaces.registry_keys import USER_PREFIX
+from ..interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX
 from ..interfaces.resources import ACTOR_LOCKS
 from . import messages
 from .requests.validation import check_request_id

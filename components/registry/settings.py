@@ -13,14 +13,8 @@ KIB = 1024
 MIB = 1024 * KIB
 GIB = 1024 * MIB
 
-MAX_KEY_BYTES = 512
-MAX_PREFIXES = 16  # Every change is matched against every watcher's prefixes.
-MAX_VALUE_BYTES = 1 * MIB
-MAX_VALUE_DEPTH = 64
 MAX_OPERATIONS = 4_096  # Per branch of a transaction, and for its comparisons. All resources of a large node fit.
 MAX_TRANSACTION_BYTES = 4 * MIB  # A larger entry could stall the log.
-MIN_TTL_SECONDS = 1.0
-MAX_TTL_SECONDS = 365 * 86_400.0
 MAX_KEYS_PER_LEASE = 4_096  # They are deleted in one revision.
 MAX_LEASES = 65_536
 RESERVED_LEASES = 4_096  # For components, so that failover works even if users hold `max_leases`.

@@ -1,4 +1,4 @@
-"""Registry client for other components: append and read system entries, and list keys."""
+"""How liveness and groups use the registry: they append and read system entries, and read the node definitions."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from typing import Any
 
 from ...bus.rpc.client import Client
 from ...bus.rpc.timing.retry_delay import RetryDelay
-from ...bus.rpc.typed.interface import Caller
 from ...errors import ConnectionLost, CoveyError, Overloaded, ServiceDied, Timeout, Unreachable
-from ..interfaces.registry import Consistency, Prefix, RegistryEntry, call_registry
+from ..client.registry.listing import read_prefix
+from ..interfaces.registry import RegistryEntry, call_registry
+from ..interfaces.registry_keys import NODES_PREFIX
 from .messages import AppendSystem, Leading, ReadSystem, SystemAppended, SystemRead, SystemRefused
 
 log = logging.getLogger(__name__)
@@ -20,14 +21,6 @@ UNKNOWN_OUTCOME_ERRORS = (Timeout, ConnectionLost, ServiceDied, Unreachable, Ove
 
 APPEND_TIMEOUT_SECONDS = 5.0
 """Seconds an append may take. Retries with the same id are dropped meanwhile."""
-
-NODES_PREFIX = "/nodes/"
-
-PAGE_SIZE = 2000
-"""Keys per page: about a megabyte."""
-
-READ_TIMEOUT_SECONDS = 30.0
-"""Timeout in seconds for one page."""
 
 RETRY_DELAY_SECONDS = (0.2, 2.0)
 """Back-off in seconds between attempts to read the node list at startup."""
@@ -95,20 +88,6 @@ async def fetch_leading(bus: Client, timeout: float) -> Leading:
     """Ask the registry for the primary, in place of a `registry.leading` event that may have been missed."""
     status = await call_registry(bus, timeout=timeout).status()
     return Leading(status.epoch, status.primary or 0, status.phase, status.writable)
-
-
-async def read_prefix(
-    bus: Caller, prefix: Prefix, consistency: Consistency = "linear", cause: str = ""
-) -> list[RegistryEntry]:
-    """Return every entry under one or more prefixes, reading page by page."""
-    registry = call_registry(bus, timeout=READ_TIMEOUT_SECONDS, cause=cause)
-    entries: list[RegistryEntry] = []
-    while True:
-        after = entries[-1].key if entries else ""
-        page = await registry.ls(prefix=prefix, consistency=consistency, after=after, limit=PAGE_SIZE)
-        entries += page.items
-        if not page.more:
-            return entries
 
 
 async def read_nodes(bus: Client) -> list[RegistryEntry]:

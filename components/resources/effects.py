@@ -15,8 +15,8 @@ from ...bus.wall_clock import current_timestamp
 from ...controllers.api.base import requested_pause
 from ...controllers.runtime.interface import ReportedAttributes, call_controller
 from ...errors import CoveyError, Malformed, NoService
+from ..client.registry.listing import read_prefix
 from ..interfaces.registry import Comparison, Operation, call_registry
-from ..registry.system_log import read_prefix
 from .messages import (
     AwaitReports,
     CallFailed,

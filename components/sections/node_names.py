@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from ...bus.rpc.client import Client
 from ...config.labels import NO_NODE, matches
 from ...config.utilities.suggestions import format_some
+from ..client.registry.listing import read_prefix
 from ..interfaces.cluster_file import Change
 from ..interfaces.nodes import FORMER_NAMES_PREFIX
-from ..registry.system_log import read_prefix
 from .plan import ClusterFile
 
 NODE_FIELDS = ("nodes", "per_node")

@@ -17,8 +17,9 @@ from ...controllers.schema.key_notation import names_resource
 from ...errors import Refused
 from ..client.context import ComponentContext
 from ..client.features import require_feature
+from ..client.registry.listing import read_prefix
 from ..interfaces.cluster_file import Change, Effect, Origin
-from ..registry.system_log import NODES_PREFIX, read_prefix
+from ..interfaces.registry_keys import NODES_PREFIX
 from .node_names import SECTIONS_WITH_SELECTORS, find_former_names, warn_of_former_names, with_matching_nodes
 from .plan import BUILT_IN_SECTIONS, FUNCTION, GUARDS, SERVICE, ClusterFile, Plan, PlannedClass, Stored, changes_in
 from .service import PlannerService, commit_settings, revision_of

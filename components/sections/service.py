@@ -12,10 +12,10 @@ from ...bus.rpc.client import Client
 from ...bus.rpc.services.service import verb
 from ...bus.rpc.typed.interface import Interface
 from ...errors import KeyNotFound
+from ..client.registry.listing import read_prefix
 from ..interfaces.cluster_file import Change, Origin
 from ..interfaces.dcm import call_dcm
 from ..interfaces.registry import call_registry
-from ..registry.system_log import read_prefix
 from .plan import SERVICE, ClusterFile, Plan, Planner, Stored
 
 TIMEOUT_SECONDS = 60.0

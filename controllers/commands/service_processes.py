@@ -7,11 +7,6 @@ import os
 from pathlib import Path
 from urllib.parse import quote
 
-from ...config.host.cgroups import cgroup_root, delegated_cgroup
-from .process_tags import find_by_tag_variable
-
-__all__ = ["cgroup_root", "delegated_cgroup", "find_by_tag_variable", "service_tag"]
-
 
 def service_tag(guard_directory: Path, service: str) -> str:
     """Return the tag of a service's processes on one node, which is also the name of the service's cgroup."""

@@ -13,8 +13,8 @@ from collections.abc import Collection
 import msgspec
 
 from ....bus.rpc.client import Client
+from ...client.registry.listing import read_prefix
 from ...interfaces.registry import Operation, call_registry
-from ...registry.system_log import read_prefix
 from ..conditions.sent_alerts import REPORTS_PREFIX, SenderReport, are_all_lists_kept
 
 FIRST_LISTINGS_PREFIX = "/alerts/first-listings/"

@@ -17,14 +17,15 @@ from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....bus.rpc.timing.wakeups import wait_for_event
 from ....controllers.api.base import Node
 from ....errors import CoveyError
+from ...client.registry.listing import read_prefix
 from ...client.registry.watch import RegistryWatch
 from ...interfaces.dcm import call_dcm
 from ...interfaces.failover import DEVICE_PROBLEMS, FENCED, PREFIX
+from ...interfaces.registry_keys import NODES_PREFIX
 from ...interfaces.resources import LocalChanges
 from ...interfaces.rollouts import FAILED_STATES
 from ...liveness.departures import DEPARTURES_PREFIX
 from ...liveness.messages import VIEW_TOPIC
-from ...registry.system_log import NODES_PREFIX, read_prefix
 from ...resources.classes.version_exchange import Member
 from ...resources.effects import EffectRunner
 from ...resources.messages import ROLLOUT_KEY, WatchLocal

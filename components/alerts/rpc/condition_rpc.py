@@ -24,6 +24,7 @@ from ....controllers.schema.key_notation import Key, names_resource, to_key_text
 from ....controllers.schema.queries import RowListing
 from ....controllers.schema.selection import field_types
 from ....errors import BadExpression, CoveyError, Denied, NotFound, Refused, UsageError
+from ...client.registry.listing import read_prefix
 from ...interfaces.cluster_file import Origin
 from ...interfaces.conditions import (
     Cleared,
@@ -41,7 +42,6 @@ from ...interfaces.conditions import (
 from ...interfaces.health import Finding
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from ...interfaces.resources import Purged
-from ...registry.system_log import read_prefix
 from ...resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH
 from ...resources.rpc.change_router import audit
 from ...resources.rpc.class_variants import Variant

@@ -17,6 +17,7 @@ from ....bus import wall_clock
 from ....bus.rpc.client import Client
 from ....controllers.schema.classes import CLUSTER_SCOPE
 from ....errors import BadExpression, CoveyError, NoVerb
+from ...client.registry.listing import read_prefix
 from ...interfaces.conditions import (
     Alert,
     AlertHistory,
@@ -33,7 +34,6 @@ from ...interfaces.conditions import (
 )
 from ...interfaces.dcm import call_dcm
 from ...liveness.departures import read_departures
-from ...registry.system_log import read_prefix
 from ...resources.rpc.class_variants import ClassVariants, Variant
 from ...resources.rpc.orphans import Orphan, Orphans, defined_nodes
 from ...resources.settings import Settings

@@ -18,11 +18,12 @@ from ....config.capabilities import ResourcesCapability
 from ....config.utilities.timestamps import format_time
 from ....errors import NotFound, Refused, UsageError
 from ...client.features import require_feature
+from ...client.registry.listing import read_prefix
 from ...interfaces.conditions import Silence
 from ...interfaces.health import Finding
 from ...interfaces.limits import check_limit
 from ...interfaces.registry import Comparison, Operation
-from ...registry.system_log import NODES_PREFIX, read_prefix
+from ...interfaces.registry_keys import NODES_PREFIX
 from ...resources.model.health_classes import FAILOVER_SERVICE
 from ..silences import SILENCES_PREFIX, active_silences
 

@@ -19,7 +19,7 @@ from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....bus.rpc.timing.wakeups import Timer
 from ....errors import BadArguments, CoveyError, LeaseLost, LockLost, UsageError
 from ...interfaces.registry import RegistryMethods, call_registry
-from ...registry.system_log import read_prefix
+from ..registry.listing import read_prefix
 from .lease_machine import (
     FIRST_RETRY_SECONDS,
     RESEND_SECONDS,

@@ -12,9 +12,8 @@ from urllib.parse import unquote
 
 from ....errors import BadArguments
 from ...interfaces.registry import RegistryEntry
-from ...interfaces.registry_keys import USER_PREFIX
+from ...interfaces.registry_keys import LOCKS_PREFIX
 
-LOCKS_PREFIX = f"{USER_PREFIX}locks/"
 MAX_NAME_BYTES = 256
 MAX_LOCK_VALUE_BYTES = 4096
 """Maximum packed size of a contender's value. Each contender reads the whole queue."""

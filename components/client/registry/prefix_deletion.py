@@ -8,8 +8,7 @@ import msgspec
 
 from ....errors import BadArguments, CoveyError, ReservedKey
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, RegistryMethods
-from ...interfaces.registry_keys import USER_PREFIX, check_prefix
-from ..locks.queue import LOCKS_PREFIX
+from ...interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
 from .watch import PAGE_KEYS
 
 BATCH_KEYS = 100

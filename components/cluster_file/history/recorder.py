@@ -24,6 +24,7 @@ from ....bus.wall_clock import current_timestamp
 from ....config.utilities.suggestions import closest_match, format_some
 from ....errors import Busy, ChangedMeanwhile, CoveyError, NotFound
 from ...alerts.definitions import CONDITIONS_PREFIX, RESPONSES_PREFIX
+from ...client.registry.listing import read_prefix
 from ...client.registry.watch import RegistryBatch, RegistryWatch
 from ...dcm.compare_and_swap import submit_transaction
 from ...dcm.lifecycle.driver import Daemon
@@ -33,7 +34,6 @@ from ...dcm.node.state import LocalNode
 from ...dcm.node_transactions import Transaction
 from ...dcm.settings import LONG_POLL_SECONDS, WATCH_BACKOFF_SECONDS
 from ...interfaces.cluster_file import Change, Origin, VersionSummary
-from ...registry.system_log import read_prefix
 from ...sections import versions
 from ...sections.owners import OWNERS_KEY, Owners, follow_rename
 from ...sections.plan import GUARDS, OwnersUpdate

@@ -11,7 +11,7 @@ import msgspec
 from ....config.cluster import ClusterSection, Server
 from ....config.cluster_secret import read_secrets
 from ....errors import LocalDamaged, SecretFileError
-from ...registry.system_log import read_prefix
+from ...client.registry.listing import read_prefix
 from ..definitions import endpoint
 from ..lifecycle.driver import Daemon
 from ..membership.exclusions import EXCLUDED_PREFIX

@@ -15,9 +15,9 @@ from ....bus.messages import Role
 from ....bus.rpc.services.service import Request, verb
 from ....config.cluster import ClusterSection
 from ....errors import BadArguments, Busy, CoveyError, EnrolmentRefused, Excluded, NotFound, Refused, SecretFileError
+from ...client.registry.listing import read_prefix
 from ...interfaces.nodes import FORMER_NAMES_PREFIX, ReadmittedNode
 from ...interfaces.registry import Operation, call_registry
-from ...registry.system_log import read_prefix
 from ..definitions import NodeDefinition, endpoint
 from ..join_token import Token
 from ..lifecycle.rpc_context import RpcContext

@@ -17,9 +17,9 @@ from ....bus.rpc.client import Client
 from ....bus.transport.traffic import host_of
 from ....bus.transport.trust import RateLimit
 from ....errors import CoveyError
+from ...client.registry.listing import read_prefix
 from ...interfaces.nodes import HostClaim
 from ...interfaces.registry import call_registry
-from ...registry.system_log import read_prefix
 from ..definitions import NodeDefinition
 from ..node.cluster_queries import read_value
 from ..node.state import LocalNode

@@ -18,9 +18,9 @@ import msgspec
 
 from ....bus.rpc.client import Client
 from ....errors import NodeOnline, Refused
+from ...client.registry.listing import read_prefix
 from ...interfaces.failover import State
 from ...interfaces.registry import call_registry
-from ...registry.system_log import read_prefix
 from ..definitions import NodeDefinition
 from ..node.cluster_queries import is_reachable, online_members, read_hold
 from ..node.name_uses import FailoverUses, read_settings_by_name

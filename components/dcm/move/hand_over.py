@@ -15,6 +15,7 @@ from typing import TypeVar
 from ....errors import Busy, CoveyError, Refused
 from ...client.locks.client import read_holders
 from ...client.locks.queue import lock_prefix
+from ...client.registry.listing import read_prefix
 from ...interfaces.failover import (
     FENCING,
     GUARD_DIRECTORY,
@@ -27,7 +28,6 @@ from ...interfaces.failover import (
     started_services,
 )
 from ...interfaces.resources import call_resources
-from ...registry.system_log import read_prefix
 from ..lifecycle.driver import Daemon
 from ..node.state import LocalNode
 from ..settings import STATUS_TIMEOUT_SECONDS

@@ -24,11 +24,12 @@ from ...interfaces.hold import HOLD_KEY, Hold
 from ...interfaces.liveness import ViewMember, call_liveness
 from ...interfaces.nodes import MAX_CLAIMED_ENDPOINTS, DefinitionStatus, HostClaim
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, WriteResult, call_registry
+from ...interfaces.registry_keys import NODES_PREFIX
 from ..definitions import ClusterDefinition, NetworkTable, NodeDefinition, NodeTable, Replica, ServerList
 from ..endpoints import is_join_port, peer_endpoints
 from ..messages import DefineMessage, Resolve, Resolved
 from ..network.transactions import NETWORKS_PREFIX, SUBNETS_PREFIX, parse_table
-from ..node_transactions import NODES_PREFIX, REVOKED_PREFIX, NodeEntry, Transaction
+from ..node_transactions import REVOKED_PREFIX, NodeEntry, Transaction
 from ..settings import PEER_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
 from .applications import APPLICATIONS_PREFIX, ApplicationEntries
 from .cluster_controllers import CONTROLLERS_PREFIX, ControllerEntries

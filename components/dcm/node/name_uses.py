@@ -12,10 +12,11 @@ from typing import Any
 
 from ....bus.rpc.client import Client
 from ....config.utilities.suggestions import format_some
-from ...client.locks.queue import LOCKS_PREFIX, holders
+from ...client.locks.queue import holders
+from ...client.registry.listing import read_prefix
 from ...interfaces.dcm import call_dcm
 from ...interfaces.failover import FENCING, LOCKS, STANDBY, STATES, State
-from ...registry.system_log import read_prefix
+from ...interfaces.registry_keys import LOCKS_PREFIX
 from ...sections.node_names import list_mentions
 
 

@@ -26,7 +26,7 @@ from ...client.features import FEATURES_PREFIX
 from ...declared.model.declaration import PREFIX as DECLARATIONS_PREFIX
 from ...interfaces.failover import RESTORED_KEY, SERVICES
 from ...interfaces.hold import HOLD_KEY, RESET_KEYS, Hold
-from ...interfaces.registry_keys import SERVERS_KEY, unpack_value
+from ...interfaces.registry_keys import NODES_PREFIX, SERVERS_KEY, unpack_value
 from ...registry import administration
 from ...registry.administration import Backup, BackupHeader, Conflict, NewReplica, Section, next_generation
 from ...registry.messages import Comparison, Operation
@@ -34,7 +34,7 @@ from ...sections.versions import HEAD_KEY, Head, Restore
 from ..definitions import ClusterDefinition, NodeDefinition, NodeTable, Replica, ServerList
 from ..identity.node_key import ensure_key
 from ..identity.sources import adopt_generated, read_original_id
-from ..node_transactions import NODES_PREFIX, NodeEntry, define, parse_entry
+from ..node_transactions import NodeEntry, define, parse_entry
 from ..storage.layout import Layout
 from .stopped_node import StoppedNode
 

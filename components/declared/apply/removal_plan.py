@@ -21,9 +21,10 @@ from ....controllers.schema.file_declarations import ABSENT, is_absence
 from ....controllers.schema.key_notation import key_text
 from ....errors import ChangedMeanwhile, Refused, Unsupported
 from ...client.features import has_feature, require_feature
+from ...client.registry.listing import read_prefix
 from ...interfaces.cluster_file import CancelledRemoval, NodeChange
 from ...interfaces.hold import REMOVALS_KEY
-from ...registry.system_log import NODES_PREFIX, read_prefix
+from ...interfaces.registry_keys import NODES_PREFIX
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.plan import ClusterFile, Plan
 from ...sections.service import read_stored

@@ -17,8 +17,8 @@ from ....config.capabilities import ResourcesCapability
 from ....controllers.schema.classes import ClassDescription, resource_id
 from ....errors import BadAttribute, CoveyError, Refused, TooLarge
 from ...client.features import require_feature
+from ...client.registry.listing import read_prefix
 from ...interfaces.rollouts import FAILED_STATES
-from ...registry.system_log import read_prefix
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.owners import entry_path
 from ...sections.plan import ClusterFile, Plan, Stored

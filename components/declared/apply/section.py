@@ -25,10 +25,11 @@ from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.typed.interface import OneWay
 from ....errors import CoveyError
+from ...client.registry.listing import read_prefix
 from ...interfaces.cluster_file import Change, NodeChange
 from ...interfaces.nodes import NodeDefinition
+from ...interfaces.registry_keys import NODES_PREFIX
 from ...interfaces.rollouts import FAILED_STATES
-from ...registry.system_log import NODES_PREFIX, read_prefix
 from ...resources.actors.directory import ActorDirectory
 from ...resources.rpc.class_variants import ClassVariants
 from ...sections.node_names import find_former_names, warn_of_former_names

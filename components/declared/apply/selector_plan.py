@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from ....bus.rpc.client import Client
 from ....config.labels import explain_no_match
 from ....config.utilities.suggestions import format_some
-from ...registry.system_log import read_prefix
+from ...client.registry.listing import read_prefix
 from ...resources.messages import APPLIED_PREFIX
 from ...sections.plan import Plan
 from ..model.declaration import Declaration

@@ -10,10 +10,11 @@ from dataclasses import replace
 import msgspec
 
 from ....controllers.schema.key_notation import key_text
+from ...client.registry.listing import read_prefix
 from ...interfaces.hold import HELD
+from ...interfaces.registry_keys import NODES_PREFIX
 from ...interfaces.resources import DeclaredCorrection, DeclaredDifference, DeclaredStatus
 from ...interfaces.rollouts import FAILED_STATES
-from ...registry.system_log import NODES_PREFIX, read_prefix
 from ..model.declaration import source_name
 from ..rollouts.blame import is_held_up
 from . import reports

@@ -24,6 +24,7 @@ from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....bus.rpc.timing.wakeups import wait_for_event
 from ....bus.wall_clock import current_timestamp
 from ....errors import Busy, CoveyError, Timeout
+from ...client.registry.listing import read_prefix
 from ...client.registry.mirror import RegistryMirror
 from ...client.registry.watch import RegistryWatch
 from ...interfaces.dcm import call_dcm
@@ -33,7 +34,6 @@ from ...interfaces.hold import HELD
 from ...interfaces.registry import Comparison, Operation, call_registry
 from ...interfaces.resources import DeclaredDifference
 from ...interfaces.rollouts import FAILED_STATES, RolloutNode, RolloutStatus
-from ...registry.system_log import read_prefix
 from ...resources.actors.directory import ActorDirectory
 from ...resources.messages import SERVICE
 from ...resources.model.class_table import VersionTable

@@ -14,13 +14,14 @@ import msgspec
 
 from ....bus.rpc.client import Client
 from ....errors import ChangedMeanwhile
+from ...client.registry.listing import read_prefix
 from ...client.registry.mirror import RegistryMirror
 from ...client.registry.watch import RegistryBatch, RegistryWatch
 from ...interfaces import failover
 from ...interfaces.catch_up import CAUGHT_UP_PREFIX, PREREQUISITES_PREFIX, CaughtUp, Prerequisites
 from ...interfaces.hold import HOLD_KEY, REMOVALS_KEY
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
-from ...registry.system_log import NODES_PREFIX, read_prefix
+from ...interfaces.registry_keys import NODES_PREFIX
 from ...resources.messages import APPLIED_PREFIX
 from ...sections.owners import OWNERS_KEY, entry_path
 from ...sections.versions import HEAD_KEY, Head

@@ -11,7 +11,7 @@ import msgspec
 
 from ....config.capabilities import DcmCapability, ResourcesCapability
 from ...client.features import FEATURES_PREFIX
-from ...registry.system_log import NODES_PREFIX
+from ...interfaces.registry_keys import NODES_PREFIX
 from ...resources.messages import APPLIED_PREFIX, ROLLOUT_KEY
 from ...sections.owners import OWNERS_KEY, split_path
 from ..model.actors import ACTORS_PREFIX, actor_definitions, read_actors

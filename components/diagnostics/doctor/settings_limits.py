@@ -16,7 +16,7 @@ from ...declared.node.journal import MAX_STORED_BYTES
 from ...declared.store.removals import read_removals
 from ...interfaces.health import Finding
 from ...interfaces.limits import check_limit
-from ...registry.settings import MAX_VALUE_BYTES
+from ...interfaces.registry_keys import MAX_VALUE_BYTES
 from ...sections.owners import OWNERS_KEY
 from ...sections.service import read_stored
 

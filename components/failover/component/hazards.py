@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import covey
 import msgspec
 
-from ....controllers.commands.service_processes import cgroup_root, delegated_cgroup
+from ....config.host.cgroups import cgroup_root, delegated_cgroup
 from ...interfaces.failover import Definition, ResourceRef
 from ...interfaces.resource_states import is_unit
 from ...interfaces.resources import call_resources

@@ -22,7 +22,8 @@ import covey
 import psutil
 from msgspec.structs import replace
 
-from ....controllers.commands.service_processes import cgroup_root, service_tag
+from ....config.host.cgroups import cgroup_root
+from ....controllers.commands.service_processes import service_tag
 from ...interfaces.failover import Phase, ResourceRef
 from ...interfaces.resource_states import is_unit
 from ..host.processes import Targets, find_leaders, find_orphans, find_processes, find_sessions

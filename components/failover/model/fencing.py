@@ -6,7 +6,7 @@ cover.
 
 Invariants: 1. A node is fenced only under its fence lock, and takes no service's lock meanwhile. 2. A node that runs a
 paused service, that the registry needs, or that is in another cluster is never fenced. 3. Only a power-off ends a lease
-early. 4. A fencing ends neither the claim nor the lease of an earlier node of the same name.
+early. 4. A fencing ends neither the claim nor the lease of a host that has had the name before.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Target:
         return [each for each in self.services if each.state.is_owned_by(self.node)]
 
     def has_lock_of(self, name: str) -> bool:
-        """Return whether a lock with the node's name is its own, and not that of an earlier node of that name."""
+        """Return whether a lock with the node's name is its own, and not that of a host that had the name before."""
         return not any(each.name == name and each.escapes_fencing for each in self.owned)
 
     @property

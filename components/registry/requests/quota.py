@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from ....bus.messages import Role
 from ....errors import QuotaExceeded
-from ...client.locks.queue import LOCKS_PREFIX, MAX_LOCK_VALUE_BYTES
-from ...interfaces.registry_keys import CONTENT_PREFIX, QUOTA_KEY, USER_PREFIX, unpack_value
+from ...client.locks.queue import MAX_LOCK_VALUE_BYTES
+from ...interfaces.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, QUOTA_KEY, USER_PREFIX, unpack_value
 from ..settings import DEFAULT_QUOTA_BYTES, MIB
 from ..state.entries import LeasedTransaction, Transaction
 from ..state.store import Store

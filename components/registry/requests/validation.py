@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from ....errors import BadArguments, Refused, TooLarge
 from ...interfaces.registry import Operation
-from ...interfaces.registry_keys import SERVERS_KEY, check_key, pack_value
+from ...interfaces.registry_keys import MAX_VALUE_BYTES, SERVERS_KEY, check_key, pack_value
 from ..messages import AppendSystem, LeasedTransact, Transact
-from ..settings import MAX_OPERATIONS, MAX_TRANSACTION_BYTES, MAX_VALUE_BYTES
+from ..settings import MAX_OPERATIONS, MAX_TRANSACTION_BYTES
 from ..state.entries import LeasedTransaction, SystemEntry, Transaction
 
 SERVERS_HINT = "use covey registry define-server, undefine-server, online or offline"

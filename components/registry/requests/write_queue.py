@@ -14,8 +14,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from ....errors import Overloaded
-from ...client.locks.queue import LOCKS_PREFIX, MAX_LOCK_VALUE_BYTES
-from ...interfaces.registry_keys import CONTENT_PREFIX, USER_PREFIX
+from ...client.locks.queue import MAX_LOCK_VALUE_BYTES
+from ...interfaces.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, USER_PREFIX
 from ..raft.byte_window import ByteWindow
 from ..raft.node import Raft
 from ..raft.states import State

@@ -15,7 +15,7 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.header_context import headers
 from ....bus.rpc.services.service import Request
 from ....bus.transport.priorities import USER_LABEL
-from ...client.locks.queue import LOCKS_PREFIX
+from ...interfaces.registry_keys import LOCKS_PREFIX
 from .. import messages
 from ..messages import SERVICE, RegistryRequest
 

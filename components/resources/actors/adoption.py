@@ -9,8 +9,8 @@ import msgspec
 from ....bus.rpc.client import Client
 from ....controllers.schema.classes import CLUSTER_SCOPE, resource_id, resource_path
 from ....errors import ChangedMeanwhile
+from ...client.registry.listing import read_prefix
 from ...interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
-from ...registry.system_log import read_prefix
 from ..local.registry_cache import MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS
 from ..messages import PREFIX, Term
 

@@ -19,12 +19,13 @@ from ....controllers.schema.classes import CLUSTER_SCOPE, ClassDescription, is_c
 from ....controllers.schema.queries import LocalSelection, Row, RowListing
 from ....controllers.schema.selection import compile_selection
 from ....errors import BadExpression, CoveyError, NoQuorum, NoVerb, ResourceNotFound, Unreachable, WrongCluster
+from ...client.registry.listing import read_prefix
 from ...interfaces.dcm import call_dcm
 from ...interfaces.health import Finding
 from ...interfaces.limits import check_limit
 from ...interfaces.registry import Comparison, Consistency, Operation, RegistryEntry, WatchEvent, call_registry
+from ...interfaces.registry_keys import NODES_PREFIX
 from ...interfaces.resources import ClassListing, StoredEvent, StoredEvents, call_resources
-from ...registry.system_log import NODES_PREFIX, read_prefix
 from ..actors.directory import ActorDirectory
 from ..effects import EffectRunner
 from ..local.pending_requests import MAX_REASONS

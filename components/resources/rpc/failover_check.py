@@ -5,9 +5,10 @@ from __future__ import annotations
 from ....bus.rpc.client import Client
 from ....controllers.schema.key_notation import UNIT_CLASS, names_resource
 from ....errors import NoQuorum
+from ...client.registry.listing import read_prefix
 from ...interfaces.failover import SERVICES, STATES
 from ...interfaces.registry import call_registry
-from ...registry.system_log import NODES_PREFIX, read_prefix
+from ...interfaces.registry_keys import NODES_PREFIX
 from ..messages import ChangeRequest
 from .cluster_queries import ClusterQueries
 from .failover_rules import affected_units, is_among_units, managed_resources, needs_check

@@ -14,8 +14,8 @@ from typing import Any
 from ....bus.rpc.client import Client
 from ....controllers.schema.classes import CLUSTER_SCOPE, NUMERIC, ClassDescription, resource_id, resource_path
 from ....controllers.schema.key_notation import ID_PATTERN, names_resource
+from ...client.registry.listing import PAGE_SIZE, READ_TIMEOUT_SECONDS, read_prefix
 from ...interfaces.registry import Consistency, RegistryEntry, call_registry
-from ...registry.system_log import PAGE_SIZE, READ_TIMEOUT_SECONDS, read_prefix
 from ..messages import PREFIX
 from .class_variants import ClassVariants
 from .orphans import node_prefix

@@ -20,11 +20,12 @@ from ....controllers.api.base import GROUP
 from ....controllers.schema.classes import CLUSTER_SCOPE, is_cluster_id
 from ....controllers.schema.queries import Row
 from ....errors import CoveyError, NotFound, Refused
+from ...client.registry.listing import read_prefix
 from ...interfaces.dcm import call_dcm
 from ...interfaces.plugins import PluginRow
 from ...interfaces.registry import Operation, RegistryEntry, call_registry
+from ...interfaces.registry_keys import NODES_PREFIX
 from ...interfaces.resources import call_resources
-from ...registry.system_log import NODES_PREFIX, read_prefix
 from ..messages import PREFIX
 from ..settings import Settings
 

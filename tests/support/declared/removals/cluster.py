@@ -21,7 +21,7 @@ from covey.components.declared.rollouts.status import describe_rollout
 from covey.components.declared.rollouts.stored import CHANGES_KEY, PROGRESS_KEY, Member, encode_rollout
 from covey.components.declared.store.leftovers import LEFTOVERS_KEY
 from covey.components.interfaces.hold import REMOVALS_KEY
-from covey.components.registry.system_log import NODES_PREFIX
+from covey.components.interfaces.registry_keys import NODES_PREFIX
 from covey.components.resources.messages import APPLIED_PREFIX
 from covey.components.sections import service, versions
 from covey.components.sections.owners import entry_path
