@@ -373,6 +373,8 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     owner_id: str = ""
     """The id of the owner's definition, or "" if that is unknown. It tells the owner from a later node of its name."""
+    blocked_ids: dict[str, str] = {}
+    """The same for the nodes in `blocked`, which need not be the owner."""
 
     def is_exempt(self, node: str) -> bool:
         """Return whether a move lets `node` take the service before the node has applied its declared resources.
@@ -422,7 +424,8 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     def unblocked(self) -> Self:
         """Return the state without its failed stops."""
         resources = self.resources if self.active else ()
-        return msgspec.structs.replace(self, blocked={}, escalate=False, fence_waiver="", resources=resources)
+        state = msgspec.structs.replace(self, blocked={}, blocked_ids={}, resources=resources)
+        return msgspec.structs.replace(state, escalate=False, fence_waiver="")
 
     def blocking(self, node: str, problem: str, resources: tuple[ResourceRef, ...], escalate: bool = False) -> Self:
         """Return the state after a stop of these resources has failed on a node."""

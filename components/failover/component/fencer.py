@@ -200,7 +200,7 @@ class Fencer:
             if attempt is None:
                 return None
             named = {name: holder for name, holder in current.holders.items() if holder.value == node}
-            held = {name: holder for name, holder in named.items() if before.has_lock_of(name)}
+            held = {name: holder for name, holder in named.items() if name not in before.out_of_reach}
             reports = [entry for entry in await self._bus.registry.ls(MEMBERS) if entry.key == MEMBERS + node]
 
             async def is_needed() -> bool:

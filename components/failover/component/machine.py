@@ -193,7 +193,8 @@ class ServiceMachine:
         state = situation.state
         waiver = self._fence_waiver(situation, status)
         blocked = state.blocking(self._me, status.problem, situation.definition.resources, escalate=not waiver)
-        return Decision(None, "write", replace(blocked, fence_waiver=waiver))
+        blocked_ids = state.blocked_ids | {self._me: self._definition_id} if self._definition_id else state.blocked_ids
+        return Decision(None, "write", replace(blocked, fence_waiver=waiver, blocked_ids=blocked_ids))
 
     def _fence_waiver(self, situation: Situation, status: Status) -> str:
         """Return why this node should not be fenced for its failed stop, or ""."""

@@ -577,7 +577,9 @@ class FailoverService:
             state = situation.state
             is_left_over = state.active and not situation.defined
             unconfirmed = {state.owner} if name and is_left_over else set()
-            heard = situation.members.keys() - ({state.owner} if situation.is_left_on_former_host else set())
+            heard = situation.members.keys() - set(situation.former_blockers)
+            if situation.is_left_on_former_host:
+                heard.discard(state.owner)
             if not force and (silent := sorted((state.blocked.keys() | unconfirmed) - heard)):
                 message = f"{situation.name} may still be running on {silent[0]}, which does not report"
                 raise covey.Refused(message, "bring that node back, or make sure that it is down and use --force")

@@ -86,9 +86,11 @@ class Target:
         """The services whose stop the node has not confirmed."""
         return [each for each in self.services if each.state.is_owned_by(self.node)]
 
-    def has_lock_of(self, name: str) -> bool:
-        """Return whether a lock with the node's name is its own, and not that of a host that had the name before."""
-        return not any(each.name == name and each.escapes_fencing for each in self.owned)
+    @property
+    def out_of_reach(self) -> set[str]:
+        """The services that a host may still run which had the node's name before."""
+        claimed = {each.name for each in self.owned if each.escapes_fencing}
+        return claimed | {each.name for each in self.services if self.node in each.former_blockers}
 
     @property
     def levels(self) -> tuple[Level, ...]:
@@ -234,7 +236,7 @@ def released_services(before: Target, after: Target, method: Method) -> Iterator
     `before` dates from before the fencing began, and `after` is current.
     """
     node = before.node
-    earlier = {service.name: service for service in before.services if not service.escapes_fencing}
+    earlier = {service.name: service for service in before.services if service.name not in before.out_of_reach}
     for service in after.services:
         if service.name not in earlier:
             continue

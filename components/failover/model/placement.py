@@ -134,11 +134,20 @@ class Situation(ServiceRecords):
     @property
     def has_former_owner(self) -> bool:
         """Whether the last claim is that of a host whose name now belongs to another node."""
+        return self._is_redefined(self.state.owner, self.state.owner_id)
+
+    @property
+    def former_blockers(self) -> list[str]:
+        """The names under which a stop has failed on such a host."""
         state = self.state
-        member = self.members.get(state.owner)
-        present_id = member.definition_id if member else self.definition_ids.get(state.owner, "")
-        is_comparable = bool(state.owner_id and present_id)
-        return is_comparable and present_id != state.owner_id
+        recorded_ids = {state.owner: state.owner_id} | state.blocked_ids
+        return [node for node in sorted(state.blocked) if self._is_redefined(node, recorded_ids.get(node, ""))]
+
+    def _is_redefined(self, node: str, recorded_id: str) -> bool:
+        member = self.members.get(node)
+        present_id = member.definition_id if member else self.definition_ids.get(node, "")
+        is_comparable = bool(recorded_id and present_id)
+        return is_comparable and present_id != recorded_id
 
     @property
     def is_left_on_former_host(self) -> bool:
@@ -362,8 +371,8 @@ class Situation(ServiceRecords):
         state = self.state
         if not all(map(self.can_fence, state.blocked)):
             return "the node has no fence device, and the service no fence command"
-        if self.is_left_on_former_host:
-            return f"the stop has failed on an earlier node named {state.owner}"
+        if formers := self.former_blockers:
+            return f"the stop has failed on an earlier node named {formers[0]}"
         if state.paused:
             return "the service is paused"
         if self.held:

@@ -69,6 +69,19 @@ async def test_fencing_is_allowed_again_once_the_service_has_run_for_a_failure_w
     assert [decision.state for decision in decisions] == [None, None, replace(state, fenced="")]
 
 
+@pytest.mark.parametrize("owner", ["n1", "n3"])
+async def test_fencing_does_not_resolve_a_stop_that_has_failed_on_a_host_that_had_the_name_before(owner):
+    state = State(owner, 7, DB.fingerprint, active=True)
+    situation = (await mirror_with(state)).situation("db")
+    failed = replace(STOPPED, phase="blocked", problem="it is stuck")
+    mirror = await mirror_with(ServiceMachine("n1", "old").decide(0, situation, failed, None).state)
+    assert mirror.situation("db").fence_target == "n1"
+    mirror.members["n1"] = Member({"db": STOPPED}, definition_id="new")
+    assert mirror.situation("db").fence_obstacle == "the stop has failed on an earlier node named n1"
+    target = mirror.target("n1")
+    assert not list(released_services(target, target, target.command(mirror.situation("db"))))
+
+
 def silent_owner(token=7):
     state = State("n1", token, DB.fingerprint, active=True)
     return Target("n1", (Situation("db", DB, state, {"n2": Member({"db": STOPPED})}, holder="n2"),), {})
