@@ -10,15 +10,20 @@ if TYPE_CHECKING:
     from . import testing as testing
     from .bus.backoff import backoff as backoff
     from .bus.lease_clock import lease_clock as lease_clock
+    from .bus.messages import NodeInfo as NodeInfo
     from .bus.messages import Role as Role
     from .bus.models import register_type as register_type
     from .bus.rpc.client import Client as Client
     from .bus.rpc.client import describe as describe
+    from .bus.rpc.component_context import Local as Local
     from .bus.rpc.events.subscription import Event as Event
+    from .bus.rpc.events.subscription import Subscription as Subscription
     from .bus.rpc.header_context import headers as headers
     from .bus.rpc.middleware import Message as Message
     from .bus.rpc.middleware import Middleware as Middleware
     from .bus.rpc.services.service import Request as Request
+    from .bus.rpc.services.service import Requests as Requests
+    from .bus.rpc.services.service import Service as Service
     from .bus.rpc.services.service import verb as verb
     from .bus.rpc.timing.retry_delay import RetryDelay as RetryDelay
     from .bus.rpc.typed.interface import Interface as Interface
@@ -26,18 +31,29 @@ if TYPE_CHECKING:
     from .bus.server.grants import Grant as Grant
     from .bus.wall_clock import now as now
     from .components.client.blocking import SyncConnection as SyncConnection
+    from .components.client.blocking import SyncRegistry as SyncRegistry
+    from .components.client.blocking import SyncResources as SyncResources
     from .components.client.blocking import connect_sync as connect_sync
+    from .components.client.blocking_iterators import SyncGroup as SyncGroup
+    from .components.client.blocking_iterators import SyncGroupEvents as SyncGroupEvents
+    from .components.client.blocking_iterators import SyncSubscription as SyncSubscription
+    from .components.client.blocking_operations import SyncCluster as SyncCluster
+    from .components.client.blocking_operations import SyncNodes as SyncNodes
     from .components.client.connection import Connection as Connection
     from .components.client.connection import connect as connect
     from .components.client.context import ComponentContext as ComponentContext
     from .components.client.features import require_feature as require_feature
     from .components.client.groups import Group as Group
     from .components.client.groups import GroupEvent as GroupEvent
+    from .components.client.groups import GroupEvents as GroupEvents
     from .components.client.groups import GroupProposal as GroupProposal
+    from .components.client.locks.blocking import SyncLease as SyncLease
+    from .components.client.locks.blocking import SyncLock as SyncLock
     from .components.client.locks.client import Lease as Lease
     from .components.client.locks.client import Lock as Lock
     from .components.client.locks.queue import LockHolder as LockHolder
     from .components.client.locks.queue import lock_prefix as lock_prefix
+    from .components.client.loop_thread import SyncIterator as SyncIterator
     from .components.client.operations.cluster import Cluster as Cluster
     from .components.client.operations.nodes import Nodes as Nodes
     from .components.client.operations.overview import Overview as Overview
@@ -62,7 +78,9 @@ if TYPE_CHECKING:
     from .components.client.resource_watch import ResourceWatch as ResourceWatch
     from .components.client.resources import Resources as Resources
     from .components.interfaces.cluster_file import Applied as Applied
+    from .components.interfaces.groups import GroupMember as GroupMember
     from .components.interfaces.health import Finding as Finding
+    from .components.interfaces.health import NodeStatus as NodeStatus
     from .components.interfaces.nodes import NodeDetails as NodeDetails
     from .components.interfaces.nodes import NodeState as NodeState
     from .components.interfaces.nodes import UndefinedNode as UndefinedNode
@@ -124,15 +142,15 @@ __version__ = "0.8.0"
 
 _HOMES: dict[str, str] = {
     **dict.fromkeys(("Client", "describe"), "bus.rpc.client"),
-    "Role": "bus.messages",
+    **dict.fromkeys(("Role", "NodeInfo"), "bus.messages"),
     "Grant": "bus.server.grants",
     "fetch_grant": "bus.server.grant_lookup",
-    **dict.fromkeys(("Request", "verb"), "bus.rpc.services.service"),
+    **dict.fromkeys(("Request", "Requests", "Service", "verb"), "bus.rpc.services.service"),
     "Interface": "bus.rpc.typed.interface",
     "headers": "bus.rpc.header_context",
     **dict.fromkeys(("Message", "Middleware"), "bus.rpc.middleware"),
     "RetryDelay": "bus.rpc.timing.retry_delay",
-    "Event": "bus.rpc.events.subscription",
+    **dict.fromkeys(("Event", "Subscription"), "bus.rpc.events.subscription"),
     **dict.fromkeys(("Connection", "connect"), "components.client.connection"),
     "Cluster": "components.client.operations.cluster",
     "Nodes": "components.client.operations.nodes",
@@ -141,13 +159,19 @@ _HOMES: dict[str, str] = {
     "Applied": "components.interfaces.cluster_file",
     **dict.fromkeys(("NodeDetails", "NodeState", "UndefinedNode"), "components.interfaces.nodes"),
     "ComponentContext": "components.client.context",
-    "Finding": "components.interfaces.health",
+    "Local": "bus.rpc.component_context",
+    **dict.fromkeys(("Finding", "NodeStatus"), "components.interfaces.health"),
     "require_feature": "components.client.features",
-    **dict.fromkeys(("SyncConnection", "connect_sync"), "components.client.blocking"),
+    **dict.fromkeys(("SyncConnection", "connect_sync", "SyncRegistry", "SyncResources"), "components.client.blocking"),
+    **dict.fromkeys(("SyncSubscription", "SyncGroup", "SyncGroupEvents"), "components.client.blocking_iterators"),
+    **dict.fromkeys(("SyncCluster", "SyncNodes"), "components.client.blocking_operations"),
+    **dict.fromkeys(("SyncLease", "SyncLock"), "components.client.locks.blocking"),
+    "SyncIterator": "components.client.loop_thread",
     **dict.fromkeys(("Queue", "Job"), "components.client.queues.api"),
     **dict.fromkeys(("SyncQueue", "SyncJob"), "components.client.queues.blocking"),
     "RunningJob": "components.client.queues.handler",
-    **dict.fromkeys(("Group", "GroupEvent", "GroupProposal"), "components.client.groups"),
+    **dict.fromkeys(("Group", "GroupEvent", "GroupEvents", "GroupProposal"), "components.client.groups"),
+    "GroupMember": "components.interfaces.groups",
     **dict.fromkeys(("Lease", "Lock"), "components.client.locks.client"),
     "lease_clock": "bus.lease_clock",
     **dict.fromkeys(("LockHolder", "lock_prefix"), "components.client.locks.queue"),

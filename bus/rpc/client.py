@@ -76,7 +76,7 @@ from .services.inbox import Inbox
 from .services.progress import Progress
 from .services.registrar import Registrar
 from .services.request_dispatch import RequestDispatcher
-from .services.service import Service, Sharing, current_cause
+from .services.service import Service, Sharing, arguments_named, current_cause
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -511,7 +511,7 @@ class Client:
         service.middleware = self._incoming
         if shared == "cluster" and BusCapability.WORKERS.name not in self._features:
             log.warning("this node is too old to balance '%s' across nodes; it is shared on this node only", name)
-        for method, argument in () if self._is_component else service.arguments_named(CALL_OPTIONS):
+        for method, argument in () if self._is_component else arguments_named(service, CALL_OPTIONS):
             warnings.warn(
                 f"argument '{argument}' of {name}.{method} is also an option of call() or send(); callers must pass it "
                 f"in a mapping: call({name!r}, {method!r}, {{{argument!r}: ...}})",

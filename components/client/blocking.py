@@ -11,41 +11,36 @@ import atexit
 import logging
 import os
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import CancelledError
-from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from contextlib import closing, contextmanager, suppress
+from functools import partial, wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 
 from ...bus.messages import NodeInfo
-from ...bus.rpc.binding import ClusterBinding
-from ...bus.rpc.events.subscription import Event, Subscription
 from ...bus.rpc.header_context import housekeeping
-from ...bus.rpc.local_endpoint import find_endpoint
 from ...bus.rpc.middleware import Middleware
 from ...bus.rpc.services.handler_threads import HandlerThreads
 from ...bus.rpc.services.service import Offloaded, Service, Sharing, check_concurrency
 from ...bus.rpc.typed.interface import BlockingCaller
 from ...errors import ConnectionLost, CoveyError
-from ..interfaces.groups import GroupMember
-from .blocking_methods import SyncApi, make_blocking, make_iterating
-from .connection import Connection, check_hosted_node, load_middleware
-from .groups import Group, GroupEvent, GroupEvents, GroupProposal
+from .blocking_iterators import SyncGroup, SyncGroupEvents, SyncSubscription
+from .blocking_methods import Forwarded, SyncForm, SyncPart, make_blocking, make_iterating
+from .connection import Connection, check_hosted_node, make_connection
 from .locks.blocking import SyncLease, SyncLock
-from .locks.queue import LockHolder
-from .loop_thread import LoopThread, SyncIterator
+from .loop_thread import LoopThread
 from .queues.blocking import SyncQueue
 from .registry.api import Registry
 from .resources import Resources
 
 if TYPE_CHECKING:
-    from pydantic import BaseModel
-
     from .blocking_operations import SyncCluster, SyncNodes
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+P = ParamSpec("P")
 
 EXIT_TIMEOUT_SECONDS = 10.0
 """Seconds that an exiting program waits for the broker to read the last messages of a connection that is still open."""
@@ -54,118 +49,7 @@ DROPPED_POLL_SECONDS = 1.0
 """Seconds between checks whether a dropped connection still holds a lease."""
 
 
-class SyncSubscription(SyncIterator[Event]):
-    """A blocking iterator over events. As a context manager, it unsubscribes on exit."""
-
-    _events: Subscription
-
-    @property
-    def missed(self) -> int:
-        """The number of events that this subscription has lost so far, on any topic."""
-        return self._events.missed
-
-    @property
-    def missed_is_exact(self) -> bool:
-        """False once `missed` is only an estimate, as after a restart of the publishers' broker."""
-        return self._events.missed_is_exact
-
-    def __enter__(self) -> Self:
-        self._loop.run(self._events.__aenter__)
-        return self
-
-    def ready(self) -> None:
-        """Wait until the broker confirms the subscription."""
-        self._loop.run(self._events.ready)
-
-    def close(self) -> None:
-        """Unsubscribe and end the iteration."""
-        with suppress(ConnectionLost):
-            self._loop.run(self._events.aclose)
-
-
-class SyncGroupEvents(SyncIterator[GroupEvent]):
-    """A blocking iterator over the events of a group."""
-
-    _events: GroupEvents
-
-    @property
-    def name(self) -> str:
-        """The group's name."""
-        return self._events.name
-
-    @property
-    def members(self) -> tuple[GroupMember, ...]:
-        """The members, as of the last event."""
-        return self._events.members
-
-    @property
-    def view(self) -> int:
-        """The number of the current member list."""
-        return self._events.view
-
-    @property
-    def state(self) -> Any:
-        """The group's state, as of the last event."""
-        return self._events.state
-
-    @property
-    def frozen(self) -> bool:
-        """Whether the group cannot change because quorum is lost."""
-        return self._events.frozen
-
-    def begin(self) -> None:
-        """Read the group's current state and start collecting events."""
-        self._loop.run(self._events.begin)
-
-
-class SyncGroup(SyncGroupEvents):
-    """The blocking form of `covey.Group`, which documents the options. Joins on entry and leaves on exit."""
-
-    _events: Group
-
-    def __init__(self, loop: LoopThread, group: Group) -> None:
-        super().__init__(loop, group)
-        self._cleanup = ExitStack()
-
-    @property
-    def me(self) -> GroupMember | None:
-        """This member, if it is in the group."""
-        return self._events.me
-
-    def __enter__(self) -> Self:
-        self._cleanup.enter_context(self._loop.entered(self._events))
-        self._pending = None
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self._pending and not self._loop.is_inherited:
-            self._pending.cancel()
-        self._cleanup.close()
-
-    def broadcast(self, body: Any, *, fast: bool = False) -> int:
-        """Send a message to all members and return its sequence number."""
-        return int(self._loop.run(self._events.broadcast, body, fast=fast))
-
-    def set_state(self, value: Any) -> int:
-        """Change the group's state and return the sequence number."""
-        return int(self._loop.run(self._events.set_state, value))
-
-    def propose(self, body: Any, **options: Any) -> int:
-        """Put a message to the vote and return its sequence number; raises Rejected."""
-        return int(self._loop.run(self._events.propose, body, **options))
-
-    def expel(self, member: str | GroupMember, *, reason: str = "") -> int:
-        """Remove a member and return the sequence number."""
-        return int(self._loop.run(self._events.expel, member, reason=reason))
-
-    def vote(self, judge: Callable[[GroupProposal], T]) -> Callable[[GroupProposal], T]:
-        """Set the function that votes for this member. It runs on a worker thread."""
-        worker = self._cleanup.enter_context(closing(HandlerThreads("vote")))
-        self._loop.run(self._events.vote, partial(worker.run, judge))
-        return judge
-
-
-class SyncRegistry(SyncApi[Registry]):
+class SyncRegistry(SyncPart):
     """The blocking form of `covey.Registry`."""
 
     get = make_blocking(Registry.get)
@@ -177,7 +61,7 @@ class SyncRegistry(SyncApi[Registry]):
     watch = make_iterating(Registry.watch)
 
 
-class SyncResources(SyncApi[Resources]):
+class SyncResources(SyncPart):
     """The blocking form of `covey.Resources`."""
 
     ls = make_blocking(Resources.ls)
@@ -226,6 +110,18 @@ def _deliver(loop: LoopThread, bus: Connection) -> None:
         log.debug("cannot reach the broker before exiting: %s", error)
 
 
+def _delivering_at_exit(method: Callable[Concatenate[SyncForm, P], None]) -> Callable[Concatenate[SyncForm, P], None]:
+    """Make a method that only sends wait for the broker, if an exit hook calls it after `deliver_before_exit`."""
+
+    @wraps(method)
+    def delivering(self: SyncForm, /, *arguments: P.args, **keywords: P.kwargs) -> None:
+        method(self, *arguments, **keywords)
+        if _process.is_exiting:
+            _deliver(*self._resolve())
+
+    return delivering
+
+
 class _Session:
     """What a connection shares with its `registry` and `resources`. A reference cycle would delay its closing."""
 
@@ -238,18 +134,33 @@ class _Session:
         if self.opened[0].is_inherited and not self.is_closed:
             with _process.reconnect_lock:
                 if self.opened[0].is_inherited:
-                    inherited = self.opened[1]
-                    cluster = inherited.binding.cluster_id or None
-                    self.opened = _open(inherited.state_directory, "", cluster, inherited.middleware)
+                    old = self.opened[1]
+                    cluster = old.binding.cluster_id or None
+                    new = make_connection(old.state_directory, "", old.wants_read_only, cluster, old.middleware)
+                    self.opened = _open(new)
         return self.opened
 
 
-class SyncConnection(BlockingCaller):
+class SyncConnection(SyncForm, BlockingCaller):
     """The blocking form of `covey.Connection`, which documents the options. Threads may share it.
 
     As a context manager, it closes on exit. It also closes once neither it nor anything that it has returned is in use.
     In a forked child, it connects again on first use.
     """
+
+    name = Forwarded[str]()
+    node = Forwarded[NodeInfo]()
+    closed = Forwarded[bool]()
+    state_directory = Forwarded[Path]()
+    call = make_blocking(Connection.call)
+    call_as = make_blocking(Connection.call_as)
+    call_all = make_blocking(Connection.call_all)
+    send = _delivering_at_exit(make_blocking(Connection.send))
+    publish = _delivering_at_exit(make_blocking(Connection.publish))
+    flush = make_blocking(Connection.flush)
+    wait_for_service = make_blocking(Connection.wait_for_service)
+    lock_holder = make_blocking(Connection.lock_holder)
+    locks = make_blocking(Connection.locks)
 
     def __init__(self, loop: LoopThread, bus: Connection) -> None:
         self._session = _Session(loop, bus)
@@ -263,6 +174,9 @@ class SyncConnection(BlockingCaller):
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def _resolve(self) -> tuple[LoopThread, Connection]:
+        return self._current()
+
     @property
     def _loop(self) -> LoopThread:
         return self._current()[0]
@@ -270,20 +184,6 @@ class SyncConnection(BlockingCaller):
     @property
     def _bus(self) -> Connection:
         return self._current()[1]
-
-    def _deliver_if_exiting(self) -> None:
-        if _process.is_exiting:
-            _deliver(*self._current())
-
-    @property
-    def name(self) -> str:
-        """This client's name on the bus."""
-        return self._bus.name
-
-    @property
-    def node(self) -> NodeInfo:
-        """The node that this client is connected to."""
-        return self._bus.node
 
     @property
     def cluster(self) -> SyncCluster:
@@ -299,63 +199,14 @@ class SyncConnection(BlockingCaller):
 
         return SyncNodes(self._current, lambda bus: bus.nodes)
 
-    def call(
-        self, service: str, verb: str, arguments: Mapping[str, Any] | BaseModel | None = None, /, **keywords: Any
-    ) -> Any:
-        """Call a method of a service and return its result."""
-        return self._loop.run(self._bus.call, service, verb, arguments, **keywords)
-
-    def call_all(
-        self,
-        service: str,
-        verb: str,
-        arguments: Mapping[str, Any] | BaseModel | None = None,
-        /,
-        *,
-        nodes: Mapping[str, str] | None = None,
-        **keywords: Any,
-    ) -> dict[str, Any]:
-        """Call a method on all nodes, or on those with some labels. Return each result or `CoveyError` by node name."""
-        outcomes: dict[str, Any] = self._loop.run(self._bus.call_all, service, verb, arguments, nodes=nodes, **keywords)
-        return outcomes
-
     def run_async(self, function: Callable[[Connection], Awaitable[T]], /) -> T:
         """Run a coroutine function with the asyncio connection behind this one, and return its result."""
         result: T = self._loop.run(function, self._bus)
         return result
 
-    def call_as(
-        self,
-        annotation: type[T],
-        service: str,
-        verb: str,
-        arguments: Mapping[str, Any] | BaseModel | None = None,
-        /,
-        **keywords: Any,
-    ) -> T:
-        """Like `call`, but validate the result and return it as the given type."""
-        result: T = self._loop.run(self._bus.call_as, annotation, service, verb, arguments, **keywords)
-        return result
-
-    def send(
-        self, service: str, verb: str, arguments: Mapping[str, Any] | BaseModel | None = None, /, **keywords: Any
-    ) -> None:
-        """Send a one-way request."""
-        self._loop.run(self._bus.send, service, verb, arguments, **keywords)
-        self._deliver_if_exiting()
-
-    def publish(self, topic: str, body: Any, *, cause: str = "") -> None:
-        """Publish an event on this node."""
-        self._loop.run(self._bus.publish, topic, body, cause=cause)
-        self._deliver_if_exiting()
-
     def subscribe(self, topic: str, *, node: int | str | None = None) -> SyncSubscription:
         """Return an iterator over the events of a topic, or of all topics that match `prefix.*`."""
         return SyncSubscription(self._loop, self._loop.run(self._bus.subscribe, topic, node=node))
-
-    def wait_for_service(self, service: str, **options: Any) -> None:
-        """Wait until a service responds; raises Timeout."""
-        self._loop.run(self._bus.wait_for_service, service, **options)
 
     @contextmanager
     def serve(
@@ -388,30 +239,37 @@ class SyncConnection(BlockingCaller):
         """Return an iterator over a group's events, without joining it."""
         return SyncGroupEvents(self._loop, self._bus.group_events(name))
 
-    def lease(self, ttl: float = 10.0, *, interrupt: bool = True, **options: Any) -> SyncLease:
+    def lease(
+        self,
+        ttl: float = 10.0,
+        *,
+        interrupt: bool = True,
+        margin: float | None = None,
+        on_renew: Callable[[float], object] | None = None,
+        lease: str | None = None,
+    ) -> SyncLease:
         """Return a lease for use in a `with` statement. See `lock` for `interrupt`."""
-        return SyncLease(self._loop.run, self._bus.lease(ttl, **options), interrupt)
+        return SyncLease(self._loop, self._bus.lease(ttl, margin=margin, on_renew=on_renew, lease=lease), interrupt)
 
-    def lock(self, name: str, ttl: float = 10.0, *, interrupt: bool = True, **options: Any) -> SyncLock:
+    def lock(
+        self,
+        name: str,
+        ttl: float = 10.0,
+        *,
+        interrupt: bool = True,
+        value: Any = None,
+        wait: bool | float = True,
+        margin: float | None = None,
+        on_renew: Callable[[float], object] | None = None,
+        lease: str | None = None,
+    ) -> SyncLock:
         """Return a lock for use in a `with` statement.
 
         In the main thread, a loss raises LockLost wherever the block is, unless `interrupt` is false. In any thread,
         it is raised by the lock's `check` and `sleep`, and on leaving the block.
         """
-        return SyncLock(self._loop.run, self._bus.lock(name, ttl, **options), interrupt)
-
-    def lock_holder(self, name: str) -> LockHolder | None:
-        """Return who holds a lock, or None if it is free."""
-        holder: LockHolder | None = self._loop.run(self._bus.lock_holder, name)
-        return holder
-
-    def locks(self, prefix: str = "") -> list[LockHolder]:
-        """Return the holders of all locks whose names start with `prefix`."""
-        return list(self._loop.run(self._bus.locks, prefix))
-
-    def flush(self) -> None:
-        """Send buffered messages now."""
-        self._loop.run(self._bus.flush)
+        lock = self._bus.lock(name, ttl, value=value, wait=wait, margin=margin, on_renew=on_renew, lease=lease)
+        return SyncLock(self._loop, lock, interrupt)
 
     def close(self) -> None:
         """Disconnect, ending all calls, services and subscriptions. A forked child ends only its own."""
@@ -423,13 +281,8 @@ class SyncConnection(BlockingCaller):
         loop.close()
 
 
-def _open(
-    state: str | os.PathLike[str] | None, name: str, cluster: str | None, middleware: Iterable[Middleware]
-) -> tuple[LoopThread, Connection]:
+def _open(bus: Connection) -> tuple[LoopThread, Connection]:
     """Start a thread, and open a client on it. The client stays open while the returned loop is referred to."""
-    bus = Connection(find_endpoint(state), name)
-    bus.binding = ClusterBinding(cluster, warns_of_moves=True)
-    bus.middleware = middleware
     check_hosted_node(bus, None)
     loop = LoopThread()
     try:
@@ -456,6 +309,7 @@ def connect_sync(
     state: str | os.PathLike[str] | None = None,
     *,
     name: str = "",
+    read_only: bool = False,
     cluster: str | None = None,
     middleware: Iterable[Middleware | str] = (),
 ) -> SyncConnection:
@@ -463,4 +317,4 @@ def connect_sync(
 
     The connection stays open until `close`, the end of its `with` block, or until it is garbage-collected.
     """
-    return SyncConnection(*_open(state, name, cluster, load_middleware(middleware)))
+    return SyncConnection(*_open(make_connection(state, name, read_only, cluster, middleware)))

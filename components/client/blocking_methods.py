@@ -1,52 +1,86 @@
-"""Derives the methods of a blocking connection's parts from the async ones, so that both have the same types."""
+"""Derives the members of the blocking classes from the async ones, so that both have the same types and documentation.
+
+A blocking class writes a method out only if it must wrap a result or an argument, such as a lock or a handler.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
-from functools import update_wrapper
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from functools import wraps
+from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, overload
 
 from .connection import Connection
 from .loop_thread import ClosableIterator, LoopThread, SyncIterator
 
 T = TypeVar("T")
-Api = TypeVar("Api")
 P = ParamSpec("P")
 
+CurrentConnection = Callable[[], tuple[LoopThread, Connection]]
+"""Returns this process's event loop thread and async connection, which are new in a forked child."""
 
-class SyncApi(Generic[Api]):
-    """The blocking form of one part of a connection, such as `bus.registry`. `make_blocking` adds its methods.
 
-    `current()` returns this process's event loop thread and async connection. `part(connection)` returns the part.
-    """
+class SyncForm(ABC):
+    """The blocking form of an async object."""
 
-    def __init__(self, current: Callable[[], tuple[LoopThread, Connection]], part: Callable[[Connection], Api]) -> None:
+    @abstractmethod
+    def _resolve(self) -> tuple[LoopThread, Any]:
+        """Return the async object, and the thread of its event loop."""
+
+
+class SyncPart(SyncForm):
+    """The blocking form of something that `part(connection)` returns, such as `bus.registry`. It works after a fork."""
+
+    def __init__(self, current: CurrentConnection, part: Callable[[Connection], object]) -> None:
         self._current = current
         self._part = part
 
-
-def make_blocking(
-    method: Callable[Concatenate[Api, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[SyncApi[Api], P], T]:
-    """Return the blocking form of an async method, with the same parameters."""
-
-    def blocking(self: SyncApi[Api], /, *arguments: P.args, **keywords: P.kwargs) -> T:
+    def _resolve(self) -> tuple[LoopThread, Any]:
         loop, bus = self._current()
-        result: T = loop.run(method, self._part(bus), *arguments, **keywords)
-        return result
+        return loop, self._part(bus)
 
-    update_wrapper(blocking, method)
+
+class Forwarded(Generic[T]):
+    """A read-only attribute that has the value of the async object's attribute of the same name."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, form: SyncForm | None, owner: type | None = None) -> T:
+        value: Any = self if form is None else getattr(form._resolve()[1], self._name)
+        return value  # type: ignore[no-any-return]
+
+    def __set__(self, form: SyncForm, value: NoReturn) -> None:
+        raise AttributeError(f"'{self._name}' cannot be set")
+
+
+@overload
+def make_blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Concatenate[SyncForm, P], T]: ...
+
+
+@overload
+def make_blocking(method: Callable[Concatenate[Any, P], None]) -> Callable[Concatenate[SyncForm, P], None]: ...
+
+
+def make_blocking(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a method that runs an async object's method on its event loop, and waits for the result."""
+
+    @wraps(method)
+    def blocking(self: SyncForm, /, *arguments: Any, **keywords: Any) -> Any:
+        loop, target = self._resolve()
+        return loop.run(getattr(target, method.__name__), *arguments, **keywords)
+
     return blocking
 
 
 def make_iterating(
-    method: Callable[Concatenate[Api, P], ClosableIterator[T]],
-) -> Callable[Concatenate[SyncApi[Api], P], SyncIterator[T]]:
-    """Return the blocking form of a method that returns an async iterator, with the same parameters."""
+    method: Callable[Concatenate[Any, P], ClosableIterator[T]],
+) -> Callable[Concatenate[SyncForm, P], SyncIterator[T]]:
+    """Return the blocking form of a method that returns an async iterator."""
 
-    def iterating(self: SyncApi[Api], /, *arguments: P.args, **keywords: P.kwargs) -> SyncIterator[T]:
-        loop, bus = self._current()
-        return SyncIterator(loop, method(self._part(bus), *arguments, **keywords))
+    @wraps(method)
+    def iterating(self: SyncForm, /, *arguments: P.args, **keywords: P.kwargs) -> SyncIterator[T]:
+        loop, target = self._resolve()
+        return SyncIterator(loop, method(target, *arguments, **keywords))
 
-    update_wrapper(iterating, method)
     return iterating

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from .blocking_methods import SyncApi, make_blocking
+from .blocking_methods import SyncPart, make_blocking
 from .operations.cluster import Cluster
 from .operations.nodes import Nodes
 
 
-class SyncCluster(SyncApi[Cluster]):
+class SyncCluster(SyncPart):
     """The blocking form of `covey.Cluster`."""
 
     status = make_blocking(Cluster.status)
@@ -16,7 +16,7 @@ class SyncCluster(SyncApi[Cluster]):
     rollback = make_blocking(Cluster.rollback)
 
 
-class SyncNodes(SyncApi[Nodes]):
+class SyncNodes(SyncPart):
     """The blocking form of `covey.Nodes`."""
 
     offline = make_blocking(Nodes.offline)

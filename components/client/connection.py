@@ -186,6 +186,20 @@ def load_middleware(entries: Iterable[Middleware | str]) -> list[Middleware]:
     return resolve_middleware(entries, Middleware)
 
 
+def make_connection(
+    state: str | os.PathLike[str] | None,
+    name: str,
+    read_only: bool,
+    cluster: str | None,
+    middleware: Iterable[Middleware | str],
+) -> Connection:
+    """Return a connection with the options of `connect`, which is not open yet."""
+    connection = Connection(find_endpoint(state), name, read_only=read_only)
+    connection.binding = ClusterBinding(cluster, warns_of_moves=True)
+    connection.middleware = load_middleware(middleware)
+    return connection
+
+
 @asynccontextmanager
 async def connect(
     state: str | os.PathLike[str] | None = None,
@@ -205,9 +219,7 @@ async def connect(
 
     `middleware` lists `covey.Middleware` objects, or names that plugins supply. The first is outermost.
     """
-    connection = Connection(find_endpoint(state), name, read_only=read_only)
-    connection.binding = ClusterBinding(cluster, warns_of_moves=True)
-    connection.middleware = load_middleware(middleware)
+    connection = make_connection(state, name, read_only, cluster, middleware)
     check_hosted_node(connection, asyncio.get_running_loop())
     async with opened(connection):
         yield connection

@@ -94,7 +94,7 @@ VoteFunction = Callable[[GroupProposal], Any]
 """A vote function, sync or async. Returns `approve`, `reject` or `continue`, or a `(vote, reason)` pair."""
 
 
-class GroupEvents(PollingIterator):
+class GroupEvents(PollingIterator[GroupEvent]):
     """Watches a group without joining it: `async for event in bus.group_events("db")`.
 
     The watch starts at the first iteration or at `begin`. `members`, `view` and `state` reflect the last event
@@ -115,7 +115,7 @@ class GroupEvents(PollingIterator):
         self._events: deque[GroupEvent] = deque()
         self._missed = 0  # Missed events that have not been reported in a `GroupEvent` yet.
 
-    async def __anext__(self) -> GroupEvent:
+    async def _next_item(self) -> GroupEvent:
         if not self._events:
             await self._unless_closed(self._poll_for_events)
         if self._is_closed or not self._events:
@@ -249,10 +249,10 @@ class Group(GroupEvents):
         """This member, or None when not in the group."""
         return self._me
 
-    async def __anext__(self) -> GroupEvent:
+    async def _next_item(self) -> GroupEvent:
         if self._me is None and not self._events:
             raise StopAsyncIteration
-        event = await super().__anext__()
+        event = await super()._next_item()
         if event.kind in DEPARTURE_KINDS and self._me in event.who:
             self._me = None
             self._events.clear()  # The remaining events happened after this member's departure.

@@ -129,7 +129,7 @@ def _cancel_polls(polls: set[asyncio.Task[Any]]) -> None:
             poll.get_loop().call_soon_threadsafe(poll.cancel)
 
 
-class ResourceWatch(PollingIterator):
+class ResourceWatch(PollingIterator[ResourceChange]):
     """An async iterator over the `ResourceChange`s of a class, created by `bus.resources.watch`.
 
     One task at a time may iterate. Cancelling its wait loses no change. The iteration and the polls end with `close`,
@@ -162,7 +162,7 @@ class ResourceWatch(PollingIterator):
         super().close()
         _cancel_polls(self._polls)
 
-    async def __anext__(self) -> ResourceChange:
+    async def _next_item(self) -> ResourceChange:
         if not self._pending:
             await self._unless_closed(self._wait_for_changes)
         if self._is_closed or not self._pending:

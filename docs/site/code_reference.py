@@ -68,7 +68,8 @@ def describe(name: str, value: Any, level: str = "##") -> Iterator[str]:
     if inspect.isclass(value):
         bases = [base for base in reversed(value.__mro__) if base.__module__ == value.__module__]
         for method, function in {name: member for base in bases for name, member in vars(base).items()}.items():
-            if inspect.isfunction(function) and not method.startswith("_"):
+            is_derived = getattr(function, "__module__", value.__module__) != value.__module__  # See the async form.
+            if inspect.isfunction(function) and not method.startswith("_") and not is_derived:
                 yield from describe(f"{value.__name__}.{method}", function, f"{level}#")
 
 

@@ -7,14 +7,13 @@ from pathlib import Path
 
 import covey
 import pytest
-from covey.components.client.loop_thread import SyncIterator
 from covey.testing import Cluster, running_cluster
 from support.nodes.fake_packages import put_example
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("typed-resources")]
 
 NOTES = Path(__file__).parents[2] / "examples" / "controller-notes"
-Watch = SyncIterator[covey.ResourceChange]
+Watch = covey.SyncIterator[covey.ResourceChange]
 
 
 @pytest.fixture(scope="module")

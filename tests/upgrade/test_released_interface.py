@@ -15,6 +15,9 @@ CORRECTED = {
 }
 """Released schemas that were wrong about the output, and defaults that were too short. The upgrade guide lists each."""
 
+SPELLED_OUT = {f"covey.SyncConnection.{name}: lost **" for name in ("lease", "lock", "wait_for_service")}
+"""These passed their keywords on to the async methods, whose parameters they now have."""
+
 
 @pytest.fixture(scope="module")
 def interface() -> Interface:
@@ -25,7 +28,7 @@ def interface() -> Interface:
 def test_the_interface_of_a_release_is_kept(release: str, interface: Interface) -> None:
     released = yaml.load((FIXTURES / release / "interface.yaml").read_bytes(), yaml.CSafeLoader)
     assert len(released) > 500
-    assert set(breaks(released, interface)) - CORRECTED == set()
+    assert set(breaks(released, interface)) - CORRECTED - SPELLED_OUT == set()
 
 
 def test_removals_and_new_requirements_are_breaks_but_additions_are_not() -> None:

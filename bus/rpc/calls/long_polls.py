@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from typing import Self, TypeVar
+from typing import Generic, Self, TypeVar
 
+from ....errors import Timeout
 from ...messages import Envelope, Role
 from ...transport.priorities import USER_LABEL, is_for_user
 from ..header_context import housekeeping
 
 T = TypeVar("T")
+Item = TypeVar("Item")
 
 MAX_LONG_POLLS = 4_000
 """Long polls that one client serves at once. It is below the capacity of the registry's and the groups' tables."""
@@ -61,12 +64,35 @@ class LongPolls:
             del self._by_caller[caller]
 
 
-class PollingIterator:
+class PollingIterator(ABC, Generic[Item]):
     """An async iterator that waits by long polls. As a context manager, it closes on exit."""
 
     def __init__(self) -> None:
         self._is_closed = False
         self._wait: asyncio.Timeout | None = None
+        self._unfinished: asyncio.Task[Item] | None = None  # The wait of a `get` that has timed out.
+
+    @abstractmethod
+    async def _next_item(self) -> Item:
+        """Return the next item, or raise StopAsyncIteration."""
+
+    async def __anext__(self) -> Item:
+        return await (self.get() if self._unfinished else self._next_item())
+
+    async def get(self, timeout: float | None = None) -> Item:
+        """Return the next item; raises Timeout after `timeout` seconds, and StopAsyncIteration at the end.
+
+        The poll goes on after a timeout, so that even the shortest timeouts see every item.
+        """
+        if self._unfinished is None:
+            self._unfinished = asyncio.create_task(self._next_item())
+            self._unfinished.add_done_callback(lambda task: task.cancelled() or task.exception())  # Nobody may ask.
+        pending = self._unfinished
+        await asyncio.wait([pending], timeout=timeout)
+        if not pending.done():
+            raise Timeout(f"no event within {timeout:g} s")
+        self._unfinished = None
+        return pending.result()
 
     def __aiter__(self) -> Self:
         return self
@@ -80,6 +106,7 @@ class PollingIterator:
     def close(self) -> None:
         """End the poll and the iteration, also for a task that is waiting."""
         self._is_closed = True
+        self._unfinished = None
         if self._wait is not None and not self._wait.expired():
             self._wait.reschedule(0.0)
 

@@ -216,7 +216,7 @@ class Subscription:
     async def aclose(self) -> None:
         """Unsubscribe and end the iteration."""
         if not self._closed:
-            self.end()
+            self._end()
             self._owner.remove(self)
 
     async def __aenter__(self) -> Subscription:
@@ -250,19 +250,27 @@ class Subscription:
             self._readable.clear()
             await self._readable.wait()
 
-    def add_peer(self, node: int) -> None:
+    async def get(self, timeout: float | None = None) -> Event:
+        """Return the next event; raises Timeout after `timeout` seconds, and StopAsyncIteration at the end."""
+        try:
+            async with asyncio.timeout(timeout):
+                return await anext(self)
+        except TimeoutError:
+            raise Timeout(f"no event within {timeout:g} s") from None
+
+    def _add_peer(self, node: int) -> None:
         """Cover one more node."""
         assert self.peers is not None
         self.peers.add(node)
         self._unconfirmed_peers.add(node)
 
-    def stop_waiting_for(self, node: int) -> None:
+    def _stop_waiting_for(self, node: int) -> None:
         """Note that another node has confirmed this subscription, or never will."""
         self._unconfirmed_peers.discard(node)
         if not self._unconfirmed_peers:
             self._peers_confirmed.set()
 
-    def deliver(self, envelope: Envelope, body: bytes | memoryview) -> None:
+    def _deliver(self, envelope: Envelope, body: bytes | memoryview) -> None:
         """Queue a message. If the queue is full, keep only the latest message of its source and topic."""
         message = self._record_arrival(envelope, body)
         if message is None:
@@ -327,11 +335,11 @@ class Subscription:
         self._owner.count_losses(dropped=message.count)
         _add_bounded(self._dropped, key, message.count + message.missed)
 
-    def note_restart(self, node: str) -> None:
+    def _note_restart(self, node: str) -> None:
         """Remember a node's publishers by their runs, because a broker that has lost its state renames its clients."""
         self._remember_runs(key for key in self._positions if key[0].partition("@")[2] == node)
 
-    def note_move(self) -> None:
+    def _note_move(self) -> None:
         """Know all publishers only by their runs, because the nodes of another cluster have other numbers."""
         self._remember_runs(self._positions)
         self._positions.clear()
@@ -345,23 +353,23 @@ class Subscription:
         for oldest in list(self._positions_by_run)[:-MAX_SOURCES]:
             del self._positions_by_run[oldest]
 
-    def confirm(self, error: CoveyError | None = None) -> None:
+    def _confirm(self, error: CoveyError | None = None) -> None:
         """Handle the broker's confirmation or rejection."""
         self.missing_since = float("inf")
         if self._confirmed.done():
             if error:  # A restarted broker has rejected the renewed subscription.
                 self._error = error
-                self.end()
+                self._end()
             return
         if error:
             self._error = error
             self._confirmed.set_exception(error)
             self._confirmed.exception()  # This marks the exception as retrieved, since there may be no waiter.
-            self.end()
+            self._end()
         else:
             self._confirmed.set_result(None)
 
-    def end(self, error: CoveyError | None = None) -> None:
+    def _end(self, error: CoveyError | None = None) -> None:
         """End the iteration, which raises `error` after the queued events."""
         self._error = self._error or error
         self._closed = True
@@ -496,7 +504,7 @@ class Subscriptions:
         if len(topic) > MAX_NAME_LENGTH:
             # The broker's rejection would shorten the pattern, and so match no subscription here.
             hint = f"a topic has at most {MAX_NAME_LENGTH} characters"
-            subscription.confirm(UsageError(f"cannot subscribe to '{topic[:40]}'", hint))
+            subscription._confirm(UsageError(f"cannot subscribe to '{topic[:40]}'", hint))
         elif isinstance(node, int) or node.isdecimal():
             self._start(subscription, int(node))
         else:
@@ -529,7 +537,7 @@ class Subscriptions:
             else:
                 is_too_old = node.name == ALL_NODES
                 hint = "upgrade the daemon to subscribe to all" if is_too_old else "`covey node ls` lists the nodes"
-                subscription.confirm(UnknownNode(f"unknown node '{node.name}'", hint))
+                subscription._confirm(UnknownNode(f"unknown node '{node.name}'", hint))
         if node.peers is not msgspec.UNSET:
             for subscription in self._iterate():
                 self._set_peers(subscription, set(node.peers))
@@ -545,13 +553,13 @@ class Subscriptions:
         for node in subscription.peers - peers:
             self._remove_peer(subscription, node)
         for node in sorted(peers - subscription.peers):
-            subscription.add_peer(node)
+            subscription._add_peer(node)
             self._attach(subscription, Subscribe(subscription.spec.topic, node), subscription.started_at)
 
     def _remove_peer(self, subscription: Subscription, node: int) -> None:
         assert subscription.peers is not None
         subscription.peers.remove(node)
-        subscription.stop_waiting_for(node)
+        subscription._stop_waiting_for(node)
         self._detach(subscription, Subscribe(subscription.spec.topic, node))
 
     def _retry_peers_later(self) -> None:
@@ -617,13 +625,13 @@ class Subscriptions:
             self._subscriber_cache.clear()
         if cluster_id and cluster_id != self._cluster_id:  # A restarted broker has no cluster id at first.
             for subscription in self._iterate() if self._cluster_id else ():
-                subscription.note_move()
+                subscription._note_move()
             self._cluster_id = cluster_id
 
     def close(self, error: CoveyError | None = None) -> None:
         """End all subscriptions."""
         for subscription in (*self._iterate(), *self._unresolved):
-            subscription.end(error)
+            subscription._end(error)
         self._unresolved.clear()
         self._by_spec.clear()
         self._subscriber_cache.clear()
@@ -631,7 +639,7 @@ class Subscriptions:
     def reject_all(self, error: CoveyError) -> None:
         """End all subscriptions with an error, also those that wait for their confirmation."""
         for subscription in (*self._iterate(), *self._unresolved):
-            subscription.confirm(error)
+            subscription._confirm(error)
         self._unconfirmed.clear()
         self.close(error)
 
@@ -648,7 +656,7 @@ class Subscriptions:
             previous_epoch = losses.epoch
             losses.confirm(confirmation.tally, is_renewal, is_late)
             if previous_epoch not in (0, losses.epoch):
-                subscription.note_restart(node)
+                subscription._note_restart(node)
         self.confirm(spec)
 
     def handle_tallies(self, tallies: list[Tally]) -> None:
@@ -681,9 +689,9 @@ class Subscriptions:
                 self._remove_peer(subscription, spec.node)
                 self._retry_peers_later()
             elif is_peer and not error:
-                subscription.stop_waiting_for(spec.node)
+                subscription._stop_waiting_for(spec.node)
             else:
-                subscription.confirm(error)
+                subscription._confirm(error)
                 if error:
                     self.remove(subscription)
 
@@ -696,7 +704,7 @@ class Subscriptions:
                 self._subscriber_cache.clear()
             subscribers = self._subscriber_cache[key] = self._find_subscribers(*key)
         for subscription in subscribers:
-            subscription.deliver(envelope, body)
+            subscription._deliver(envelope, body)
 
     def _iterate(self) -> Iterator[Subscription]:
         return iter(dict.fromkeys(chain.from_iterable(self._by_spec.values())))

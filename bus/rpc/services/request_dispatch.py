@@ -38,7 +38,7 @@ from ..timing.deadlines import Deadlines
 from .execution import Execution, executions
 from .handler_errors import error_for_caller, report_failure, result_or_error, unsendable_error
 from .progress import Progress
-from .service import Request, Requests, Service, Verb, current_cause, request_factory, role_of
+from .service import Request, Requests, Service, Verb, current_cause, find_verb, request_factory, role_of
 from .waiting_requests import Position, Waiting, WaitingRequests, count_requests
 from .wrapped_handler import WrappedHandler
 
@@ -96,7 +96,7 @@ class RequestDispatcher:
             if service is None:
                 raise NoService(f"service '{name}' has stopped")
             service.received_messages += 1
-            verb = service.find(envelope, self.cluster_id, self._is_component)
+            verb = find_verb(service, envelope, self.cluster_id, self._is_component)
             if (
                 envelope.role <= LOOK
                 and (size := codec.uncompressed_size(body, envelope.compressed)) > MAX_READ_ONLY_REQUEST_BYTES

@@ -428,13 +428,6 @@ class Service:
         """Whether it takes no new requests."""
         return self.drain_deadline is not None
 
-    def arguments_named(self, names: Container[str]) -> Iterator[tuple[str, str]]:
-        """Yield the method and the argument for each argument that has one of these names."""
-        for name, method in self.verbs.items():
-            yield from (
-                (name, parameter.name) for parameter in unbound_parameters(method.function) if parameter.name in names
-            )
-
     def ping(self) -> dict[str, Any]:
         """Check that the service is responsive."""
         return {"service": self.name}
@@ -445,26 +438,35 @@ class Service:
             self._description = [method.describe() for method in self.verbs.values()]
         return self._description
 
-    def find(self, envelope: Envelope, cluster_id: str = "", is_component: bool = False) -> Verb:
-        """Return the requested method; raises NoVerb, Denied, WrongCluster. `cluster_id` is the local node's."""
-        method = self._verbs_by_topic.get(envelope.topic)
+
+def find_verb(service: Service, envelope: Envelope, cluster_id: str = "", is_component: bool = False) -> Verb:
+    """Return the requested method; raises NoVerb, Denied, WrongCluster. `cluster_id` is the local node's."""
+    method = service._verbs_by_topic.get(envelope.topic)
+    if method is None:
+        name = envelope.topic.removeprefix(f"{service.name}.").partition(".")[0]
+        method = service.verbs.get(name)
         if method is None:
-            name = envelope.topic.removeprefix(f"{self.name}.").partition(".")[0]
-            method = self.verbs.get(name)
-            if method is None:
-                raise NoVerb(f"'{self.name}' has no verb '{name}'", f"available verbs: {', '.join(self.verbs)}")
-        if envelope.role < method.role and method.name not in self.checks_callers_of:
-            if self.on_denied:
-                self.on_denied(envelope, method.name)
-            required, actual = method.role.name.lower(), role_of(envelope).name.lower()
-            hint = ""
-            if method.role is Role.OPERATOR and not is_component:
-                hint = f"add '{self.name}' to `calls` in the caller's entry of `applications` in the cluster file"
-            raise Denied(f"'{self.name}.{method.name}' needs the role {required}, you have {actual}", hint)
-        own_cluster = self.cluster_id or cluster_id
-        if own_cluster and envelope.cluster not in ("", own_cluster) and not method.anywhere:
-            raise WrongCluster(f"this node is in cluster {own_cluster}, the request is for {envelope.cluster}")
-        return method
+            raise NoVerb(f"'{service.name}' has no verb '{name}'", f"available verbs: {', '.join(service.verbs)}")
+    if envelope.role < method.role and method.name not in service.checks_callers_of:
+        if service.on_denied:
+            service.on_denied(envelope, method.name)
+        required, actual = method.role.name.lower(), role_of(envelope).name.lower()
+        hint = ""
+        if method.role is Role.OPERATOR and not is_component:
+            hint = f"add '{service.name}' to `calls` in the caller's entry of `applications` in the cluster file"
+        raise Denied(f"'{service.name}.{method.name}' needs the role {required}, you have {actual}", hint)
+    own_cluster = service.cluster_id or cluster_id
+    if own_cluster and envelope.cluster not in ("", own_cluster) and not method.anywhere:
+        raise WrongCluster(f"this node is in cluster {own_cluster}, the request is for {envelope.cluster}")
+    return method
+
+
+def arguments_named(service: Service, names: Container[str]) -> Iterator[tuple[str, str]]:
+    """Yield the method and the argument for each argument that has one of these names."""
+    for name, method in service.verbs.items():
+        yield from (
+            (name, parameter.name) for parameter in unbound_parameters(method.function) if parameter.name in names
+        )
 
 
 _ROLES = tuple(Role)

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Self
 
 from ....errors import ConnectionLost
+from ..blocking_methods import Forwarded, SyncForm, make_blocking
+from ..loop_thread import LoopThread
 from .client import Held, Lease, Lock
 
 INTERRUPT = signal.SIGRTMIN + 7
@@ -38,27 +39,25 @@ def _can_interrupt() -> bool:
     return signal.getsignal(INTERRUPT) is _interrupt
 
 
-class SyncHeld:
-    """What blocking leases and locks have in common. Use them in a `with` statement."""
+class SyncHeld(SyncForm):
+    """What blocking leases and locks have in common. Use them in `with`, or call `acquire` and `release`."""
 
-    def __init__(self, run: Callable[..., Any], held: Held, interrupt: bool) -> None:
-        self._run, self._held, self._interrupts = run, held, interrupt
+    held = Forwarded[bool]()
+    deadline = Forwarded[float]()
+    expires = Forwarded[float]()
+    lost = make_blocking(Held.lost)
+    when_lost = make_blocking(Held.when_lost)
+    release = make_blocking(Held.release)
+    abandon = make_blocking(Held.abandon)
+
+    def __init__(self, loop: LoopThread, held: Held, interrupt: bool) -> None:
+        self._loop = loop
+        self._held = held
+        self._interrupts = interrupt
         self._lost = threading.Event()
 
-    @property
-    def held(self) -> bool:
-        """Whether it may be relied on now."""
-        return self._held.held
-
-    @property
-    def deadline(self) -> float:
-        """When the holder gives up unless a renewal succeeds, on `covey.lease_clock`."""
-        return self._held.deadline
-
-    @property
-    def expires(self) -> float:
-        """The earliest time at which the registry lets the lease expire."""
-        return self._held.expires
+    def _resolve(self) -> tuple[LoopThread, Held]:
+        return self._loop, self._held
 
     @property
     def was_lost(self) -> bool:
@@ -76,27 +75,27 @@ class SyncHeld:
 
     def __enter__(self) -> Self:
         self._interrupts = self._interrupts and _can_interrupt()
-        self._held.when_lost(self._on_loss)
-        self._acquire()
+        self.acquire()
         if self._interrupts:
             _interruptible.append(self)
         if self.was_lost:
             self.__exit__(None)
         return self
 
-    def _acquire(self) -> None:
-        """Wait until it is held. If a signal interrupts the wait just as it succeeds, release it again."""
-        undo = AsyncExitStack()
+    def acquire(self) -> None:
+        """Wait until it is held, and renew it in the background. Unlike `with`, a loss interrupts nothing."""
+        self._held.when_lost(self._on_loss)
+        undo = AsyncExitStack()  # A signal may interrupt the wait just as it succeeds.
 
         async def acquire() -> None:
             await self._held.acquire()
             undo.push_async_callback(self._held.release)
 
         try:
-            self._run(acquire)
+            self._loop.run(acquire)
         except BaseException:
             with suppress(ConnectionLost):
-                self._run(undo.aclose)
+                self._loop.run(undo.aclose)
             raise
 
     def _on_loss(self) -> None:
@@ -108,7 +107,7 @@ class SyncHeld:
         with suppress(ValueError):
             _interruptible.remove(self)
         with suppress(ConnectionLost):
-            self._run(self._held.release)
+            self.release()
         if error_type is None and self.was_lost:
             self.check()
 
@@ -116,21 +115,9 @@ class SyncHeld:
 class SyncLease(SyncHeld):
     """The blocking form of `covey.Lease`."""
 
-    _held: Lease
-
-    @property
-    def id(self) -> str:
-        """The lease's id, for the `lease` argument of a put."""
-        return self._held.id
-
-    @property
-    def ttl(self) -> float:
-        """The time to live in seconds."""
-        return self._held.ttl
-
-    def put(self, key: str, value: Any) -> int:
-        """Write a key that is deleted when the lease ends, and return its revision."""
-        return int(self._run(self._held.put, key, value))
+    id = Forwarded[str]()
+    ttl = Forwarded[float]()
+    put = make_blocking(Lease.put)
 
 
 class SyncLock(SyncHeld):
@@ -138,27 +125,12 @@ class SyncLock(SyncHeld):
 
     _held: Lock
 
-    @property
-    def name(self) -> str:
-        """The lock's name."""
-        return self._held.name
-
-    @property
-    def token(self) -> int:
-        """The fencing token, which is greater than that of every earlier holder."""
-        return self._held.token
-
-    @property
-    def key(self) -> str:
-        """The holder's registry key."""
-        return self._held.key
-
-    @property
-    def guard(self) -> dict[str, Any]:
-        """A comparison for `registry.txn` that is true only until the lock can pass to somebody else."""
-        return self._held.guard
+    name = Forwarded[str]()
+    token = Forwarded[int]()
+    key = Forwarded[str]()
+    guard = Forwarded[dict[str, Any]]()
 
     @property
     def lease(self) -> SyncLease:
         """The lease that the lock is held under."""
-        return SyncLease(self._run, self._held.lease, False)
+        return SyncLease(self._loop, self._held.lease, False)

@@ -6,46 +6,35 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, contextmanager, suppress
 from datetime import timedelta
-from typing import Any, TypeVar
 
-from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS, Client
+from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS
 from ....errors import ConnectionLost
 from ...interfaces.queue import DEFAULT_ATTEMPTS
+from ..blocking_methods import CurrentConnection, SyncPart, make_blocking
 from ..loop_thread import LoopThread
 from .api import Job, Queue
 
-T = TypeVar("T")
-CurrentConnection = Callable[[], tuple[LoopThread, Client]]
 
-
-class SyncJob:
+class SyncJob(SyncPart):
     """The blocking form of `covey.Job`."""
 
+    result = make_blocking(Job.result)
+    result_as = make_blocking(Job.result_as)
+
     def __init__(self, current: CurrentConnection, queue: str, id: str) -> None:
-        self._current = current
+        super().__init__(current, lambda bus: Job(bus, queue, id))
         self.queue = queue
         self.id = id
 
     def __repr__(self) -> str:
         return f"SyncJob({self.queue!r}, {self.id!r})"
 
-    def result(self, timeout: float | None = None) -> Any:
-        """Wait until the job is done, and return its result; raises JobFailed, JobNotFound, ResultDropped, Timeout."""
-        loop, bus = self._current()
-        return loop.run(Job(bus, self.queue, self.id).result, timeout)
 
-    def result_as(self, annotation: type[T], timeout: float | None = None) -> T:
-        """Like `result`, but validate the result and return it as the given type."""
-        loop, bus = self._current()
-        result: T = loop.run(Job(bus, self.queue, self.id).result_as, annotation, timeout)
-        return result
-
-
-class SyncQueue:
+class SyncQueue(SyncPart):
     """The blocking form of `covey.Queue`, which documents the options."""
 
     def __init__(self, current: CurrentConnection, name: str) -> None:
-        self._current = current
+        super().__init__(current, lambda bus: Queue(bus, name))
         self.name = name
 
     def put(
@@ -58,8 +47,8 @@ class SyncQueue:
         timeout: float | timedelta | None = None,
     ) -> SyncJob:
         """Add a job, and return once it is durable."""
-        loop, bus = self._current()
-        job = loop.run(Queue(bus, self.name).put, body, id=id, delay=delay, attempts=attempts, timeout=timeout)
+        loop, queue = self._resolve()
+        job = loop.run(queue.put, body, id=id, delay=delay, attempts=attempts, timeout=timeout)
         return self.job(job.id)
 
     def job(self, id: str) -> SyncJob:
@@ -70,8 +59,8 @@ class SyncQueue:
         self, handler: Callable[..., object], *, concurrency: int = 1, drain: float = DEFAULT_DRAIN_SECONDS
     ) -> AbstractContextManager[None]:
         """Run jobs in the background for the duration of the context."""
-        loop, bus = self._current()
-        return _working(loop, Queue(bus, self.name).work(handler, concurrency=concurrency, drain=drain))
+        loop, queue = self._resolve()
+        return _working(loop, queue.work(handler, concurrency=concurrency, drain=drain))
 
 
 @contextmanager

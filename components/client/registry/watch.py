@@ -90,7 +90,7 @@ async def read_listing(
     return [entries[key] for key in sorted(entries)], revision
 
 
-class RegistryWatch(PollingIterator):
+class RegistryWatch(PollingIterator[RegistryChange]):
     """An async iterator over the `RegistryChange`s under a prefix, created by `bus.registry.watch`.
 
     One task at a time may iterate. Cancelling its wait ends the poll and loses no change. The iteration ends with
@@ -121,7 +121,7 @@ class RegistryWatch(PollingIterator):
         self._pending: deque[RegistryChange] = deque()
         self._mod_revisions: dict[str, int] = {}  # The keys that exist once `_pending` has been delivered.
 
-    async def __anext__(self) -> RegistryChange:
+    async def _next_item(self) -> RegistryChange:
         while self._is_closed or not self._pending:
             batch = await self._unless_closed(self._next_batch)
             if batch is None:

@@ -1,0 +1,86 @@
+"""The blocking forms of a subscription and a group."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from typing import Any, Self, TypeVar
+
+from ...bus.rpc.events.subscription import Event, Subscription
+from ...bus.rpc.services.handler_threads import HandlerThreads
+from ...errors import ConnectionLost
+from ..interfaces.groups import GroupMember
+from .blocking_methods import Forwarded, SyncForm, make_blocking
+from .groups import Group, GroupEvent, GroupEvents, GroupProposal
+from .loop_thread import LoopThread, SyncIterator
+
+T = TypeVar("T")
+
+
+class _SyncEvents(SyncIterator[T], SyncForm):
+    def _resolve(self) -> tuple[LoopThread, Any]:
+        return self._loop, self._events
+
+
+class SyncSubscription(_SyncEvents[Event]):
+    """The blocking form of `covey.Subscription`. As a context manager, it unsubscribes on exit."""
+
+    _events: Subscription
+
+    backlog = Forwarded[int]()
+    missed = Forwarded[int]()
+    missed_is_exact = Forwarded[bool]()
+    ready = make_blocking(Subscription.ready)
+
+    def __enter__(self) -> Self:
+        self._loop.run(self._events.__aenter__)
+        return self
+
+    def close(self) -> None:
+        """Unsubscribe and end the iteration."""
+        with suppress(ConnectionLost):
+            self._loop.run(self._events.aclose)
+
+
+class SyncGroupEvents(_SyncEvents[GroupEvent]):
+    """The blocking form of `covey.GroupEvents`."""
+
+    name = Forwarded[str]()
+    members = Forwarded[tuple[GroupMember, ...]]()
+    view = Forwarded[int]()
+    state = Forwarded[Any]()
+    frozen = Forwarded[bool]()
+    begin = make_blocking(GroupEvents.begin)
+
+
+class SyncGroup(SyncGroupEvents):
+    """The blocking form of `covey.Group`. It joins on entry, and leaves on exit."""
+
+    _events: Group
+
+    me = Forwarded[GroupMember | None]()
+    broadcast = make_blocking(Group.broadcast)
+    set_state = make_blocking(Group.set_state)
+    propose = make_blocking(Group.propose)
+    expel = make_blocking(Group.expel)
+
+    def __init__(self, loop: LoopThread, group: Group) -> None:
+        super().__init__(loop, group)
+        self._cleanup = ExitStack()
+
+    def __enter__(self) -> Self:
+        self._cleanup.enter_context(self._loop.entered(self._events))
+        self._pending = None
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._pending and not self._loop.is_inherited:
+            self._pending.cancel()
+        self._cleanup.close()
+
+    def vote(self, judge: Callable[[GroupProposal], T]) -> Callable[[GroupProposal], T]:
+        """Set the function that votes for this member. It runs on a worker thread."""
+        worker = self._cleanup.enter_context(closing(HandlerThreads("vote")))
+        self._loop.run(self._events.vote, partial(worker.run, judge))
+        return judge
