@@ -30,15 +30,20 @@ if TYPE_CHECKING:
     from .bus.server.grant_lookup import fetch_grant as fetch_grant
     from .bus.server.grants import Grant as Grant
     from .bus.wall_clock import now as now
-    from .components.client.blocking import SyncConnection as SyncConnection
-    from .components.client.blocking import SyncRegistry as SyncRegistry
-    from .components.client.blocking import SyncResources as SyncResources
-    from .components.client.blocking import connect_sync as connect_sync
-    from .components.client.blocking_iterators import SyncGroup as SyncGroup
-    from .components.client.blocking_iterators import SyncGroupEvents as SyncGroupEvents
-    from .components.client.blocking_iterators import SyncSubscription as SyncSubscription
-    from .components.client.blocking_operations import SyncCluster as SyncCluster
-    from .components.client.blocking_operations import SyncNodes as SyncNodes
+    from .components.client.blocking.connection import SyncConnection as SyncConnection
+    from .components.client.blocking.connection import SyncRegistry as SyncRegistry
+    from .components.client.blocking.connection import SyncResources as SyncResources
+    from .components.client.blocking.connection import connect_sync as connect_sync
+    from .components.client.blocking.iterators import SyncGroup as SyncGroup
+    from .components.client.blocking.iterators import SyncGroupEvents as SyncGroupEvents
+    from .components.client.blocking.iterators import SyncSubscription as SyncSubscription
+    from .components.client.blocking.locks import SyncLease as SyncLease
+    from .components.client.blocking.locks import SyncLock as SyncLock
+    from .components.client.blocking.loop_thread import SyncIterator as SyncIterator
+    from .components.client.blocking.operations import SyncCluster as SyncCluster
+    from .components.client.blocking.operations import SyncNodes as SyncNodes
+    from .components.client.blocking.queues import SyncJob as SyncJob
+    from .components.client.blocking.queues import SyncQueue as SyncQueue
     from .components.client.connection import Connection as Connection
     from .components.client.connection import connect as connect
     from .components.client.context import ComponentContext as ComponentContext
@@ -47,21 +52,16 @@ if TYPE_CHECKING:
     from .components.client.groups import GroupEvent as GroupEvent
     from .components.client.groups import GroupEvents as GroupEvents
     from .components.client.groups import GroupProposal as GroupProposal
-    from .components.client.locks.blocking import SyncLease as SyncLease
-    from .components.client.locks.blocking import SyncLock as SyncLock
     from .components.client.locks.client import Lease as Lease
     from .components.client.locks.client import Lock as Lock
     from .components.client.locks.queue import LockHolder as LockHolder
     from .components.client.locks.queue import lock_prefix as lock_prefix
-    from .components.client.loop_thread import SyncIterator as SyncIterator
     from .components.client.operations.cluster import Cluster as Cluster
     from .components.client.operations.nodes import Nodes as Nodes
     from .components.client.operations.overview import Overview as Overview
     from .components.client.operations.restart import Restarted as Restarted
     from .components.client.queues.api import Job as Job
     from .components.client.queues.api import Queue as Queue
-    from .components.client.queues.blocking import SyncJob as SyncJob
-    from .components.client.queues.blocking import SyncQueue as SyncQueue
     from .components.client.queues.handler import RunningJob as RunningJob
     from .components.client.registry.api import Registry as Registry
     from .components.client.registry.api import RegistryListing as RegistryListing
@@ -162,13 +162,15 @@ _HOMES: dict[str, str] = {
     "Local": "bus.rpc.component_context",
     **dict.fromkeys(("Finding", "NodeStatus"), "components.interfaces.health"),
     "require_feature": "components.client.features",
-    **dict.fromkeys(("SyncConnection", "connect_sync", "SyncRegistry", "SyncResources"), "components.client.blocking"),
-    **dict.fromkeys(("SyncSubscription", "SyncGroup", "SyncGroupEvents"), "components.client.blocking_iterators"),
-    **dict.fromkeys(("SyncCluster", "SyncNodes"), "components.client.blocking_operations"),
-    **dict.fromkeys(("SyncLease", "SyncLock"), "components.client.locks.blocking"),
-    "SyncIterator": "components.client.loop_thread",
+    **dict.fromkeys(
+        ("SyncConnection", "connect_sync", "SyncRegistry", "SyncResources"), "components.client.blocking.connection"
+    ),
+    **dict.fromkeys(("SyncSubscription", "SyncGroup", "SyncGroupEvents"), "components.client.blocking.iterators"),
+    **dict.fromkeys(("SyncCluster", "SyncNodes"), "components.client.blocking.operations"),
+    **dict.fromkeys(("SyncLease", "SyncLock"), "components.client.blocking.locks"),
+    "SyncIterator": "components.client.blocking.loop_thread",
     **dict.fromkeys(("Queue", "Job"), "components.client.queues.api"),
-    **dict.fromkeys(("SyncQueue", "SyncJob"), "components.client.queues.blocking"),
+    **dict.fromkeys(("SyncQueue", "SyncJob"), "components.client.blocking.queues"),
     "RunningJob": "components.client.queues.handler",
     **dict.fromkeys(("Group", "GroupEvent", "GroupEvents", "GroupProposal"), "components.client.groups"),
     "GroupMember": "components.interfaces.groups",

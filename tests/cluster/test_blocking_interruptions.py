@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 
 import covey
 import pytest
-from covey.components.client.loop_thread import LoopThread
+from covey.components.client.blocking.loop_thread import LoopThread
 
 pytestmark = pytest.mark.cluster
 

@@ -26,9 +26,9 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, con
 from functools import partial
 from typing import Any, Generic, Protocol, Self, TypeVar
 
-from ...bus.rpc.client import inherited_error
-from ...bus.rpc.services.execution import thread_execution, with_thread_deadline
-from ...errors import ConnectionLost, Timeout, UsageError, not_run
+from ....bus.rpc.client import inherited_error
+from ....bus.rpc.services.execution import thread_execution, with_thread_deadline
+from ....errors import ConnectionLost, Timeout, UsageError, not_run
 
 log = logging.getLogger(__name__)
 

@@ -18,24 +18,24 @@ from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 
-from ...bus.messages import NodeInfo
-from ...bus.rpc.header_context import housekeeping
-from ...bus.rpc.middleware import Middleware
-from ...bus.rpc.services.handler_threads import HandlerThreads
-from ...bus.rpc.services.service import Offloaded, Service, Sharing, check_concurrency
-from ...bus.rpc.typed.interface import BlockingCaller
-from ...errors import ConnectionLost, CoveyError
-from .blocking_iterators import SyncGroup, SyncGroupEvents, SyncSubscription
-from .blocking_methods import Forwarded, SyncForm, SyncPart, make_blocking, make_iterating
-from .connection import Connection, check_hosted_node, make_connection
-from .locks.blocking import SyncLease, SyncLock
+from ....bus.messages import NodeInfo
+from ....bus.rpc.header_context import housekeeping
+from ....bus.rpc.middleware import Middleware
+from ....bus.rpc.services.handler_threads import HandlerThreads
+from ....bus.rpc.services.service import Offloaded, Service, Sharing, check_concurrency
+from ....bus.rpc.typed.interface import BlockingCaller
+from ....errors import ConnectionLost, CoveyError
+from ..connection import Connection, check_hosted_node, make_connection
+from ..registry.api import Registry
+from ..resources import Resources
+from .iterators import SyncGroup, SyncGroupEvents, SyncSubscription
+from .locks import SyncLease, SyncLock
 from .loop_thread import LoopThread
-from .queues.blocking import SyncQueue
-from .registry.api import Registry
-from .resources import Resources
+from .methods import Forwarded, SyncForm, SyncPart, make_blocking, make_iterating
+from .queues import SyncQueue
 
 if TYPE_CHECKING:
-    from .blocking_operations import SyncCluster, SyncNodes
+    from .operations import SyncCluster, SyncNodes
 
 log = logging.getLogger(__name__)
 
@@ -188,14 +188,14 @@ class SyncConnection(SyncForm, BlockingCaller):
     @property
     def cluster(self) -> SyncCluster:
         """The cluster's status and settings."""
-        from .blocking_operations import SyncCluster  # This would slow down the start of every program.
+        from .operations import SyncCluster  # This would slow down the start of every program.
 
         return SyncCluster(self._current, lambda bus: bus.cluster)
 
     @property
     def nodes(self) -> SyncNodes:
         """The maintenance of the cluster's nodes."""
-        from .blocking_operations import SyncNodes  # This would slow down the start of every program.
+        from .operations import SyncNodes  # This would slow down the start of every program.
 
         return SyncNodes(self._current, lambda bus: bus.nodes)
 

@@ -7,13 +7,13 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, Self, TypeVar
 
-from ...bus.rpc.events.subscription import Event, Subscription
-from ...bus.rpc.services.handler_threads import HandlerThreads
-from ...errors import ConnectionLost
-from ..interfaces.groups import GroupMember
-from .blocking_methods import Forwarded, SyncForm, make_blocking
-from .groups import Group, GroupEvent, GroupEvents, GroupProposal
+from ....bus.rpc.events.subscription import Event, Subscription
+from ....bus.rpc.services.handler_threads import HandlerThreads
+from ....errors import ConnectionLost
+from ...interfaces.groups import GroupMember
+from ..groups import Group, GroupEvent, GroupEvents, GroupProposal
 from .loop_thread import LoopThread, SyncIterator
+from .methods import Forwarded, SyncForm, make_blocking
 
 T = TypeVar("T")
 

@@ -12,9 +12,9 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any, Self
 
 from ....errors import ConnectionLost
-from ..blocking_methods import Forwarded, SyncForm, make_blocking
-from ..loop_thread import LoopThread
-from .client import Held, Lease, Lock
+from ..locks.client import Held, Lease, Lock
+from .loop_thread import LoopThread
+from .methods import Forwarded, SyncForm, make_blocking
 
 INTERRUPT = signal.SIGRTMIN + 7
 

@@ -10,9 +10,9 @@ from datetime import timedelta
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS
 from ....errors import ConnectionLost
 from ...interfaces.queue import DEFAULT_ATTEMPTS
-from ..blocking_methods import CurrentConnection, SyncPart, make_blocking
-from ..loop_thread import LoopThread
-from .api import Job, Queue
+from ..queues.api import Job, Queue
+from .loop_thread import LoopThread
+from .methods import CurrentConnection, SyncPart, make_blocking
 
 
 class SyncJob(SyncPart):

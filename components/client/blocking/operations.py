@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from .blocking_methods import SyncPart, make_blocking
-from .operations.cluster import Cluster
-from .operations.nodes import Nodes
+from ..operations.cluster import Cluster
+from ..operations.nodes import Nodes
+from .methods import SyncPart, make_blocking
 
 
 class SyncCluster(SyncPart):

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, overload
 
-from .connection import Connection
+from ..connection import Connection
 from .loop_thread import ClosableIterator, LoopThread, SyncIterator
 
 T = TypeVar("T")
