@@ -59,6 +59,35 @@ def test_sigterm_lets_an_asyncio_worker_finish_its_requests(daemon: testing.Node
             worker.kill()
 
 
+READER = """
+import os, sys
+import covey
+
+with covey.connect_sync(sys.argv[1], read_only=True) as bus:
+    child = os.fork()
+    try:
+        bus.registry.put("/app/a", 1)
+    except covey.Denied:
+        print("denied", flush=True)
+    os.waitpid(child, 0) if child else os._exit(0)
+"""
+
+
+def test_a_blocking_connection_stays_read_only_in_a_forked_child(daemon: testing.Node) -> None:
+    command = [sys.executable, "-P", "-c", READER, str(daemon.state)]
+    assert subprocess.run(command, capture_output=True, text=True, check=True).stdout.split() == ["denied"] * 2
+
+
+def test_a_blocking_lock_can_be_held_outside_a_block(daemon: testing.Node) -> None:
+    with covey.connect_sync(daemon.state) as bus:
+        lock = bus.lock("export")
+        lock.acquire()
+        assert bus.lock_holder("export").token == lock.token
+        lock.release()
+        lock.lost()
+        assert (bus.lock_holder("export"), lock.held, lock.was_lost) == (None, False, False)
+
+
 def test_a_dropped_connection_delivers_its_messages_and_closes(daemon: testing.Node) -> None:
     with covey.connect_sync(daemon.state) as bus, bus.subscribe("job.*") as events:
         threads, descriptors = count_threads(), psutil.Process().num_fds()

@@ -269,3 +269,13 @@ async def test_a_call_without_a_timeout_gets_the_maximum(bus: Bus, second: Bus) 
     async with second.serve("jobs", {"budget": lambda request: request.budget}):
         await bus.wait_for_service("jobs", node="any", timeout=None)
         assert await bus.call("jobs", "budget", node=2, timeout=None) == 24 * 3600
+
+
+async def test_a_subscription_loses_no_event_to_a_timeout(bus: Bus) -> None:
+    async with bus.subscribe("job.*") as events:
+        with pytest.raises(covey.Timeout, match="no event within 0 s"):
+            await events.get(timeout=0)
+        await bus.publish("job.done", 7)
+        assert (await events.get(timeout=30)).body == 7
+    with pytest.raises(StopAsyncIteration):
+        await events.get()

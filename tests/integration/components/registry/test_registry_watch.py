@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -247,3 +248,22 @@ async def test_the_blocking_connection_has_the_same_watch(server: Node) -> None:
     await put(server, a=1)
     change = await asyncio.to_thread(first_change)
     assert (change.key, change.value) == ("/app/a", 1)
+
+
+async def test_waits_that_are_shorter_than_a_poll_see_every_change(server: Node, bus: covey.Connection) -> None:
+    async with bus.registry.watch("/app/") as watch:
+        await put(server, a=1)
+        with pytest.raises(covey.Timeout):
+            await watch.get(timeout=0)
+        change = None
+        while change is None:
+            with suppress(covey.Timeout):
+                change = await watch.get(timeout=0)
+        with pytest.raises(covey.Timeout):
+            await watch.get(timeout=0)
+        await put(server, b=2)
+        assert (change.value, await take(watch, 1)) == (1, [("put", "b", 2)])
+        with pytest.raises(covey.Timeout):
+            await watch.get(timeout=0)
+    with pytest.raises(StopAsyncIteration):
+        await watch.get()
