@@ -1,1 +1,0 @@
-"""Simulations for tests of Group Services."""
