@@ -235,7 +235,7 @@ minimum-test:
 	$(MINIMUM)/bin/pytest -q -n $(WORKERS) --ignore-glob='tests/unit/cli/test_cli_top*.py' \
 		--ignore=tests/unit/controllers/test_kit_types.py \
 		-k 'not a_changed_password_file and not a_rollback_of_an_etcd_with_passwords' \
-		tests/unit/bus tests/unit/cli tests/unit/config tests/unit/controllers tests/unit/plugins tests/wire \
+		tests/unit/bus tests/unit/cli tests/unit/config tests/unit/controllers tests/unit/plugins \
 		tests/integration/bus/test_bus_real.py tests/integration/bus/test_bus_security.py \
 		tests/integration/components/registry/test_registry_etcd.py \
 		tests/cluster/test_cluster_daemon.py tests/cluster/test_cluster_messaging.py tests/cluster/test_tracing.py
@@ -298,7 +298,7 @@ ansible-test: $(INSTALLED) $(ANSIBLE)/.installed
 	ANSIBLE_PLAYBOOK="$(abspath $(ANSIBLE))/bin/ansible-playbook" $(BIN)/pytest -qs tests/netns/test_ansible_playbook.py
 
 template-test: $(INSTALLED) $(ANSIBLE)/.installed
-	ANSIBLE_PLAYBOOK="$(abspath $(ANSIBLE))/bin/ansible-playbook" $(BIN)/pytest -q tests/templates/test_beside_ansible.py
+	ANSIBLE_PLAYBOOK="$(abspath $(ANSIBLE))/bin/ansible-playbook" $(BIN)/pytest -q tests/cluster/test_templates_beside_ansible.py
 
 deb: $(INSTALLED)
 	$(BIN)/python examples/debian/build.py dist --revision $(REVISION)

@@ -1,7 +1,7 @@
 """The message envelope and the control messages of bus protocol version 2.
 
 A message has two frames, envelope and body. The envelope is a msgpack array: positions are fixed, and new fields go
-last with a default. The body holds one item or a batch. tests/wire/ pins the encoding.
+last with a default. The body holds one item or a batch. tests/unit/bus/test_wire_v2.py pins the encoding.
 """
 
 from __future__ import annotations

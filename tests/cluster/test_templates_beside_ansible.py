@@ -1,4 +1,4 @@
-"""Renders the templates of `roles.txt` with ansible-core and with a real node, and compares the bytes.
+"""Renders the templates of `ansible_templates.txt` with ansible-core and with a real node, and compares the bytes.
 
 `make template-test` installs ansible-core and runs this file.
 """
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.long
 
 CASES = {
     name: (variables.removeprefix("variables: "), template)
-    for case in Path(__file__).with_name("roles.txt").read_text().split("=== ")[1:]
+    for case in Path(__file__).with_name("ansible_templates.txt").read_text().split("=== ")[1:]
     for name, variables, _, template in [case.split("\n", 3)]
 }
 for name in ("motd", "lstrip_header", "systemd_unit", "no_tags"):

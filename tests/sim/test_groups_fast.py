@@ -12,7 +12,7 @@ from covey.components.groups.messages import Fast
 from covey.components.groups.requests import Broadcast, LeaveGroup
 from covey.components.groups.settings import Settings
 from covey.errors import Frozen, NotMember, Overloaded, Timeout, UsageError
-from support.groups.world import GROUP, Cluster, formed_cluster
+from support.groups_world import GROUP, Cluster, formed_cluster
 
 
 def cluster_with_fast_messages(seed: int, size: int = 3) -> Cluster:

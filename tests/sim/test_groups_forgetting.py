@@ -14,7 +14,7 @@ from covey.components.groups.machine import GroupsMachine
 from covey.components.groups.messages import ClientGone
 from covey.components.groups.requests import AwaitVote, Broadcast, JoinGroup, LeaveGroup, Poll
 from covey.components.groups.settings import Settings
-from support.groups.world import Cluster
+from support.groups_world import Cluster
 
 NODES = (1, 2, 3)
 EAGER = {"max_empty_groups": 0, "min_empty_duration": 0.0, "forget_interval": 0.2}

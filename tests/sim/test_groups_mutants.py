@@ -25,7 +25,7 @@ from covey.components.groups.replica import Replica
 from covey.components.groups.requests import JoinGroup
 from covey.components.registry.messages import Leading
 from covey.errors import CoordinatorChanged, Rejected
-from support.groups import world as simulation
+from support import groups_world as simulation
 from support.mutation import assert_violates
 
 Mutation = Callable[[pytest.MonkeyPatch], None]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from covey.components.groups.requests import Broadcast, LeaveGroup, Show
 from covey.errors import CoordinatorChanged, Frozen, NotFound
-from support.groups.world import GROUP, formed_cluster
+from support.groups_world import GROUP, formed_cluster
 
 
 def test_members_see_one_sequence_of_joins_and_messages() -> None:

@@ -10,7 +10,7 @@ from covey.components.groups.machine import GroupsMachine
 from covey.components.groups.messages import VoteRules
 from covey.components.groups.requests import Broadcast, JoinGroup, ListGroups, ProposeVote
 from covey.components.registry.messages import AppendSystem
-from support.groups.world import GROUP, Cluster
+from support.groups_world import GROUP, Cluster
 
 MANY = 1000
 

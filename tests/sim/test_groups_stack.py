@@ -10,7 +10,7 @@ from covey.bus.sim.simulation import Birth, Disk, Link
 from covey.components.groups.machine import GroupsMachine
 from covey.components.groups.requests import Broadcast, JoinGroup, Poll
 from covey.components.registry.runtime.leader_discovery import LeaderDiscovery
-from support.groups.world import to_event
+from support.groups_world import to_event
 from support.liveness.cluster import Cluster
 
 

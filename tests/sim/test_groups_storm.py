@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.groups.world import storm
+from support.groups_world import storm
 
 SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "15"))
 
@@ -24,7 +24,7 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
 def test_a_seed_gives_the_same_trace_under_any_hash_seed() -> None:
     """INV-34."""
     tests = Path(__file__).parent.parent
-    code = "from support.groups import world as groups_world; print(groups_world.storm(3, seconds=5.0).world.digest())"
+    code = "from support import groups_world; print(groups_world.storm(3, seconds=5.0).world.digest())"
     environment = {**os.environ, "PYTHONHASHSEED": "77", "PYTHONPATH": str(tests)}
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, env=environment)
     assert result.stdout.strip() == storm(3, seconds=5.0).world.digest()

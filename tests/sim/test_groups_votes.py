@@ -11,7 +11,7 @@ from covey.bus.machine import Effect
 from covey.components.groups.messages import CallVote, Tally, VoteRules
 from covey.components.groups.requests import CastVote, Expel, JoinGroup, ProposeVote, SetState, Show, Transcript
 from covey.errors import Ambiguous, CoordinatorChanged, Denied, Frozen, NotFound, Refused, Rejected, UsageError
-from support.groups.world import GROUP, Cluster, SimulatedMember, formed_cluster
+from support.groups_world import GROUP, Cluster, SimulatedMember, formed_cluster
 
 
 def voting_cluster(seed: int, *votes: Any) -> Cluster:
