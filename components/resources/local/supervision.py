@@ -12,6 +12,7 @@ appear within `appear_deadline`, and its calls have their own deadlines. Further
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from enum import Enum, auto
 from typing import Any, Literal, NamedTuple
 
 from ....bus.machine import Address, Effect, ImpossibleTransition, Notify, Send
@@ -41,6 +42,7 @@ TRANSITIONS: dict[tuple[State, str], State] = {
     ("running", "appeared"): "starting",
     ("running", "due"): "discovering",
     ("running", "failed"): "failed",
+    ("running", "unreadable"): "failed",
     ("running", "yielded"): "running",
     ("failed", "appeared"): "starting",
     ("failed", "described"): "discovering",
@@ -61,6 +63,24 @@ DOUBTFUL_READ_PAUSE_SECONDS = 30.0
 
 METHOD_BY_CALL_KIND = {"describe": "classes", "discover": "discover"}
 """The RPC method for each kind of call."""
+
+
+class Stage(Enum):
+    """How far a controller's process has come. Unlike `State`, it goes back only if the process exits or restarts."""
+
+    NOT_STARTED = auto()  # The DCM could not start it, so it is not called.
+    UNDESCRIBED = auto()  # Its classes have not been accepted yet.
+    AWAITING_DEPENDENCIES = auto()  # It is described, and is not called until `start_first_discovery`.
+    FIRST_DISCOVERY = auto()  # Discoveries have begun, but none was applied, except from the controller's cache.
+    DISCOVERED = auto()  # A discovery was applied, although later ones may have failed.
+
+
+class NextCall(Enum):
+    """Why the next describe or discover call is made."""
+
+    SCHEDULED = auto()  # It is made at `next_call_at`, or when the last pause ends.
+    FOLLOW_UP = auto()  # The discovery in flight may be outdated, so another is due as soon as it is applied.
+    REFRESH = auto()  # An operator has asked for it, so no pause holds it back.
 
 
 class Call(NamedTuple):
@@ -106,25 +126,21 @@ class ControllerSupervisor:
         self.attempt = 0
         self.finished_attempt = 0
         self.outcome: Outcome | None = None
-        self.awaits_dependencies = False
         self.failures = 0
         self.call: Call | None = None
         self.overdue_call: Call | None = None
         self.next_call_at: float | None = None
         self._settings = settings
         self._next_id = next_id
-        self._was_started = True
-        self._described = False
-        self._failed_by_reads = False
+        self._stage = Stage.UNDESCRIBED
+        self._next_call = NextCall.SCHEDULED
+        self._last_event = ""  # The event in `TRANSITIONS` that has led to the state.
         self._last_report: dict[str, Any] = {}
         self._restart_deadline: float | None = None  # Set after its process has exited.
         self._expected_by: float | None = None  # When an expected controller must have appeared.
         self._effects: list[Effect] = []
-        self._must_rediscover = False  # Another discovery must follow the one in flight.
-        self._is_refresh_due = False  # An operator has asked for the next discovery.
         self._unwritten_attempt = 0  # The attempt whose discovery is in the backlog, or 0.
-        self._discovered = False  # A discovery was applied since the controller appeared.
-        self._listing_failure = NOT_DISCOVERED  # Why the last discovery is not current, or "".
+        self._listing_failure = ""  # The error of a call, or the exit, since the last discovery that was applied.
         self._call_started_at = float("-inf")
         self._pushes = False
         self._setup_hooks = 0
@@ -138,7 +154,7 @@ class ControllerSupervisor:
     def deadline(self) -> float | None:
         """When `tick` must run next."""
         times = [self._next_allowed_call_at, self.call.expires_at if self.call else None, self._next_report_poll_at]
-        if self._described:  # Requested reads wait until the controller is reachable.
+        if self.reachable:  # Requested reads wait until the controller is reachable.
             times.append(self.poller.deadline)
         return min((time for time in times if time is not None), default=None)
 
@@ -150,17 +166,22 @@ class ControllerSupervisor:
     @property
     def undiscovered(self) -> Mapping[str, str]:
         """The error of each class that the last discovery left out, with "" for those that are not described."""
-        return self._table.undiscovered if self._discovered else {}
+        return self._table.undiscovered if self._stage is Stage.DISCOVERED else {}
 
     @property
     def has_discovered(self) -> bool:
         """Whether a discovery has been applied since the controller appeared."""
-        return self.state == "running" or self._discovered
+        return self.state == "running" or self._stage is Stage.DISCOVERED
 
     @property
     def reachable(self) -> bool:
         """Whether the controller is running and can be asked to read."""
-        return self._described
+        return self._stage not in (Stage.NOT_STARTED, Stage.UNDESCRIBED)
+
+    @property
+    def awaits_dependencies(self) -> bool:
+        """Whether the first discovery waits for other controllers."""
+        return self._stage is Stage.AWAITING_DEPENDENCIES
 
     @property
     def is_expected(self) -> bool:
@@ -194,9 +215,9 @@ class ControllerSupervisor:
             return f"controller {self.name}: this node is not the actor"
         if pause := self.poller.pauses.get(cls):
             return f"controller {self.name}: {pause.reason}"
-        if reason := self._listing_failure or self._table.undiscovered.get(cls):
+        if reason := self._listing_failure or self.undiscovered.get(cls):
             return f"controller {self.name}: {reason}"
-        if cls in self.role.unlisted:
+        if self._stage is not Stage.DISCOVERED or cls in self.role.unlisted:
             return f"controller {self.name}: {NOT_DISCOVERED}"
         if cls in self._table.incomplete_classes:
             return f"controller {self.name}: the last discovery of {cls} was partial"
@@ -214,7 +235,7 @@ class ControllerSupervisor:
         classes = self.role.classes - self.role.standby
         if not classes.isdisjoint(self.poller.pauses):
             return False  # The backend has responded, and the next actor would not know that it wants a pause.
-        if self._listing_failure not in ("", NOT_DISCOVERED) or not classes.isdisjoint(self._table.undiscovered):
+        if self._listing_failure or not classes.isdisjoint(self._table.undiscovered):
             return True
         own = (each for each in self.poller.resources.values() if each.resource.cls in classes)
         failures = [each.failures for each in own if each.poll_interval is not None]
@@ -222,7 +243,7 @@ class ControllerSupervisor:
 
     def begin_term(self, now: float, term: Term) -> None:
         """Begin to act for the cluster-scoped classes, with a discovery."""
-        if self._described:
+        if self.reachable:
             self.role.begin_term(term)
             self._first_attempt_of_term = self.attempt + 1
             self._rediscover(now)
@@ -252,19 +273,17 @@ class ControllerSupervisor:
         """Restart discovery after the service registers. Known resources remain in the meantime."""
         if self.state == "starting" and self.call is not None:
             return
-        if self._discovered:  # It has restarted, and its exit went unnoticed.
+        if self._stage is Stage.DISCOVERED:  # It has restarted, and its exit went unnoticed.
             self._expected_by = now + self._settings.appear_deadline
         self._begin_start()
         self.next_call_at = now
 
     def _begin_start(self) -> None:
         self._apply_event("appeared")
-        self._was_started = True
-        self._described = self.awaits_dependencies = self._failed_by_reads = False
-        self._listing_failure = NOT_DISCOVERED
+        self._listing_failure = ""
         self._unwritten_attempt = 0  # The backlog itself stays valid until the next discovery.
         self.call = self.overdue_call = self.outcome = None
-        self._stop_polling()
+        self._forget_process()
 
     def handle_started(self, now: float) -> None:
         """Start the timeout for the service to register."""
@@ -273,7 +292,7 @@ class ControllerSupervisor:
 
     def handle_gone(self, now: float, reason: str, is_blocked: bool = False) -> None:
         """Mark the controller as failed. Retry with backoff, in case its return is missed."""
-        if self._described or self.state == "starting":
+        if self.reachable or self.state == "starting":
             self._fail(now, reason, process_down=True)
         if is_blocked:
             self._expected_by = None
@@ -281,18 +300,18 @@ class ControllerSupervisor:
     def handle_not_started(self, reason: str) -> None:
         """Record that the DCM could not start the controller. No calls are made until it appears."""
         self._apply_event("failed")
-        self._was_started = False
+        self._stage = Stage.NOT_STARTED
         self.reason = reason
         self.outcome = "failed"
 
     def refresh(self, now: float) -> int:
         """Read all resources and start a discovery unless one is in flight. Return the attempt to wait for."""
         self.poller.read_all(now)
-        if self.call is not None or self.overdue_call is not None or not self._was_started:
+        if self.call is not None or self.overdue_call is not None or self._stage is Stage.NOT_STARTED:
             return self.attempt
         if not self.awaits_dependencies:
             self.next_call_at = now
-            self._is_refresh_due = True
+            self._next_call = NextCall.REFRESH
         return self.attempt + 1
 
     def pause(self, now: float, classes: Collection[str], seconds: float, reason: str) -> None:
@@ -302,7 +321,7 @@ class ControllerSupervisor:
 
     def discover_since(self, now: float, since: float) -> None:
         """Make sure that a discovery begins at or after `since`."""
-        if self._described and self._call_started_at < since:
+        if self.reachable and self._call_started_at < since:
             self._rediscover(now)
 
     def handle_described(self, now: float, message: Described, catalog: Catalog) -> bool:
@@ -328,7 +347,7 @@ class ControllerSupervisor:
         self.poller.single_threaded = message.single_threaded
         self._pushes = message.pushes
         self._setup_hooks = message.setup_hooks
-        self._described = self.awaits_dependencies = True
+        self._stage = Stage.AWAITING_DEPENDENCIES
         self._restart_deadline = None
         self.next_call_at = None
         return True
@@ -342,7 +361,7 @@ class ControllerSupervisor:
 
     def start_first_discovery(self, now: float) -> None:
         """Start the discovery that was waiting for dependencies."""
-        self.awaits_dependencies = False
+        self._stage = Stage.FIRST_DISCOVERY
         self._apply_event("described")
         self._start_call(now, "discover")
 
@@ -372,7 +391,6 @@ class ControllerSupervisor:
         if not message.cached:
             self.outstanding.compare(self._call_started_at, message.outstanding)
         self._unwritten_attempt = self.attempt
-        self._failed_by_reads = False
         intervals = [
             local_class.discover_every for local_class in self.classes.values() if local_class.discover_every > 0
         ]
@@ -385,17 +403,18 @@ class ControllerSupervisor:
         else:
             self._apply_event("discovered")
             self.failures = 0
-        if self._must_rediscover or message.cached:
+        if self._next_call is NextCall.FOLLOW_UP or message.cached:
             intervals.append(0.0)
         self.next_call_at = now + min(intervals) if intervals else None
         self._look_again(now)
         for path in sorted(self.recent_changes.settling_paths()):  # A change of a dynamic attribute shows in a read.
             self.poller.request_read(path)
-        self._discovered |= not message.cached
         if not message.cached:
-            self.listed_at, self._listing_failure = self._call_started_at, ""
+            self._stage = Stage.DISCOVERED
+            self.listed_at = self._call_started_at
+            self._listing_failure = ""
             self._expected_by = None
-        if self._pushes and self._discovered and not self._report_poll_id:
+        if self._pushes and self._stage is Stage.DISCOVERED and not self._report_poll_id:
             self._next_report_poll_at = now
 
     def apply_change(
@@ -430,7 +449,8 @@ class ControllerSupervisor:
     def handle_undefined(self, now: float, path: str, at: str) -> None:
         """Remove a resource together with the values that were set."""
         self._table.remove(now, path, at, undefined=True)
-        self._must_rediscover |= self._discovering
+        if self._discovering:
+            self._rediscover(now)
 
     def handle_reported(self, now: float, message: Reported) -> None:
         """Apply what the controller pushed."""
@@ -476,6 +496,7 @@ class ControllerSupervisor:
 
     def handle_call_failure(self, now: float, message: CallFailed) -> None:
         process_down = message.code in PROCESS_DOWN_CODES
+        is_resource_gone = message.code == Gone.code and self._stage is Stage.DISCOVERED
         call = self.call or self.overdue_call
         if message.retry_after:
             self.pause(now, self._classes_of_call(message.id), message.retry_after, message.reason)
@@ -497,7 +518,7 @@ class ControllerSupervisor:
             else:
                 self._next_report_poll_at = now + self._settings.backoff_first
                 self._rediscover(now, self._settings.backoff_first)
-        elif message.code == Gone.code and self._discovered and (polled := self.poller.resource_of_read(message.id)):
+        elif is_resource_gone and (polled := self.poller.resource_of_read(message.id)):
             self._handle_gone_resource(now, polled.resource.path, message)
         else:
             self.poller.handle_read_failure(now, message.id, message.reason)
@@ -545,13 +566,13 @@ class ControllerSupervisor:
         self.poller.end_expired_pauses(now)
         call_at = self._next_allowed_call_at
         if self.call is None and call_at is not None and call_at <= now:
-            if self._described:
+            if self.reachable:
                 self._apply_event("due")
-            self._start_call(now, "discover" if self._described else "describe")
+            self._start_call(now, "discover" if self.reachable else "describe")
         if self._next_report_poll_at is not None and self._next_report_poll_at <= now:
             self._report_poll_id, self._next_report_poll_at = self._next_id(), None
             self._effects.append(Send(Address(f"controller.{self.name}"), AwaitReports(self._report_poll_id)))
-        reads = self.poller.tick(now) if self._described else []
+        reads = self.poller.tick(now) if self.reachable else []
         self._update_state_from_reads()
         effects = [*self._effects, *reads, *self._report_state()]
         self._effects.clear()
@@ -560,7 +581,7 @@ class ControllerSupervisor:
     @property
     def _next_allowed_call_at(self) -> float | None:
         """When the next describe or discover call is due, and no pause holds it back."""
-        if self.next_call_at is None or self._is_refresh_due:
+        if self.next_call_at is None or self._next_call is NextCall.REFRESH:
             return self.next_call_at
         return max([self.next_call_at, *(pause.until for pause in self.poller.pauses.values())])
 
@@ -571,12 +592,12 @@ class ControllerSupervisor:
 
     def _rediscover(self, now: float, delay: float = 0.0) -> None:
         if self.call is not None or self.overdue_call is not None:
-            self._must_rediscover = True
+            self._next_call = NextCall.FOLLOW_UP
         elif not self.awaits_dependencies:
             self.next_call_at = now + delay if self.next_call_at is None else min(self.next_call_at, now + delay)
 
-    def _stop_polling(self) -> None:
-        self._discovered = False
+    def _forget_process(self) -> None:
+        self._stage = Stage.UNDESCRIBED
         self._task_failure = ""
         self._report_poll_id, self._next_report_poll_at = "", None
         self.poller.stop()
@@ -587,18 +608,18 @@ class ControllerSupervisor:
         if after is None:
             raise ImpossibleTransition(f"controller {self.name}: '{event}' while {self.state} ({self.reason})")
         self.state = after
+        self._last_event = event
 
     def _start_call(self, now: float, kind: Literal["describe", "discover"]) -> None:
         deadlines = {"describe": self._settings.describe_deadline, "discover": self.discover_deadline}
-        if not self._discovered:  # The call runs the set-up hooks first, and the controller times each step itself.
+        if self._stage is not Stage.DISCOVERED:  # The set-up hooks run first, and the controller times each itself.
             deadlines["discover"] += self._setup_hooks * self.discover_deadline
         self.attempt += 1
         self._call_started_at = now
         self.call = Call(self._next_id(), kind, now + deadlines[kind], deadlines[kind])
         self.overdue_call = None
         self.next_call_at = None
-        self._must_rediscover = False
-        self._is_refresh_due = False
+        self._next_call = NextCall.SCHEDULED
         self._table.begin_discovery()
         message = Describe(self.call.id) if kind == "describe" else Discover(self.call.id, self.call.timeout)
         self._effects.append(Send(Address(f"controller.{self.name}"), message))
@@ -617,22 +638,20 @@ class ControllerSupervisor:
         self.call = self.overdue_call = None
         self.failures += 1
         self.next_call_at = now + self._settings.backoff(self.failures)
-        self._failed_by_reads = False
         self._update_expectation(now, process_down)
-        if process_down and self._described:
+        if process_down and self.reachable:
             self._restart_deadline = now + self._settings.appear_deadline
         elif not process_down or (self._restart_deadline is not None and self._restart_deadline <= now):
             self._restart_deadline = None
         if process_down:
-            self._described = self.awaits_dependencies = False
-            self._stop_polling()
-        self.poller.mark_unreadable(now, reason, except_polled=self._discovered)
+            self._forget_process()
+        self.poller.mark_unreadable(now, reason, except_polled=self._stage is Stage.DISCOVERED)
         self.finished_attempt = self.attempt
         self.outcome = "failed"
 
     def _update_expectation(self, now: float, process_down: bool) -> None:
         """Decide whether the controller is expected after a failure, and if so, call it by its deadline."""
-        if process_down and self._discovered:
+        if process_down and self._stage is Stage.DISCOVERED:
             self._expected_by = now + self._settings.appear_deadline
         if self._expected_by is None:
             return
@@ -643,13 +662,11 @@ class ControllerSupervisor:
 
     def _update_state_from_reads(self) -> None:
         if self.state == "running" and self.poller.all_reads_failing:
-            self._apply_event("failed")
+            self._apply_event("unreadable")
             self.reason = self.poller.reason
-            self._failed_by_reads = True
-        elif self.state == "failed" and self._failed_by_reads and not self.poller.all_reads_failing:
+        elif self._last_event == "unreadable" and not self.poller.all_reads_failing:
             self._apply_event("recovered")
             self.reason = ""
-            self._failed_by_reads = False
 
     def _report_state(self) -> list[Effect]:
         """Report a changed state to the DCM. A failed controller stays failed until a discovery succeeds."""
