@@ -1,6 +1,7 @@
 """Routine traffic: what covey sends all the time, whatever its users do.
 
 The flight recorder stores it apart, and `tap`, `top` and the console can hide it.
+This layer cannot import the services, so `tests/test_method_lists.py` compares the lists below with the handlers.
 """
 
 from __future__ import annotations
@@ -62,6 +63,7 @@ _LONG_POLLS = frozenset(
         "resources.action_wait",
         "resources.wait_local",
         "resources.watch",
+        "resources.watch_as_actor",
         "resources.watch_local",
     }
 )
