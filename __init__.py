@@ -110,6 +110,8 @@ if TYPE_CHECKING:
     from .controllers.api.base import Node as Node
     from .controllers.api.base import Resource as Resource
     from .controllers.api.base import action as action
+    from .controllers.api.escaping import escape_name as escape_name
+    from .controllers.api.escaping import unescape_name as unescape_name
     from .controllers.api.partial_discovery import Undiscovered as Undiscovered
     from .controllers.api.progress import cancelled as cancelled
     from .controllers.api.progress import progress as progress
@@ -200,6 +202,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("actor_task", "setup", "task", "teardown", "validator"), "controllers.runtime.lifecycle"),
     **dict.fromkeys(("discovery_deadline", "single_threaded"), "controllers.runtime.lifecycle"),
     "Undiscovered": "controllers.api.partial_discovery",
+    **dict.fromkeys(("escape_name", "unescape_name"), "controllers.api.escaping"),
     **dict.fromkeys(("cancelled", "progress"), "controllers.api.progress"),
     "closest_match": "config.utilities.suggestions",
     "format_time": "config.utilities.timestamps",

@@ -9,7 +9,7 @@ from typing import Any
 from ....config.host.interfaces import addresses, interface, interfaces, link_speed
 from ....errors import Gone
 from ...api.base import Controller, Found, Resource
-from ..escaping import escaped, unescaped
+from ...api.escaping import escape_name, unescape_name
 
 _COUNTER_FIELDS = {
     "BytesIn": "bytes_in",
@@ -36,7 +36,7 @@ class Adapter(Controller):
         for link in sorted(interfaces(), key=lambda link: link.name):
             yield Found(
                 "Adapter",
-                key={"Name": escaped(link.name)},
+                key={"Name": escape_name(link.name)},
                 Addresses=list(dict.fromkeys(assigned[link.number])),
                 Mac=link.hardware_address.ljust(6, b"\0").hex(":") if link.hardware_address else None,
                 Mtu=link.mtu,
@@ -46,7 +46,7 @@ class Adapter(Controller):
     def read(self, resource: Resource) -> dict[str, Any]:
         """Return the interface's state and its counters since boot."""
         name = resource.key["Name"]
-        link = interface(unescaped(name))
+        link = interface(unescape_name(name))
         if link is None:
             raise Gone(f"network interface {name} not found")
         speed = link_speed(link.name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -23,7 +24,7 @@ from ...commands.command_options import CommandOptions
 from ...runtime.lifecycle import class_revision, discovery_deadline, removable, untrusted_arguments
 from ...schema.conformance import check_key, check_reported
 from ...schema.values import format_value, normalize
-from ..listed_names import ListedNames
+from ..filesystem.listed_names import ListedNames
 
 if TYPE_CHECKING:
     from ....config.loading.error_locator import Problem
@@ -413,7 +414,8 @@ class Exec(Controller):
     def _listed_keys(self, name: str) -> ListedNames:
         if name not in self._listed:
             state = self.node.state
-            self._listed[name] = ListedNames(Path(state, "controllers", f"exec.{name}.json") if state else None)
+            file = Path(state, "controllers", f"exec.{name}.json") if state else None
+            self._listed[name] = ListedNames(file, logging.getLogger(__name__))
         return self._listed[name]
 
     def _static_resources(self, name: str) -> list[dict[str, Any]]:

@@ -5,14 +5,15 @@ A file system that hangs or returns errors is listed with an unknown size, and r
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from ....errors import Gone
-from ...api.base import Controller, Failed, Found, Resource, Retry
-from ..listed_names import ListedNames
+from covey import Controller, Failed, Found, Gone, Resource, Retry
+
+from .listed_names import ListedNames
 from .mountinfo import read_mount_table
 from .naming import Entry, choose_mounts
 from .usage import ProbeResult, Usage, UsageProber
@@ -29,7 +30,8 @@ class FileSystem(Controller):
     @cached_property
     def _listed(self) -> ListedNames:
         state = self.node.state if hasattr(self, "node") else ""
-        return ListedNames(Path(state, "controllers", "filesystem.json") if state else None)
+        file = Path(state, "controllers", "filesystem.json") if state else None
+        return ListedNames(file, logging.getLogger(__name__))
 
     def discover(self) -> Iterator[Found]:
         """Yield each file system that has a capacity, or may have one."""

@@ -7,16 +7,15 @@ import logging
 from collections.abc import Set
 from pathlib import Path
 
-from ...config.utilities.atomic_files import write_atomic
-
-log = logging.getLogger(__name__)
+from covey import write_atomic
 
 
 class ListedNames:
     """The names that the last discovery listed. Without a file, they last until the controller restarts."""
 
-    def __init__(self, file: Path | None) -> None:
+    def __init__(self, file: Path | None, log: logging.Logger) -> None:
         self._file = file
+        self._log = log
         self.names = self._saved = self._load()
 
     def update(self, names: Set[str]) -> None:
@@ -29,7 +28,7 @@ class ListedNames:
             self._file.parent.mkdir(exist_ok=True)
             write_atomic(self._file, data, sync=False, sole_writer=True)
         except OSError as error:
-            log.warning("cannot save the listed resources in %s: %s", self._file, error.strerror)
+            self._log.warning("cannot save the listed resources in %s: %s", self._file, error.strerror)
         else:
             self._saved = self.names
 
@@ -39,5 +38,5 @@ class ListedNames:
         except FileNotFoundError:
             return frozenset()
         except (OSError, ValueError, LookupError, TypeError) as error:
-            log.warning("ignoring %s: %s", self._file, error)
+            self._log.warning("ignoring %s: %s", self._file, error)
             return frozenset()

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 
-from ..escaping import escaped
+from covey import escape_name
 
 MOUNTINFO_PATH = Path("/proc/self/mountinfo")
 
@@ -83,9 +83,9 @@ def _parse_mount(line: bytes) -> Mount:
         filesystem=(device_number, *subvolume),
         root=_decode_octal(root),
         path=_decode_octal(path),
-        point=escaped(_decode_octal(path)),
-        type=escaped(_decode_octal(fs_type)),
-        device=escaped(_decode_octal(source)) or "none",
+        point=escape_name(_decode_octal(path)),
+        type=escape_name(_decode_octal(fs_type)),
+        device=escape_name(_decode_octal(source)) or "none",
         read_only=b"ro" in flags,
     )
 

@@ -11,9 +11,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import psutil
-
-from ...api.base import Controller, Found, Resource
-from ..escaping import escaped
+from covey import Controller, Found, Resource, escape_name
 
 MIN_CPU_SAMPLE_SECONDS = 0.5
 """The minimum time between CPU samples. Faster reads get the previous value."""
@@ -34,7 +32,7 @@ class Host(Controller):
         name, version = _os_name_and_version()
         yield Found(
             "Host",
-            key={"Name": escaped(os.fsencode(os.uname().nodename))},
+            key={"Name": escape_name(os.fsencode(os.uname().nodename))},
             OsName=name,
             OsVersion=version,
             Kernel=platform.release(),

@@ -24,7 +24,7 @@ from ....config.loading.findings import quoted
 from ....config.node import Settings
 from ....errors import BadAttribute, Gone
 from ...api.base import Controller, Failed, Found, Resource, action
-from ..escaping import unescaped
+from ...api.escaping import unescape_name
 from .table import ProcessEntry, list_processes
 
 CACHE_SECONDS = 0.5
@@ -69,7 +69,7 @@ class Watch(Settings):
 
     def matcher(self) -> Callable[[ProcessEntry], bool]:
         """Return the test for one process."""
-        raw = unescaped(self.name or self.command or "")
+        raw = unescape_name(self.name or self.command or "")
         if self.name is not None:
             return lambda process: process.has_name(raw)
         pattern = re.compile(fnmatch.translate(raw.decode(errors="surrogateescape")))
