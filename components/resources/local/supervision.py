@@ -40,6 +40,7 @@ TRANSITIONS: dict[tuple[State, str], State] = {
     ("discovering", "discovered"): "running",
     ("discovering", "failed"): "failed",
     ("running", "appeared"): "starting",
+    ("running", "described"): "discovering",  # It had yielded its classes, and the other controller has dropped them.
     ("running", "due"): "discovering",
     ("running", "failed"): "failed",
     ("running", "unreadable"): "failed",

@@ -225,6 +225,22 @@ def test_class_of_another_controller_is_refused(rig: Any) -> None:
     assert rig.states()["disks"][0] == "discovering"
 
 
+def test_the_file_controller_takes_its_class_back_from_a_plugin_that_has_dropped_it(rig: Any) -> None:
+    file_class = rig.disk_class(name="File")
+    rig.feed(messages.BuiltinClassesLoaded({"File": (1, "aaaa", "file")}))
+    rig.boot("disks", "file")
+    rig.describe("disks", file_class)
+    rig.describe("file", file_class)
+    assert rig.states()["file"] == ("running", "the class File belongs to the controller 'disks'")
+    rig.machine.controllers["disks"].handle_appeared(rig.now)
+    rig.advance(0.1)
+    rig.describe("disks")
+    rig.request(2, messages.DiscoverAll(10, rediscover=True))
+    rig.describe("file", file_class)
+    rig.finish_discovery(name="file")
+    assert rig.states()["file"] == ("running", "")
+
+
 def other_class(rig: Any, name: str, *depends: str) -> Any:
     return rig.disk_class(name=name, controller="x", depends=depends)
 
