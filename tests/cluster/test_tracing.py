@@ -13,7 +13,7 @@ from textwrap import dedent
 
 import covey
 import pytest
-from covey.components.tracing import export, middleware
+from covey.plugins.builtin.tracing import export, middleware
 from covey.testing import Cluster
 from opentelemetry import baggage, context, trace
 from opentelemetry.sdk.trace import TracerProvider
@@ -181,7 +181,7 @@ def run_program(shared: Cluster, code: str, collector: Receiver | None = None, *
 
 def test_only_what_is_used_is_imported(shared: Cluster) -> None:
     code = """
-        import covey.components.tracing
+        import covey.plugins.builtin.tracing
         covey.connect_sync().close()
         assert "opentelemetry" not in sys.modules
         covey.connect_sync(middleware=["opentelemetry"]).close()
@@ -193,7 +193,7 @@ def test_only_what_is_used_is_imported(shared: Cluster) -> None:
 def test_each_span_goes_once_to_the_provider_of_its_process(shared: Cluster) -> None:
     """A parent and its forked child export at exit, and a provider that the program sets takes over."""
     code = """
-        from covey.components.tracing import export
+        from covey.plugins.builtin.tracing import export
         from opentelemetry import trace
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import SimpleSpanProcessor

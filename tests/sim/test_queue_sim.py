@@ -10,9 +10,9 @@ import covey
 import pytest
 from covey.bus.virtual_clock import VirtualClockLoop
 from covey.components.interfaces.queue import NewJob, Outcome
-from covey.components.queue import storage
-from covey.components.queue.dispatcher import Dispatcher
-from covey.components.queue.records import Submission
+from covey.plugins.builtin.queue import storage
+from covey.plugins.builtin.queue.dispatcher import Dispatcher
+from covey.plugins.builtin.queue.records import Submission
 
 JOBS = [f"job/%2F{number}" for number in range(30)]
 

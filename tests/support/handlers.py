@@ -9,7 +9,7 @@ from covey.components.daemon.wiring.resources import ResourcesService
 PACKAGES = {
     "bus": ["bus"],
     "controller": ["controllers.runtime"],
-    "covey-queue": ["components.queue"],
+    "covey-queue": ["plugins.builtin.queue"],
     "dcm": ["components.dcm", "components.daemon", "components.cluster_file", "components.diagnostics"],
     "section": ["components.sections"],
 }

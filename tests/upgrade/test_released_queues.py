@@ -7,8 +7,8 @@ from pathlib import Path
 
 import covey
 import pytest
-from covey.components.queue.records import decode_record
-from covey.components.queue.storage import FENCE_KEY, FENCE_VALUE, _parse_key
+from covey.plugins.builtin.queue.records import decode_record
+from covey.plugins.builtin.queue.storage import FENCE_KEY, FENCE_VALUE, _parse_key
 from covey.testing import Node
 from upgrade.releases import FIXTURES, V0_7, since
 from upgrade.test_released_declarations import is_whole, read_json

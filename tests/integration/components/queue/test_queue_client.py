@@ -13,7 +13,7 @@ from pathlib import Path
 import covey
 import pytest
 from covey.components.interfaces.queue import LEASE_SECONDS, MAX_VALUE_BYTES, call_queue
-from covey.components.tracing.middleware import OpenTelemetry
+from covey.plugins.builtin.tracing.middleware import OpenTelemetry
 from covey.testing import clock, cluster, node
 from opentelemetry import baggage, context
 
@@ -297,7 +297,7 @@ async def test_a_dropped_result_is_neither_none_nor_a_refusal(node, queue, monke
     async def handle(body):
         return "x" * 1000
 
-    monkeypatch.setattr("covey.components.queue.machine.OUTCOME_ALLOWANCE", 0)
+    monkeypatch.setattr("covey.plugins.builtin.queue.machine.OUTCOME_ALLOWANCE", 0)
     async with queue.work(handle):
         with pytest.raises(covey.ResultDropped, match=r"is done.*no room") as raised:
             await (await queue.put()).result()

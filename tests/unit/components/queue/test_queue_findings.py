@@ -5,7 +5,7 @@ from __future__ import annotations
 from covey.components.alerts.health.listings import finding_listing
 from covey.components.interfaces.health import Finding
 from covey.components.interfaces.queue import QueueStats, Stats
-from covey.components.queue.findings import check_queues
+from covey.plugins.builtin.queue.findings import check_queues
 
 
 def queue(name: str = "mail", **counts: int) -> QueueStats:

@@ -6,10 +6,10 @@ import covey
 import msgspec
 import pytest
 from covey.components.interfaces.queue import LEASE_SECONDS, Changed, Claim, JobError, NewJob, Outcome
-from covey.components.queue import machine as rules
-from covey.components.queue.machine import QueueMachine
-from covey.components.queue.records import UNDECODABLE, Data, Submission, decode_record
-from covey.components.queue.storage import MAX_ETCD_TRANSACTION_JOBS, split_transactions
+from covey.plugins.builtin.queue import machine as rules
+from covey.plugins.builtin.queue.machine import QueueMachine
+from covey.plugins.builtin.queue.records import UNDECODABLE, Data, Submission, decode_record
+from covey.plugins.builtin.queue.storage import MAX_ETCD_TRANSACTION_JOBS, split_transactions
 
 ERROR = JobError("test", "it failed")
 

@@ -7,7 +7,7 @@ from typing import Any
 import covey
 import msgspec
 
-from ..interfaces.queue import MAX_VALUE_BYTES, JobDetails, JobError, JobSummary, NewJob, State
+from ....components.interfaces.queue import MAX_VALUE_BYTES, JobDetails, JobError, JobSummary, NewJob, State
 
 JobKey = tuple[str, str]
 """A queue's name and a job's id."""

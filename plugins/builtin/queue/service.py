@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import covey
 
-from ..interfaces.queue import (
+from ....components.interfaces.queue import (
     MAX_WAIT_SECONDS,
     SERVICE,
     Added,

@@ -26,7 +26,7 @@ from typing import Literal
 import covey
 from msgspec.structs import replace
 
-from ..interfaces.queue import (
+from ....components.interfaces.queue import (
     LEASE_SECONDS,
     MAX_JOBS_PER_CALL,
     STATES,

@@ -14,7 +14,7 @@ from opentelemetry import context, trace
 from opentelemetry.context import Context
 from opentelemetry.trace import Link, Span, SpanKind, StatusCode
 
-from ... import CoveyError, Message, Middleware
+from .... import CoveyError, Message, Middleware
 from . import propagation
 from .export import current_tracer
 

@@ -15,9 +15,9 @@ from typing import Any, TypeVar
 
 import covey
 
-from ..interfaces.dcm import call_dcm
-from ..interfaces.queue import MAX_WAIT_SECONDS, PREFIX, SERVICE, explain_plugin_fault
-from ..interfaces.registry import call_registry
+from ....components.interfaces.dcm import call_dcm
+from ....components.interfaces.queue import MAX_WAIT_SECONDS, PREFIX, SERVICE, explain_plugin_fault
+from ....components.interfaces.registry import call_registry
 from .dispatcher import Dispatcher
 from .storage import Storage, enable_queues
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import covey
 
-from ..interfaces.limits import check_limit
-from ..interfaces.queue import QueueStats, Stats
+from ....components.interfaces.limits import check_limit
+from ....components.interfaces.queue import QueueStats, Stats
 from .machine import MAX_QUEUES, MAX_WORKERS
 
 MAX_NAMED_QUEUES = 50

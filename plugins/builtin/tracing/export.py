@@ -17,7 +17,7 @@ from functools import cache
 
 from opentelemetry import trace
 
-from ... import __version__
+from .... import __version__
 
 log = logging.getLogger(__name__)
 

@@ -16,9 +16,9 @@ from contextlib import suppress
 import covey
 import msgspec
 
-from ..interfaces.hold import HOLD_KEY
-from ..interfaces.queue import PREFIX, SERVICE
-from ..interfaces.registry import Comparison, Operation, call_registry
+from ....components.interfaces.hold import HOLD_KEY
+from ....components.interfaces.queue import PREFIX, SERVICE
+from ....components.interfaces.registry import Comparison, Operation, call_registry
 from .records import UNDECODABLE, JobKey, Record, decode_record
 
 log = logging.getLogger(__name__)
