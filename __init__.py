@@ -81,6 +81,7 @@ if TYPE_CHECKING:
     from .components.interfaces.groups import GroupMember as GroupMember
     from .components.interfaces.health import Finding as Finding
     from .components.interfaces.health import NodeStatus as NodeStatus
+    from .components.interfaces.limits import check_limit as check_limit
     from .components.interfaces.nodes import NodeDetails as NodeDetails
     from .components.interfaces.nodes import NodeState as NodeState
     from .components.interfaces.nodes import UndefinedNode as UndefinedNode
@@ -163,6 +164,7 @@ _HOMES: dict[str, str] = {
     "ComponentContext": "components.client.context",
     "Local": "bus.rpc.component_context",
     **dict.fromkeys(("Finding", "NodeStatus"), "components.interfaces.health"),
+    "check_limit": "components.interfaces.limits",
     "require_feature": "components.client.features",
     **dict.fromkeys(
         ("SyncConnection", "connect_sync", "SyncRegistry", "SyncResources"), "components.client.blocking.connection"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
@@ -39,6 +41,34 @@ class ComponentContext(component_context.ComponentContext):
     ) -> None:
         super().__init__(name, bus, local, kept)
         self.options: Any = options
+
+    async def run_on_primary(
+        self,
+        work: Callable[[], Coroutine[Any, Any, object]],
+        *,
+        on_change: Callable[[int | None], object] | None = None,
+    ) -> None:
+        """Start `work()` whenever this node becomes the registry's primary, and cancel it when that ends.
+
+        Runs until it is cancelled, or until `work` raises, which raises an ExceptionGroup. Without a quorum, no node
+        runs `work`. A former primary may notice late that it has a successor, so guard writes with comparisons.
+
+        `on_change` is called with the node number of each new primary, or None while none accepts writes.
+        """
+        known_primary: int | None = None
+        working: asyncio.Task[object] | None = None
+        async with asyncio.TaskGroup() as tasks, self.bus.subscribe("registry.leading") as events:
+            async for event in events:
+                primary = event.body["primary"] if event.body["writable"] else None
+                if primary == known_primary:
+                    continue
+                known_primary = primary
+                if on_change:
+                    on_change(primary)
+                if working:
+                    working.cancel()
+                    await asyncio.wait([working])
+                working = tasks.create_task(work()) if primary == self.local.node else None
 
     async def extend_stop(self, seconds: float) -> None:
         """After `main` was cancelled, ask for at least `seconds` from now to finish stopping. Call it again as needed.

@@ -10,9 +10,10 @@ WARNING_PERCENT = 80
 def check_limit(
     subject: str, used: int, limit: int, hint: str, *, in_bytes: bool = False, node: int | None = None
 ) -> list[Finding]:
-    """Return a warning if most of a limit is used.
+    """Return a list with the warning `doctor.limit` if at least 80% of a positive `limit` is used, or else no warning.
 
-    `subject` is a plural, such as "leases" or "the clients of n1". `hint` says how to make room.
+    `subject` is a plural, such as "leases" or "the clients of n1". `hint` says how to make room. `in_bytes` shows the
+    amounts as sizes. `node` is the number of the node whose limit it is, or None for one of the cluster.
     """
     percent = used * 100 // limit
     if percent < WARNING_PERCENT:

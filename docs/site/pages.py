@@ -24,6 +24,8 @@ SITE_PATHS = {
     "docs/index.md": "index.md",
     "docs/*/*.md": "{name}.md",  # A page keeps its address when it moves to another part.
     "components/*/README.md": "protocols/{directory}.md",
+    "plugins/builtin/README.md": "protocols/builtin-plugins.md",
+    "plugins/builtin/*/README.md": "protocols/{directory}.md",
     "examples/*/README.md": "examples/{directory}.md",
     "examples/*.py": "examples/{name}.md",
 }

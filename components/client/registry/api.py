@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from ....bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
 from ....bus.rpc.timing.retry_delay import RetryDelay
-from ....errors import CompareFailed
+from ....errors import CompareFailed, UsageError
+from ...interfaces.hold import HOLD_KEY
 from ...interfaces.registry import Consistency, RegistryEntry, WriteResult, call_registry
 from .prefix_deletion import PrefixDeletion, delete_prefix
 from .watch import RegistryWatch, read_listing, to_prefix
 
 
 class RegistryListing(list[RegistryEntry]):
-    """Entries in the order of their keys, all as of `revision`."""
+    """Entries in the order of their keys, all as of `revision`. `more` is true if a `limit` has left some out."""
 
-    def __init__(self, entries: Iterable[RegistryEntry] = (), revision: int = 0) -> None:
+    def __init__(self, entries: Iterable[RegistryEntry] = (), revision: int = 0, more: bool = False) -> None:
         super().__init__(entries)
         self.revision = revision
+        self.more = more
 
 
 class TransactionResult(msgspec.Struct, frozen=True):
@@ -38,7 +40,12 @@ class Registry:
 
     `timeout` is in seconds. After Timeout or a lost connection, a write may or may not have been applied; repeating it
     with the same `request_id` applies it once.
+
+    The key `Registry.HOLD_KEY` exists while the cluster is held after a restore. Read it, watch it, or compare it in a
+    transaction. Its value is private.
     """
+
+    HOLD_KEY: Final = HOLD_KEY
 
     def __init__(self, bus: Client) -> None:
         self._bus = bus
@@ -54,12 +61,23 @@ class Registry:
         self,
         prefix: str | Sequence[str],
         *,
+        after: str = "",
+        limit: int | None = None,
         consistency: Consistency = "linear",
         timeout: float = DEFAULT_TIMEOUT_SECONDS,
     ) -> RegistryListing:
-        """Return all entries under one or more prefixes, as of one revision. `timeout` applies to each page."""
+        """Return the entries under one or more prefixes, as of one revision. `timeout` applies to each page.
+
+        With `limit`, return one page of at most that many entries. While it has `more`, pass its last key as `after`
+        to get the next page, which may be of a later revision.
+        """
         registry = call_registry(self._bus, timeout=timeout)
-        return RegistryListing(*await read_listing(registry, to_prefix(prefix), consistency))
+        if limit is None:
+            return RegistryListing(*await read_listing(registry, to_prefix(prefix), consistency, after))
+        if limit < 1:
+            raise UsageError(f"cannot list with a limit of {limit}", "pass at least 1, or None for all entries")
+        page = await registry.ls(prefix=to_prefix(prefix), consistency=consistency, after=after, limit=limit)
+        return RegistryListing(page.items, page.revision, page.more)
 
     async def put(
         self,

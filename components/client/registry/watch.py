@@ -67,10 +67,10 @@ def to_prefix(prefix: str | Sequence[str]) -> Prefix:
 
 
 async def read_listing(
-    registry: RegistryMethods, prefix: Prefix, consistency: Consistency = "linear"
+    registry: RegistryMethods, prefix: Prefix, consistency: Consistency = "linear", after: str = ""
 ) -> tuple[list[RegistryEntry], int]:
-    """Return sorted entries and the one revision that they reflect."""
-    page = await registry.ls(prefix=prefix, consistency=consistency, limit=PAGE_KEYS)
+    """Return the sorted entries whose keys come after `after`, and the one revision that they reflect."""
+    page = await registry.ls(prefix=prefix, consistency=consistency, after=after, limit=PAGE_KEYS)
     revision = page.revision
     entries = {entry.key: entry for entry in page.items}
     while page.more:
@@ -87,7 +87,7 @@ async def read_listing(
             else:
                 entries.pop(event.key, None)
         revision = batch.to
-    return [entries[key] for key in sorted(entries)], revision
+    return [entries[key] for key in sorted(entries) if key > after], revision
 
 
 class RegistryWatch(PollingIterator[RegistryChange]):

@@ -71,6 +71,20 @@ async def test_reads_and_writes_have_typed_results(bus: covey.Connection, monkey
         await bus.registry.get("/app/a")
 
 
+async def test_a_listing_with_a_limit_is_one_page(server: Node, bus: covey.Connection) -> None:
+    await put(server, a=1, b=2, c=3)
+
+    async def ls(**options: Any) -> tuple[list[int], bool]:
+        listing = await bus.registry.ls("/app/", **options)
+        return [entry.value for entry in listing], listing.more
+
+    assert await ls(limit=2) == ([1, 2], True)
+    assert await ls(after="/app/b", limit=2) == ([3], False)
+    assert await ls(after="/app/a") == ([2, 3], False)
+    with pytest.raises(covey.UsageError):
+        await ls(limit=0)
+
+
 async def test_a_failed_comparison_cannot_be_overlooked(bus: covey.Connection) -> None:
     await bus.registry.put("/app/a", 1)
     entry = await bus.registry.get("/app/a")
