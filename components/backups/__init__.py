@@ -1,4 +1,4 @@
-"""Scheduled backups of the registry. A plugin component that has no process until a schedule exists.
+"""Scheduled backups of the registry. An optional component of covey's own, started once a schedule exists.
 
 Each writer takes, verifies and rotates its own files, and they are its only state. Nothing is coordinated, so a restart
 or a new primary needs no handling. This module only declares the component, so that importing it is cheap.

@@ -1,4 +1,4 @@
-"""Failover: runs each service on exactly one node. A plugin component that uses only what any plugin may use.
+"""Failover: runs each service on exactly one node. An optional component of covey's own.
 
 This module only declares the component, so that importing it is cheap. See `README.md` for the design.
 """
