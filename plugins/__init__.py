@@ -1,1 +1,1 @@
-"""Hook specifications, plugin discovery and isolated loading."""
+"""Hook specifications, plugin discovery and isolated loading. `builtin/` has plugins to learn from."""

@@ -28,9 +28,13 @@ SOURCES = sorted(
 LAYERS = {"errors": -1, "config": 0, "plugins": 1, "bus": 1, "controllers": 2, "components": 3, "cli": 4, "testing": 4}
 COMPONENT_PACKAGES = (
     "interfaces", "client", "registry", "liveness", "groups", "sections", "resources", "alerts", "declared", "dcm",
-    "cluster_file", "backups", "diagnostics", "daemon", "tracing", "queue", "failover",
+    "cluster_file", "diagnostics", "daemon", "backups", "failover",
 )  # fmt: skip
 """The packages in `components/`. Each may import only those before it."""
+BUILTIN_PLUGINS = Path("plugins/builtin")
+"""The plugins that a third party could have written. They are outside the layers."""
+WIRE_TYPES = {"queue": "covey.components.interfaces.queue"}
+"""The one private module that a built-in plugin shares with its client."""
 IMPURE_MODULES = {
     "asyncio", "concurrent", "ctypes", "fcntl", "logging", "multiprocessing", "os", "psutil", "random", "secrets",
     "select", "selectors", "shutil", "signal", "socket", "subprocess", "tempfile", "threading", "time", "uuid", "zmq",
@@ -107,6 +111,8 @@ def test_imports_follow_the_layers() -> None:
             violations.append(f"{path}:{line}: '{name}' would be imported a second time, outside covey")
         if parts[0] != "covey" or len(parts) < 2 or parts[1] not in LAYERS or path == Path("__init__.py"):
             continue
+        if path.is_relative_to(BUILTIN_PLUGINS):
+            continue
         importer, target = top_level(path), parts[1]
         if importer != target and LAYERS[target] >= LAYERS[importer]:
             violations.append(
@@ -137,11 +143,69 @@ def test_only_the_registry_knows_its_engines() -> None:
     assert not violations, "\n".join(violations)
 
 
+def find_private_uses(path: Path, module: ast.Module) -> Iterator[str]:
+    """Yield what a module of a built-in plugin uses of covey, but could not if it were in another package."""
+    plugin, *subpath = path.relative_to(BUILTIN_PLUGINS).parts
+    public = {"covey", "covey.__version__", *(f"covey.{name}" for name in covey.__all__)}
+    for node in ast.walk(module):
+        names = imported_names(path, node)
+        match node:
+            case ast.ImportFrom(level=level) if level > len(subpath):
+                yield f"{path}:{node.lineno}: a relative import leaves the plugin"
+            case ast.ImportFrom(level=level, module=source) if level or source == WIRE_TYPES.get(plugin):
+                continue
+            case ast.Attribute(value=ast.Name(id="covey")):
+                names = [f"covey.{node.attr}"]
+            case ast.Attribute(attr=attribute) if re.fullmatch(r"_\w*[^_]", attribute):
+                if ast.unparse(node.value) != "self":
+                    yield f"{path}:{node.lineno}: {attribute} is private"
+        for name in names:
+            if name.partition(".")[0] == "covey" and name not in public:
+                yield f"{path}:{node.lineno}: {name} is private"
+
+
+def test_built_in_plugins_use_only_public_names_and_their_wire_types() -> None:
+    paths = [path for path in SOURCES if path.is_relative_to(BUILTIN_PLUGINS)]
+    assert paths
+    assert not [use for path in paths for use in find_private_uses(path, parse_source(path))]
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "from covey.components.interfaces.hold import HOLD_KEY",
+        "from covey import components",
+        "import covey.bus",
+        "covey.bus.loop",
+        "from .... import Message",
+        "from ..tracing import export",
+        "bus.registry._bus",
+    ],
+)
+def test_a_private_use_by_a_plugin_is_detected(code: str) -> None:
+    assert list(find_private_uses(BUILTIN_PLUGINS / "queue" / "example.py", ast.parse(code)))
+
+
+def find_importers(package: Path) -> set[Path]:
+    """Return the modules outside a package that import from it."""
+    prefix = ".".join(["covey", *package.parts, ""])
+    others = [path for path in SOURCES if not path.is_relative_to(package)]
+    return {path for path in others for _, name in list_imports(path) if f"{name}.".startswith(prefix)}
+
+
+def test_nothing_imports_a_built_in_plugin() -> None:
+    assert not find_importers(BUILTIN_PLUGINS)
+
+
+@pytest.mark.parametrize("name", ["backups", "failover"])
+def test_no_component_imports_an_optional_one(name: str) -> None:
+    assert not [path for path in find_importers(Path("components", name)) if top_level(path) == "components"]
+
+
 def test_the_core_knows_failover_only_through_its_interface() -> None:
-    """No other component imports the plugin, names one of its modules in a string, or retypes its registry prefixes."""
+    """No other component names one of its modules in a string, or retypes its registry prefixes."""
     core = [path for path in SOURCES if path.parts[0] == "components" and path.parts[1] != "failover"]
     core.remove(Path("components/interfaces/failover.py"))
-    assert COMPONENT_PACKAGES[-1] == "failover"  # So `test_imports_follow_the_layers` refuses each import of it.
     private = re.compile(r"""components\.failover|["']/failover/""")
     assert not [path for path in core if private.search((ROOT / path).read_text())]
 
@@ -305,6 +369,8 @@ def find_import_cycles() -> Iterator[str]:
             target = names.get(name) or names.get(name.rpartition(".")[0])
             if target is None or path in (target, Path("__init__.py")):  # the root re-exports the public API
                 continue
+            if path.is_relative_to(BUILTIN_PLUGINS) and not target.is_relative_to(BUILTIN_PLUGINS):
+                continue  # Nothing imports a built-in plugin, although it is inside a package that all layers import.
             depth = next(n for n in range(1, len(path.parts) + 1) if path.parts[:n] != target.parts[:n])
             importer, imported = Path(*path.parts[:depth]), Path(*target.parts[:depth])
             graph.setdefault(importer, {}).setdefault(imported, f"{path}:{line} imports {target}")

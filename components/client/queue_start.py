@@ -24,10 +24,9 @@ async def start_queues(bus: Client) -> None:
     with housekeeping():  # These calls skip the program's headers and middleware.
         if not await _release_has_queues(bus):
             raise Refused(f"a queue needs all nodes upgraded, and {bus.node.name} runs an older release", "upgrade it")
-        plugins = await dcm.plugins()
-        if fault := explain_plugin_fault(plugins, bus.node.name):
-            has_failed = any(plugin.name == SERVICE and plugin.state == "failed" for plugin in plugins)
-            raise QueuesDown(*fault) if has_failed else Refused(*fault)
+        states = [plugin.state for plugin in await dcm.plugins() if plugin.name == SERVICE]
+        if fault := explain_plugin_fault(states, bus.node.name):
+            raise QueuesDown(*fault) if "failed" in states else Refused(*fault)
         await dcm.component_wake(name=SERVICE, wait=START_WAIT_SECONDS)
 
 

@@ -4,6 +4,7 @@ A client calls its own node, which checks permissions and forwards the call to t
 registry's primary. Every response describes durable state. Times are Unix times by the dispatcher's clock.
 """
 
+from collections.abc import Iterable
 from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
@@ -12,7 +13,6 @@ from msgspec import Meta
 from ...bus.rpc.typed.interface import Interface
 from ...bus.rpc.typed.results import Result, one_of
 from .health import Finding
-from .plugins import PluginRow
 
 SERVICE = "covey-queue"
 PREFIX = "/queues/"
@@ -254,15 +254,15 @@ class QueueMethods(Protocol):
 call_queue = Interface(SERVICE, QueueMethods)
 
 
-def explain_plugin_fault(plugins: list[PluginRow], node_name: str) -> tuple[str, str] | None:
-    """Return a message and a hint if a node's `plugins` show that it cannot run the queue component."""
+def explain_plugin_fault(states: Iterable[str], node_name: str) -> tuple[str, str] | None:
+    """Return a message and a hint if a node cannot run the queue, given the states of its plugins named `SERVICE`."""
     # A "shadowed" plugin is not loaded, because another one with the same name takes precedence.
-    plugin = next((each for each in plugins if each.name == SERVICE and each.state != "shadowed"), None)
-    if plugin is None:
+    state = next((each for each in states if each != "shadowed"), None)
+    if state is None:
         hint = "install or reinstall covey 0.7.0 or later there, and restart its daemon"
         return f"the plugin {SERVICE} is not installed on {node_name}", hint
-    if plugin.state == "blocked":
+    if state == "blocked":
         return f"the plugin {SERVICE} is blocked on {node_name}", f"run `covey plugin unblock {SERVICE}` there"
-    if plugin.state in ("failed", "incompatible"):
+    if state in ("failed", "incompatible"):
         return f"the plugin {SERVICE} has failed on {node_name}", f"see `covey plugin why {SERVICE}` there"
     return None

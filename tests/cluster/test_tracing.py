@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import logging
+import shutil
 import socket
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
+from importlib.metadata import distribution
+from pathlib import Path
 from textwrap import dedent
 
 import covey
@@ -20,8 +23,10 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from support.http_receiver import Receiver, http_receiver
+from support.nodes.fake_components import SERVE, put_component, source
+from support.nodes.fake_packages import put_package
 from support.otlp import read_spans
-from support.waiting import wait_until
+from support.waiting import block_until, wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -219,6 +224,27 @@ def test_each_span_goes_once_to_the_provider_of_its_process(shared: Cluster) -> 
         run_program(shared, code, collector, OTEL_BSP_SCHEDULE_DELAY="600000")
     assert [span.name for span in read_spans(collector)] == ["send traced.child", "send traced.parent"]
     assert {span.host for span in read_spans(collector)} == {socket.gethostname()}
+
+
+def test_a_copy_in_another_package_works_on_a_node(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
+    shutil.copytree(Path(middleware.__file__).parent, tmp_path / "acme_spans", ignore=lambda *_: ["__pycache__"])
+    put_package(tmp_path, "acme-spans", {}, {})
+    (tmp_path / "acme_spans-1.2.dist-info" / "entry_points.txt").write_text("[covey]\nspans = acme_spans\n")
+    # The original would take precedence, so hide it with metadata of covey that lacks its entry point.
+    put_package(tmp_path, "covey", {}, {})
+    entry_points = distribution("covey").read_text("entry_points.txt").splitlines(keepends=True)
+    others = "".join(line for line in entry_points if not line.startswith("opentelemetry"))
+    (tmp_path / "covey-1.2.dist-info" / "entry_points.txt").write_text(others)
+    tracers = "VALUE = [name for name in sys.modules if name.endswith(('tracing.export', 'spans.export'))]"
+    put_component(tmp_path, "traced", source("traced", f"{tracers}\n{SERVE}"))
+
+    with http_receiver() as collector:
+        variables = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, "OTEL_BSP_SCHEDULE_DELAY": "10"}
+        lab = nodes(1, "process", environment={"PYTHONPATH": str(tmp_path), **variables})
+        lab[1].file.write_text(lab[1].file.read_text() + "middleware: [opentelemetry]\n")
+        lab.up()
+        assert lab[1].call("traced", "get") == ["acme_spans.export"]
+        block_until(lambda: "traced/get" in [span.name for span in read_spans(collector)])
 
 
 def test_a_hanging_collector_holds_up_neither_calls_nor_the_exit(shared: Cluster) -> None:

@@ -22,11 +22,12 @@ class World:
         self.random = random.Random(seed)
         self.revision = 1
         self.entries = {storage.FENCE_KEY: {"key": storage.FENCE_KEY, "value": storage.FENCE_VALUE, "mod_revision": 1}}
+        self.registry = covey.Registry(self)
         self.dispatchers = {}
         self.runs = Counter()
         self.completed = set()
 
-    async def call(self, service, verb, timeout=None, **arguments):
+    async def call(self, service, verb, timeout=None, request_id="", **arguments):
         await asyncio.sleep(self.random.uniform(0, 0.01))
         if verb == "txn" and self.random.random() < 0.15:
             delay = self.random.choice([0, 0.05, 0.3, 1e6])
@@ -34,19 +35,19 @@ class World:
             raise covey.Timeout("the outcome is unknown")
         return getattr(self, verb)(**arguments) | {"revision": self.revision, "consistency": "linear"}
 
-    def get(self, key):
+    def get(self, key, consistency):
         return self.entries[key]
 
-    def ls(self, prefix, after="", limit=100):
+    def ls(self, prefix, consistency="linear", after="", limit=100):
         items = [entry for key, entry in sorted(self.entries.items()) if key.startswith(prefix) and key > after]
         return {"items": items[:limit], "more": len(items) > limit}
 
-    def txn(self, compare, then):
-        if any(self.entries.get(each.key, {}).get("mod_revision", 0) != each.mod_revision for each in compare):
+    def txn(self, compare, then, otherwise):
+        if any(self.entries.get(each["key"], {}).get("mod_revision", 0) != each["mod_revision"] for each in compare):
             return {"succeeded": False}
         self.revision += 1
         for put in then:
-            self.entries[put.key] = {"key": put.key, "value": put.value, "mod_revision": self.revision}
+            self.entries[put["key"]] = {"key": put["key"], "value": put["value"], "mod_revision": self.revision}
         return {"succeeded": True}
 
     async def dispatch(self, node):

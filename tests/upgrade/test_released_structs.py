@@ -28,6 +28,9 @@ MOVED = {
 }
 """The other packages that have structs of a released package."""
 
+RENAMED = {"components.queue": ("plugins.builtin.queue",)}
+"""The successors of the released packages that no longer exist."""
+
 CONVERTED = {
     "components.dcm.history.versions.Summary": {"changes dict", "changes str"},
     "components.resources.declared.record.Record": {"phase = held"},
@@ -49,7 +52,7 @@ def differences(released: Iterable[str], struct: type[msgspec.Struct]) -> list[s
 def test_each_released_struct_has_a_successor_with_the_same_encoding(release: str, package: str) -> None:
     """A successor stands for one released struct only, so a struct of the same shape cannot hide a change."""
     homes = (package, *SHARED_PACKAGES) if package.startswith("components.") else (package,)
-    homes += MOVED.get(package, ())
+    homes = RENAMED.get(package, homes) + MOVED.get(package, ())
     unmatched = {struct: found for home in homes for struct, found in current_structs(home).items()}
     released = {
         name: set(recorded) - CONVERTED.get(name, set())

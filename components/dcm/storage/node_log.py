@@ -209,6 +209,8 @@ def _sanitize(text: str) -> str:
 
 def _component_name(logger: str) -> str:
     """Return the component that a logger belongs to, for a node that is one process (`isolation: inline`)."""
+    if logger.startswith("covey.plugins.builtin."):
+        return logger.split(".")[3]
     first, second, third, *_ = *logger.split("."), "", ""
     if first != "covey":
         return "node"

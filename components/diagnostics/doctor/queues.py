@@ -33,7 +33,8 @@ async def check_dispatcher(bus: Client, survey: Survey) -> list[Finding]:
 async def _find_fault(bus: Client, node: int, name: str) -> tuple[str, str] | None:
     """Return a message and a hint if the queue component does not work on a node. `name` is the node's name."""
     plugins = await call_dcm(bus, node=node, timeout=HEALTH_TIMEOUT_SECONDS).plugins()
-    if fault := explain_plugin_fault(plugins, name):
+    states = [plugin.state for plugin in plugins if plugin.name == SERVICE]
+    if fault := explain_plugin_fault(states, name):
         return fault
     try:
         await call_queue(bus, node=node, timeout=HEALTH_TIMEOUT_SECONDS).stats()

@@ -7,8 +7,7 @@ module only declares the component, so that importing it is cheap.
 from __future__ import annotations
 
 import covey
-
-from ....components.interfaces.queue import PREFIX, SERVICE
+from covey.components.interfaces.queue import PREFIX, SERVICE
 
 FINDINGS = {
     "doctor.jobs_failed": "A queue has jobs that will not be tried again. They are kept until you retry or remove "
@@ -25,7 +24,7 @@ def covey_component() -> covey.Component:
     return covey.Component(
         name=SERVICE,
         summary="Keeps jobs until a worker has finished them.",
-        main="covey.plugins.builtin.queue.service:main",
+        main=f"{__name__}.service:main",
         offers={SERVICE: needs, f"doctor.{SERVICE}": needs},
         data=("dcm", "registry"),
         on_demand=PREFIX,

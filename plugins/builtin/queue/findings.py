@@ -6,9 +6,8 @@ Each queue has findings of its own, so that an open alert about one does not hid
 from __future__ import annotations
 
 import covey
+from covey.components.interfaces.queue import QueueStats, Stats
 
-from ....components.interfaces.limits import check_limit
-from ....components.interfaces.queue import QueueStats, Stats
 from .machine import MAX_QUEUES, MAX_WORKERS
 
 MAX_NAMED_QUEUES = 50
@@ -33,11 +32,12 @@ def check_queues(stats: Stats) -> list[covey.Finding]:
 
 def _check_limits(stats: Stats) -> list[covey.Finding]:
     hint = "see `covey queue ls`, then start workers or remove jobs"
+    workers_hint = "run fewer workers, with a higher `concurrency`"
     workers = sum(queue.workers for queue in stats.queues)
     return [
-        *check_limit("jobs", stats.bytes, stats.limit_bytes, hint, in_bytes=True),
-        *check_limit("queues", len(stats.queues), MAX_QUEUES, hint),
-        *check_limit("the workers of queues", workers, MAX_WORKERS, "run fewer workers, with a higher `concurrency`"),
+        *covey.check_limit("jobs", stats.bytes, stats.limit_bytes, hint, in_bytes=True),
+        *covey.check_limit("queues", len(stats.queues), MAX_QUEUES, hint),
+        *covey.check_limit("the workers of queues", workers, MAX_WORKERS, workers_hint),
     ]
 
 

@@ -24,9 +24,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 import covey
-from msgspec.structs import replace
-
-from ....components.interfaces.queue import (
+from covey.components.interfaces.queue import (
     LEASE_SECONDS,
     MAX_JOBS_PER_CALL,
     STATES,
@@ -43,6 +41,8 @@ from ....components.interfaces.queue import (
     State,
     Stats,
 )
+from msgspec.structs import replace
+
 from .ranking import Ranking
 from .records import NO_DATA, UNDECODABLE, Data, JobKey, Record, Submission, unpack_data
 

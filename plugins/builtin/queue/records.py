@@ -6,8 +6,7 @@ from typing import Any
 
 import covey
 import msgspec
-
-from ....components.interfaces.queue import MAX_VALUE_BYTES, JobDetails, JobError, JobSummary, NewJob, State
+from covey.components.interfaces.queue import MAX_VALUE_BYTES, JobDetails, JobError, JobSummary, NewJob, State
 
 JobKey = tuple[str, str]
 """A queue's name and a job's id."""

@@ -14,10 +14,8 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 import covey
+from covey.components.interfaces.queue import MAX_WAIT_SECONDS, PREFIX, SERVICE, explain_plugin_fault
 
-from ....components.interfaces.dcm import call_dcm
-from ....components.interfaces.queue import MAX_WAIT_SECONDS, PREFIX, SERVICE, explain_plugin_fault
-from ....components.interfaces.registry import call_registry
 from .dispatcher import Dispatcher
 from .storage import Storage, enable_queues
 
@@ -46,10 +44,10 @@ class Router:
         if self._in_use.is_set():
             return True
         try:
-            listing = await call_registry(self._bus).ls(prefix=PREFIX, limit=1)
+            listing = await self._bus.registry.ls(PREFIX, limit=1)
         except covey.NoQuorum:
             raise _unwritable_registry_error() from None
-        if listing.items:
+        if listing:
             self._in_use.set()
         return self._in_use.is_set()
 
@@ -64,21 +62,12 @@ class Router:
             await enable_queues(self._bus)
         self._in_use.set()
 
-    async def follow_primary(self) -> None:
-        """Track the registry's primary, and run the dispatcher while this node is the primary. Runs until cancelled."""
-        dispatching: asyncio.Task[None] | None = None
-        async with asyncio.TaskGroup() as tasks, self._bus.subscribe("registry.leading") as events:
-            async for event in events:
-                primary = event.body["primary"] if event.body["writable"] else None
-                if primary == self._primary:
-                    continue
-                self._primary = primary
-                if dispatching:
-                    dispatching.cancel()
-                    await asyncio.wait([dispatching])
-                dispatching = tasks.create_task(self._dispatch()) if self._primary == self._node else None
+    def set_primary(self, primary: int | None) -> None:
+        """Note which node is to have the dispatcher."""
+        self._primary = primary
 
-    async def _dispatch(self) -> None:
+    async def dispatch(self) -> None:
+        """Run the dispatcher on this node until cancelled, and start a new one after each error."""
         retry = covey.RetryDelay(0.1, 5.0)
         while True:
             try:
@@ -129,8 +118,10 @@ class Router:
         except covey.CoveyError as error:
             return error
         with suppress(covey.CoveyError):
-            dcm = call_dcm(self._bus, node=primary, timeout=EXPLAIN_SECONDS)
-            if fault := explain_plugin_fault(await dcm.plugins(), (await dcm.local()).node_name):
+            plugins = await self._bus.call("dcm", "plugins", node=primary, timeout=EXPLAIN_SECONDS)
+            local = await self._bus.call("dcm", "local", node=primary, timeout=EXPLAIN_SECONDS)
+            states = [plugin["state"] for plugin in plugins if plugin["name"] == SERVICE]
+            if fault := explain_plugin_fault(states, local["node_name"]):
                 cause, hint = fault
                 return covey.QueuesDown(f"all queues have stopped: {cause}, the registry's primary", hint)
         hint = f"if this lasts, run `covey plugin why {SERVICE}` there"

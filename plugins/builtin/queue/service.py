@@ -1,4 +1,4 @@
-"""The RPC methods of `covey-queue`, which `interfaces/queue.py` describes in full.
+"""The RPC methods of `covey-queue`, which `components/interfaces/queue.py` describes in full.
 
 Permissions are checked on the node that a client calls, because a forwarded request has the component role.
 """
@@ -10,8 +10,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 import covey
-
-from ....components.interfaces.queue import (
+from covey.components.interfaces.queue import (
     MAX_WAIT_SECONDS,
     SERVICE,
     Added,
@@ -32,6 +31,7 @@ from ....components.interfaces.queue import (
     State,
     Stats,
 )
+
 from .dispatcher import Dispatcher
 from .findings import check_queues
 from .machine import LIMIT_BYTES, MAX_QUEUES, Admission, QueueMachine
@@ -236,4 +236,4 @@ async def main(context: covey.ComponentContext) -> None:
     router = Router(context.bus, context.local.node)
     async with context.bus.serve(SERVICE, QueueService(context.bus, router)):
         await context.ready(SERVICE, f"doctor.{SERVICE}")
-        await router.follow_primary()
+        await context.run_on_primary(router.dispatch, on_change=router.set_primary)

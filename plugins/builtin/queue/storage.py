@@ -15,14 +15,16 @@ from contextlib import suppress
 
 import covey
 import msgspec
+from covey.components.interfaces.queue import PREFIX, SERVICE
 
-from ....components.interfaces.hold import HOLD_KEY
-from ....components.interfaces.queue import PREFIX, SERVICE
-from ....components.interfaces.registry import Comparison, Operation, call_registry
 from .records import UNDECODABLE, JobKey, Record, decode_record
 
 log = logging.getLogger(__name__)
 
+Operation = dict[str, object]
+"""One step of `Registry.txn`."""
+
+HOLD_KEY = covey.Registry.HOLD_KEY
 JOBS_PREFIX = PREFIX + "jobs/"
 FENCE_KEY = PREFIX + "dispatcher"
 FENCE_VALUE = {"format": 1}
@@ -43,14 +45,13 @@ async def enable_queues(bus: covey.Connection) -> int:
     Once the key exists, every node starts the queue component. Raises Refused if a node's release has no queues, or if
     the stored format is unknown.
     """
-    registry = call_registry(bus)
     try:
-        fence = await registry.get(key=FENCE_KEY)
+        fence = await bus.registry.get(FENCE_KEY)
     except covey.KeyNotFound:
-        await covey.require_feature(bus, SERVICE, "a queue")  # The feature is `DcmCapability.QUEUES`.
+        await covey.require_feature(bus, SERVICE, "a queue")
         with suppress(covey.CompareFailed):  # Another node was first.
-            await registry.put(key=FENCE_KEY, value=FENCE_VALUE, if_revision=0)
-        fence = await registry.get(key=FENCE_KEY)
+            await bus.registry.put(FENCE_KEY, FENCE_VALUE, if_revision=0)
+        fence = await bus.registry.get(FENCE_KEY)
     if fence.value != FENCE_VALUE:
         raise covey.Refused("the queues are stored in a format that this release cannot read", "upgrade this node")
     return fence.mod_revision
@@ -61,15 +62,14 @@ class Storage:
 
     def __init__(self, bus: covey.Connection, max_jobs: int) -> None:
         self._bus = bus
-        self._registry = call_registry(bus, timeout=TIMEOUT_SECONDS)
         self._max_jobs = max_jobs
         self._revisions: dict[str, int] = {}  # Those of the fence and the hold. A missing key has 0.
 
     @classmethod
     async def open(cls, bus: covey.Connection) -> Storage:
         """Return a storage whose transactions suit the registry's engine."""
-        status = await call_registry(bus).status()
-        return cls(bus, MAX_TRANSACTION_JOBS if status.engine == "embedded" else MAX_ETCD_TRANSACTION_JOBS)
+        status = await bus.call("registry", "status")
+        return cls(bus, MAX_TRANSACTION_JOBS if status.get("engine") == "embedded" else MAX_ETCD_TRANSACTION_JOBS)
 
     @property
     def is_held(self) -> bool:
@@ -95,8 +95,8 @@ class Storage:
         """Yield all jobs, reading a page at a time."""
         after = ""
         while True:
-            page = await self._registry.ls(prefix=JOBS_PREFIX, after=after, limit=PAGE_SIZE)
-            for entry in page.items:
+            page = await self._bus.registry.ls(JOBS_PREFIX, after=after, limit=PAGE_SIZE, timeout=TIMEOUT_SECONDS)
+            for entry in page:
                 key = _parse_key(entry.key)
                 is_well_formed = _format_key(key) == entry.key
                 if not is_well_formed:
@@ -108,7 +108,7 @@ class Storage:
                 yield key, record
             if not page.more:
                 return
-            after = page.items[-1].key
+            after = page[-1].key
 
     async def commit(self, changes: Mapping[JobKey, Record | None]) -> None:
         """Store the changes. Even if there are none, raise CompareFailed unless this is still the only writer."""
@@ -120,13 +120,15 @@ class Storage:
     async def _read_revisions(self) -> dict[str, int]:
         """Return the current revisions of the fence key and the hold key. A missing key has revision 0."""
         keys = (FENCE_KEY, HOLD_KEY)
-        found = {entry.key: entry.mod_revision for entry in (await self._registry.ls(prefix=keys)).items}
+        entries = await self._bus.registry.ls(keys, timeout=TIMEOUT_SECONDS)
+        found = {entry.key: entry.mod_revision for entry in entries}
         return {key: found.get(key, 0) for key in keys}
 
     async def _transact(self, operations: list[Operation]) -> None:
-        written = await self._registry.txn(
-            compare=tuple(Comparison(key, revision) for key, revision in self._revisions.items()),
-            then=(Operation("put", FENCE_KEY, FENCE_VALUE), *operations),
+        written = await self._bus.registry.txn(
+            compare=[{"key": key, "mod_revision": revision} for key, revision in self._revisions.items()],
+            then=[{"op": "put", "key": FENCE_KEY, "value": FENCE_VALUE}, *operations],
+            timeout=TIMEOUT_SECONDS,
         )
         if not written.succeeded:
             raise _superseded()
@@ -142,9 +144,9 @@ def split_transactions(changes: Mapping[JobKey, Record | None], max_jobs: int) -
     size = 0
     for key, record in changes.items():
         if record is None:
-            operations.append(Operation("delete", _format_key(key)))
+            operations.append({"op": "delete", "key": _format_key(key)})
         else:
-            operations.append(Operation("put", _format_key(key), msgspec.to_builtins(record)))
+            operations.append({"op": "put", "key": _format_key(key), "value": msgspec.to_builtins(record)})
             size += record.count_bytes(key)
         if len(operations) == max_jobs or size >= MAX_TRANSACTION_BYTES:
             yield operations

@@ -3,7 +3,7 @@
 Every daemon imports this module, so it must not import OpenTelemetry.
 """
 
-from .... import hookimpl
+from covey import hookimpl
 
 
 @hookimpl

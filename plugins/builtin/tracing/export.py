@@ -15,9 +15,8 @@ import time
 from collections.abc import Callable
 from functools import cache
 
+from covey import __version__
 from opentelemetry import trace
-
-from .... import __version__
 
 log = logging.getLogger(__name__)
 

@@ -10,11 +10,11 @@ import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
+from covey import CoveyError, Message, Middleware
 from opentelemetry import context, trace
 from opentelemetry.context import Context
 from opentelemetry.trace import Link, Span, SpanKind, StatusCode
 
-from .... import CoveyError, Message, Middleware
 from . import propagation
 from .export import current_tracer
 

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import contextvars
 
+from covey import Message, TooLarge, headers
 from opentelemetry import baggage, context, propagate, trace
 from opentelemetry.context import Context
-
-from .... import Message, TooLarge, headers
 
 MAX_CONTEXT_BYTES = 2048
 """Baggage often comes from an HTTP client, which must not use up the space that later handlers need for headers."""
