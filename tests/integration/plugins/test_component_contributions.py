@@ -17,6 +17,7 @@ from covey.components.diagnostics.support.settings import cluster_file_paths, re
 from covey.components.interfaces.cluster_file import Contributions
 from covey.config.utilities.known_secrets import REDACTED
 from covey.errors import InvalidFile
+from covey.plugins.discovery import find_plugins
 from covey.testing import clock, cluster
 from support.nodes.fake_components import put_component, source
 
@@ -136,10 +137,10 @@ def test_an_invalid_declaration_is_refused(tmp_path: Path, declare: str, problem
 
 
 def test_each_finding_of_a_shipped_plugin_is_declared() -> None:
+    modules = {plugin.name: plugin.value for plugin in find_plugins() if plugin.group == "covey.components"}
     for component in shipped_components():
         if component.findings:
-            name = component.name.removeprefix("covey-")
-            package = Path(sys.modules[f"covey.components.{name}"].__file__).parent
+            package = Path(sys.modules[modules[component.name]].__file__).parent
             text = "".join(path.read_text() for path in package.rglob("*.py") if path.name != "__init__.py")
             assert set(re.findall(r'"(doctor\.\w+_\w+)"', text)) == component.findings.keys()
 
