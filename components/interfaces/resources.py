@@ -209,6 +209,8 @@ class DeclaredChange(DeclaredResource, frozen=True):
     """The version of the settings at which the node's record of a released resource begins."""
     has_unused_copy: Maybe[bool] = UNSET
     """Whether the controller has a copy from an earlier deletion that was never restored. Nodes send it from 0.8.0."""
+    has_had_other_options: Maybe[bool] = UNSET
+    """Whether the controller's options have changed since the node's record of a released resource began."""
 
 
 class RunError(Result, frozen=True):

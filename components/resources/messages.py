@@ -44,6 +44,7 @@ class Described(Message, frozen=True):
     pushes: bool = False
     single_threaded: bool = False
     setup_hooks: int = 0
+    options_digest: str = ""
 
 
 class Discover(Message, frozen=True):

@@ -1,8 +1,9 @@
-"""Identifies what a controller has read from files, so that a second instance can tell when it is out of date."""
+"""Identifies the files and options with which a controller was loaded, so that others can tell when they change."""
 
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -31,6 +32,14 @@ def compute_revision(root: PluginRoot, options: object) -> str:
         with suppress(OSError):
             digest.update(path.read_bytes() if path.is_file() else b"")
     return digest.hexdigest()
+
+
+def digest_options(configured: Mapping[str, object]) -> str:
+    """Return a digest of a controller's options as they are written, which may select its backend.
+
+    A secret counts only by the name of its file, so its rotation is no change. Neither is a plugin's new default.
+    """
+    return hashlib.blake2b(json.dumps(configured, sort_keys=True, default=str).encode(), digest_size=8).hexdigest()
 
 
 def _walk_values(value: object) -> Iterator[object]:

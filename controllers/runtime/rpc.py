@@ -117,6 +117,7 @@ class ControllerService:
         self._unsupported: list[Violation] = []  # As of the last discovery.
         self._logged_failures: deque[tuple[str, float]] = deque(maxlen=MAX_FINDINGS)
         self._revision = ""
+        self._options_digest = ""
         self._node = node
         self._root = root or PluginRoot(name)
         self._bound: BoundController | None = None
@@ -134,10 +135,12 @@ class ControllerService:
         executor: Executor,
         poll: float | None = None,
         revision: str = "",
+        options_digest: str = "",
     ) -> None:
         """Begin to serve the loaded controller. Until then, every method raises."""
         self._bound, self._controller, self._executor = bound, controller, executor
         self._revision = revision
+        self._options_digest = options_digest
         self._inventory = Inventory(bound.description, self._node, poll)
         self._cluster_classes = [cls.name for cls in bound.classes if cls.cluster_scoped]
         self._only_acts = bool(bound.classes) and all(cls.cluster_scoped for cls in bound.classes)
@@ -185,11 +188,12 @@ class ControllerService:
 
     @verb(role=Role.COMPONENT)
     async def profile(self) -> Profile:
-        """Return how to call this controller: `{discover_deadline, pushes, single_threaded, setup_hooks}`."""
+        """Return how to call this controller, and a digest of its options."""
         executor = self._require_loaded()[2]
         self._discover_deadline = await self._lifecycle.discovery_deadline(CALL_TIMEOUT_SECONDS)
         pushes = self._lifecycle.reports is not None
-        return Profile(self._discover_deadline, pushes, executor.single_threaded, self._lifecycle.pending_setup_hooks)
+        setup_hooks = self._lifecycle.pending_setup_hooks
+        return Profile(self._discover_deadline, pushes, executor.single_threaded, setup_hooks, self._options_digest)
 
     @verb(role=Role.COMPONENT)
     async def act(self, *, token: int, deadline: float) -> bool:

@@ -32,7 +32,7 @@ from .dependencies import Dependencies
 from .executor import Executor, first_result
 from .lifecycle import is_single_threaded
 from .operations import Operations
-from .revision import compute_revision
+from .revision import compute_revision, digest_options
 from .rpc import ControllerService
 
 if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
@@ -203,7 +203,7 @@ async def load_service(
         dependencies.classes = {dependency for cls in bound.classes for dependency in cls.depends} - own_classes
         dependencies.own_classes = {cls.name: cls for cls in bound.classes}
         poll = ((local.settings.get("controllers") or {}).get(name) or {}).get("poll") if local else None
-        service.attach(bound, controller, executor, poll, revision)
+        service.attach(bound, controller, executor, poll, revision, digest_options(_configured_options(name, local)))
 
     def remember_failed_import() -> None:
         if name not in loaded:  # After a successful import, the cause may be the options, which can change.
@@ -239,13 +239,19 @@ async def _retry_slow_start(start: Start, service: ControllerService, executor: 
             return
 
 
+def _configured_options(name: str, local: Local | None) -> dict[str, Any]:
+    """Return a controller's options from the cluster file and the node file, before their validation."""
+    controllers = (local.settings.get("controllers") if local else None) or {}
+    return (controllers.get(name) or {}).get("options") or {}
+
+
 def instantiate(
     name: str, controller: type[Controller], local: Local | None, dependencies: Dependencies, acting: Acting
 ) -> Controller:
     """Instantiate a controller from the node configuration."""
     if local is None:
         return options.create_controller(controller)
-    configured = ((local.settings.get("controllers") or {}).get(name) or {}).get("options")
+    configured = _configured_options(name, local)
     identity = (local.node, local.node_name, local.cluster_name, local.state_dir)
     node = Node(*identity, dependencies, dependencies, token_reader=acting.fencing_token)
     return options.create_controller(controller, configured, local.settings.get("folder", ""), node)

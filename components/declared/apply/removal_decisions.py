@@ -20,6 +20,7 @@ from ...sections.plan import ClusterFile
 from ..model.compatibility import is_built_in_file, is_restorable
 from ..model.removal_table import (
     MISSED_RELEASE,
+    OTHER_OPTIONS,
     Ability,
     Decision,
     Origin,
@@ -64,6 +65,8 @@ class RemovalDecisions:
             return decide(Reason.SLIP, origin, ability)._replace(explanation=self.slips[row.name])
         if has_missed_release(row.managed_since or None, self.last_undeclared.get(row.name)):
             return MISSED_RELEASE
+        if row.has_had_other_options and self.file.is_rollback:
+            return OTHER_OPTIONS
         decision = decide(Reason.ROLLED_BACK if self.file.is_rollback else Reason.DROPPED, origin, ability)
         if decision.outcome == "leave":
             return decision._replace(explanation=MAY_NOT_EXIST) if row.is_unlisted else decision

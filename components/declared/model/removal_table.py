@@ -62,6 +62,9 @@ NOT_CREATED = "covey is not known to have created it"
 
 MISSED_RELEASE = Decision("leave", "its node has kept it through a version that did not declare it")
 
+OTHER_OPTIONS = Decision("leave", "the options of its controller have changed, so its key may name another resource")
+"""Options may select a backend. What a node knows about a resource may therefore be about a namesake on another one."""
+
 
 def has_missed_release(managed_since: int | None, last_undeclared: int | None) -> bool:
     """Return whether a node has kept managing a resource through a version of the settings that did not declare it.

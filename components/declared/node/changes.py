@@ -20,7 +20,16 @@ from ....controllers.schema.values import format_value
 from ....errors import BadAttribute, CoveyError, OtherKey
 from ...resources.messages import ChangeRequest
 from ..model.declaration import Secrets, resolve
-from ..model.removal_table import MISSED_RELEASE, Decision, Origin, Reason, ability_of, decide, has_missed_release
+from ..model.removal_table import (
+    MISSED_RELEASE,
+    OTHER_OPTIONS,
+    Decision,
+    Origin,
+    Reason,
+    ability_of,
+    decide,
+    has_missed_release,
+)
 from ..model.units import units_in_use
 from .declared_class import DeclaredClass
 from .entries import Assessment, Entry, Observation, RemovalResult
@@ -80,7 +89,7 @@ class PlannedChange:
         """
         record = self._declared.record_of(self.entry)
         points: list[SavePoint] = []
-        if not self._declared.is_restorable or self.assessment.is_resend:
+        if not self._declared.is_restorable or self.assessment.is_resend or self._distrusts_record:
             return points
         # A resource that covey has created before its class became restorable has no original.
         needs_original = not record.is_original_saved and not record.is_created
@@ -169,21 +178,32 @@ class PlannedChange:
             # have the wrong origin, so the decision is to leave the resource.
             return MISSED_RELEASE
         is_marked_as_rollback = tombstone.restores
+        # A rollback relies on the resource's origin. An apply needs only that it was declared under these options.
+        if self._declared.has_other_options(record) or (is_marked_as_rollback and record.has_had_other_options):
+            return OTHER_OPTIONS
         reason = Reason.ROLLED_BACK if is_marked_as_rollback else Reason.DROPPED
         return self._decide(reason, record.origin)
+
+    @property
+    def _distrusts_record(self) -> bool:
+        """Whether this is a removal that must leave the resource, because the record may not be about it."""
+        return self.entry.declaration.tombstone is not None and self._removal_decision in (
+            MISSED_RELEASE,
+            OTHER_OPTIONS,
+        )
 
     @property
     def _restores_original(self) -> bool:
         """Whether this is the removal by a rollback, which gives the resource back as covey has found it."""
         tombstone = self.entry.declaration.tombstone
-        if tombstone is None or self._removal_decision is MISSED_RELEASE:
+        if tombstone is None or self._distrusts_record:
             return False
         return tombstone.restores and self._declared.is_restorable
 
     @property
     def _removes_something(self) -> bool:
         """Whether this is a removal that may alter the host. One of a missing resource only runs its actions."""
-        if self.assessment.action != "undefine" or self._removal_decision is MISSED_RELEASE:
+        if self.assessment.action != "undefine" or self._distrusts_record:
             return False
         return self.assessment.state != "missing" or self._restores_original
 
@@ -308,7 +328,8 @@ class PlannedChange:
             return None  # It is as it was found. The controller's original may be that of an earlier declaration.
         if self._restores_original and (request := self.original_request()):
             return request
-        if self.assessment.state == "missing":
+        may_exist_elsewhere = self._removal_decision is OTHER_OPTIONS
+        if self.assessment.state == "missing" and not may_exist_elsewhere:
             return None
         if self._removal_decision.outcome != "delete":
             self.note_staying(self._removal_decision.explanation)
@@ -318,7 +339,8 @@ class PlannedChange:
     @property
     def is_spared_by_rollback(self) -> bool:
         """Whether a rollback must not delete the resource."""
-        return self._decide(Reason.ROLLED_BACK, self._declared.record_of(self.entry).origin).outcome != "delete"
+        record = self._declared.record_of(self.entry)
+        return record.has_had_other_options or self._decide(Reason.ROLLED_BACK, record.origin).outcome != "delete"
 
     def original_request(self) -> ChangeRequest | None:
         """Return the request with which a tombstone restores the original of its resource, if that was saved."""

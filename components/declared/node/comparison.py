@@ -24,6 +24,7 @@ from ....controllers.schema.key_notation import names_resource
 from ....controllers.schema.values import format_value
 from ...resources.rpc.failover_rules import ManagedResource, is_unit_class, unit_conflict
 from ..model.declaration import Secrets, Target
+from ..model.removal_table import OTHER_OPTIONS
 from .declared_class import DeclaredClass
 from .entries import OUTSTANDING, Assessment, Entry, Observation
 from .states import Changing
@@ -34,7 +35,8 @@ MAX_WHOLE_TEXT_CHARACTERS = 75
 NOT_WRITABLE = "only a new resource can get that value"
 KEY_CHANGES = "defining it again would create another copy"
 AMBIGUOUS = "covey cannot tell which one is meant; remove the others in the backend"
-FAILING_OBSTACLES = (NOT_WRITABLE, KEY_CHANGES, AMBIGUOUS)
+MAY_BE_NAMESAKE = f"{OTHER_OPTIONS.explanation}; undefine it by hand to have the copy restored"
+FAILING_OBSTACLES = (NOT_WRITABLE, KEY_CHANGES, AMBIGUOUS, MAY_BE_NAMESAKE)
 """The obstacles that last until somebody changes the declaration or the resource."""
 
 DRIFT_IS_REPORTED = "its declaration has `drift: report`"
@@ -64,7 +66,10 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
         # A missing resource is still to be "undefined", because the actions of its `on_change` must run.
         return Assessment("missing" if actual is None else "different", "is not removed yet", action="undefine")
     if actual is not None and declared.is_partly_restored(entry):
-        return Assessment("different", "has not been restored successfully from its copy", action="define")
+        message = "has not been restored successfully from its copy"
+        if declared.has_had_other_options(declared.record_of(entry)):
+            return Assessment("different", message, obstacle=MAY_BE_NAMESAKE)
+        return Assessment("different", message, action="define")
     if actual is not None:
         return _assess_values(declared, entry, actual, observation)
     # An earlier `define` has created the resource under another key than the declared one.

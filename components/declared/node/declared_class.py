@@ -44,6 +44,8 @@ class DeclaredClass:
         self.records: dict[str, Record] = {}
         self.names_by_id: dict[str, str] = {}
         self.description: ClassDescription | None = None
+        self.options_digest = ""
+        """Identifies the present options of the class's controller, or is empty if they are not known."""
         self.guarded: Mapping[str, str] = {}
         """The declarations of a guarded turn, each with the turn's id."""
         self.secrets_take_turns = False
@@ -327,6 +329,15 @@ class DeclaredClass:
         """Return whether the next removal would replace the only copy of deleted data. Files keep several copies."""
         return self.restores_deleted and self.records.get(resource_id, _NO_RECORD).has_unused_copy
 
+    def has_other_options(self, record: Record) -> bool:
+        """Return whether the controller's options are known to have changed since a resource was last declared here."""
+        are_both_known = bool(record.options_digest and self.options_digest)
+        return are_both_known and record.options_digest != self.options_digest
+
+    def has_had_other_options(self, record: Record) -> bool:
+        """Return whether the controller's options have changed at any time since a record began."""
+        return record.has_had_other_options or self.has_other_options(record)
+
     def is_partly_restored(self, entry: Entry) -> bool:
         """Return whether a restoration from the copy has begun but not succeeded, so that data may be missing."""
         record = self.record_of(entry)
@@ -364,7 +375,7 @@ class DeclaredClass:
         knows which paths covey has managed.
         """
         is_file = self.description is not None and is_built_in_file(self.description)
-        return Record(name=name, is_foreign=not is_file)
+        return Record(name=name, is_foreign=not is_file, options_digest=self.options_digest)
 
     def release(self, resource_id: str) -> None:
         """Forget a resource that covey no longer manages, except that its controller has an unused copy."""

@@ -96,6 +96,8 @@ class Observation:
     """Returns whether several objects have the key of a resource."""
     is_outstanding: Callable[[str], bool] = lambda _: False
     """Returns whether a change of a resource has timed out, and its call may still be running in the controller."""
+    options_digest: str = ""
+    """Identifies the options of the controller, or is empty if they are not known."""
 
     def is_gone(self, resource_id: str) -> bool:
         """Return whether a resource is known not to exist, and no call is about to create it."""

@@ -70,6 +70,10 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """Whether a tombstone is the first that this node has heard of the resource."""
     managed_since: int | None = None
     """The version of the settings at which this node has defined or adopted the resource."""
+    options_digest: str = ""
+    """Identifies the controller's options under which the resource was last declared here. 0.7.0 has recorded none."""
+    has_had_other_options: bool = False
+    """Whether those options have changed since this node has defined or adopted the resource."""
     released_for: int | None = None
     """If a rollback has released the resource, the token of the only removal that may still use this record."""
     is_original_saved: bool = False
@@ -170,7 +174,15 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         self.managed_since = None
         self.is_created = False
         self.is_original_saved = False
+        self.has_had_other_options = False
         self.forget_attributes_except(())
+
+    def note_other_options(self) -> None:
+        """Forget the creation and the original of the resource, since they may be those of another backend's."""
+        self.has_had_other_options = True
+        self.is_created = False
+        self.is_original_saved = False
+        self.removed_digest = ""
 
     def note_removed(self, version: str) -> None:
         """Note that the tombstone with this `version` has been carried out."""
@@ -339,6 +351,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             normal_at=self.normal_at,
             note=self.note,
             managed_since=self.managed_since,
+            options_digest=self.options_digest,
         )
 
     def describe_failure(self) -> str:

@@ -266,6 +266,7 @@ def preview_releases(
             record = after.records.get(identity.id) or after.new_record(name)
             is_unlisted = record.is_new and not record.is_created and observation.is_gone(identity.id)
             row = _release_row(name, cls, identity.key, record)
+            row = replace(row, has_had_other_options=after.has_had_other_options(record) or UNSET)
             yield replace(row, is_unlisted=is_unlisted or UNSET, has_unused_copy=after.has_unused_copy(identity.id))
         elif name not in after.entries and (key_change := after.record_of(entry).key_change):
             # Its resource exists under a key that no declaration has, so not even `--undefine` removes it.

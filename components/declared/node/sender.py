@@ -34,7 +34,7 @@ from .comparison import assess
 from .declared_class import DeclaredClass
 from .entries import Observation
 from .reports import status_item
-from .states import Reverting
+from .states import Reverting, SetBack
 from .surroundings import Surroundings, now
 from .undo import note_undo, undo_request
 
@@ -291,6 +291,9 @@ class ChangeSender:
         record = self._declared.records[resource_id]
         if not isinstance(record.state, Reverting):
             return  # Its state has changed since the plan, as after a removal by hand.
+        self._surroundings.observe_for(self._cls, self._declared)
+        if self._declared.has_other_options(record) and not isinstance(record.undo, SetBack):
+            return  # The controller has restarted with other options since the plan.
         failure = None
         try:
             await self._surroundings.runner.request(undo_request(self._cls, resource_id, record))

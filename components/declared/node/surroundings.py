@@ -107,12 +107,14 @@ class Surroundings:
             is_duplicate=lambda resource_id: supervisor.is_duplicate(resource_path(cls, resource_id)),
             is_outstanding=lambda resource_id: supervisor.outstanding.is_outstanding(resource_path(cls, resource_id)),
             is_paused=cls in supervisor.poller.pauses,
+            options_digest=supervisor.options_digest,
         )
 
     def observe_for(self, cls: str, declared: DeclaredClass) -> Observation:
         """Like `observe`, and interpret the declarations for the version of the class that was observed."""
         observation = self.observe(cls)
         declared.describe(observation.description)
+        declared.options_digest = observation.options_digest
         return observation
 
     async def observe_with_secrets(self, cls: str, declared: DeclaredClass, store_units: bool = False) -> Observation:

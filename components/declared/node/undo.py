@@ -11,6 +11,7 @@ from ....controllers.schema.classes import ClassDescription
 from ....errors import CoveyError, ResourceStays
 from ...resources.messages import ChangeRequest
 from ..model.declaration import source_name
+from ..model.removal_table import OTHER_OPTIONS
 from ..model.units import parse_quantities, units_in_use, with_units
 from .declared_class import DeclaredClass
 from .entries import OUTSTANDING, PATIENT_ATTEMPTS, Entry, Observation, Work, digest
@@ -34,6 +35,8 @@ from .transitions import (
 
 REPLACED = "the declaration was replaced before the change had succeeded"
 
+UNDO_DROPPED = f"it is not undone, because {OTHER_OPTIONS.explanation}"
+
 MAX_FORMER_RESOURCES = 500
 """The removed resources of a class whose records stay for a later rollback."""
 
@@ -48,6 +51,7 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
     former_resources = 0
     upcoming = declared.find_upcoming() if declared.records.keys() - declared.names_by_id.keys() else {}
     for resource_id, record in reversed(list(declared.records.items())):  # The last change is undone first.
+        _review_options(now, declared, resource_id, observation)
         if isinstance(record.state, Settled):
             if record.is_released and resource_id in upcoming and not upcoming[resource_id].tombstone:
                 declared.release(resource_id)  # It is declared again, even if this node's turn never comes.
@@ -67,6 +71,31 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
         else:
             _convert_units(now, declared.description, record)
             _Review(now, declared, resource_id, observation, work).run()
+
+
+def _review_options(now: float, declared: DeclaredClass, resource_id: str, observation: Observation) -> None:
+    """Keep a record from being applied to a namesake on another backend, if the controller's options have changed.
+
+    A resource that is still declared is adopted under the new options. Any other record keeps its earlier digest, which
+    stops its removal. A record without a digest is assumed to be about the present backend.
+    """
+    record = declared.records[resource_id]
+    if not record.options_digest:
+        record.options_digest = declared.options_digest
+    if not declared.has_other_options(record):
+        return
+    if isinstance(record.undo, Undefine | Restore) and not isinstance(record.state, GivenUp):
+        if isinstance(record.state, Reverting):
+            record.handle(now, ErrorNoted(UNDO_DROPPED))
+            record.handle(now, UndoEnded(has_changed=False))
+        record.handle(now, UndoReplaced(SetBack()))
+    entry = declared.entry_of(resource_id)
+    if entry is None or entry.declaration.tombstone or observation.problem:
+        return
+    record.note_other_options()
+    may_await_removal = source_name(record.name) in declared.awaited  # It would be from before the change of options.
+    if not may_await_removal:
+        record.options_digest = declared.options_digest
 
 
 def _is_declared(declared: DeclaredClass, resource_id: str) -> bool:
@@ -93,8 +122,8 @@ def _note_release(declared: DeclaredClass, resource_id: str, observation: Observ
     that can now be repeated, or is None. `released_for` identifies the rollback that has dropped this resource.
     """
     record = declared.records[resource_id]
-    is_changed_by_covey = record.is_created or record.is_original_saved
-    if not is_changed_by_covey or observation.is_gone(resource_id):
+    may_be_changed_by_covey = record.is_created or record.is_original_saved or record.has_had_other_options
+    if not may_be_changed_by_covey or observation.is_gone(resource_id):
         # `--undefine` has nothing to do here. Keep the record only if a rollback could restore a removed resource.
         record.released_for = None
         return record.only_serves_rollback

@@ -114,6 +114,7 @@ class ControllerSupervisor:
         self.state: State = "starting"
         self.reason = ""
         self.classes: dict[str, LocalClass] = {}
+        self.options_digest = ""  # Identifies the options with which the controller has described those classes.
         self.poller = poller
         self._table = ResourceTable(node, settings.max_resources, poller, stored, list_stored)
         self.backlog = self._table.backlog
@@ -340,6 +341,7 @@ class ControllerSupervisor:
             self._fail(now, error.message)
             return False
         self.classes = self.poller.classes = classes
+        self.options_digest = message.options_digest
         self.role.set_classes([name for name, each in classes.items() if each.description.cluster_scoped])
         self._table.end_term()  # A class may have belonged to this node until now.
         self.discover_deadline = max(

@@ -1,6 +1,7 @@
 """One node with files, a restorable plugin and a cluster-scoped one, whose objects are in memory."""
 
 import importlib
+import json
 import sys
 
 import pytest
@@ -10,15 +11,27 @@ from support.nodes.fake_packages import put_package
 
 PLUGIN = """
 import covey
+import pydantic
 
 objects = {"Account": {}, "Bucket": {}}
+backends = {"first": objects, "second": {"Account": {}, "Bucket": {}}}
 copies = {}
 limits = {"Name": {}, "Content": {}}
+
+
+class Options(pydantic.BaseModel):
+    backend: str = "first"
+    token: covey.Secret | None = None
 
 
 class Buckets(covey.Controller):
     cls = "Bucket"
     scope = "cluster"
+    options: Options
+
+    @property
+    def objects(self):
+        return backends[self.options.backend][self.cls]
 
     def describe(self):
         text = {"type": "string", "kind": "persistent"}
@@ -28,17 +41,17 @@ class Buckets(covey.Controller):
         return {"covey": 5, "classes": {self.cls: described}}
 
     async def discover(self):
-        items = objects[self.cls].items()
+        items = self.objects.items()
         return [covey.Found(self.cls, key={"Name": name}, Content=each["Content"]) for name, each in items]
 
     async def define(self, resource, values):
-        objects[self.cls][resource.key["Name"]] = dict(values)
+        self.objects[resource.key["Name"]] = dict(values)
 
     async def set(self, resource, values):
-        objects[self.cls][resource.key["Name"]].update(values)
+        self.objects[resource.key["Name"]].update(values)
 
     async def undefine(self, resource):
-        objects[self.cls].pop(resource.key["Name"], None)
+        self.objects.pop(resource.key["Name"], None)
 
 
 class Accounts(Buckets, covey.Restorable):
@@ -46,7 +59,7 @@ class Accounts(Buckets, covey.Restorable):
     scope = "node"
 
     async def save(self, resource, point):
-        copies[resource.key["Name"], point] = dict(objects[self.cls].get(resource.key["Name"], {}))
+        copies[resource.key["Name"], point] = dict(self.objects.get(resource.key["Name"], {}))
 
     async def restore(self, resource, point):
         if copy := copies[resource.key["Name"], point]:
@@ -68,7 +81,7 @@ class Site:
         (root / "found").write_text("theirs")
         for by_name in self.objects.values():
             by_name["found"] = {"Content": "theirs"}
-        self.node = cluster(1, controllers={"file": {}, "accounts": {}, "buckets": {}})[1]
+        self.node = cluster(1, controllers={"file": {}, "accounts": {}, "buckets": {}}, labels={})[1]
         self.node.clock.advance("2s")
         self.first = self.apply(self.entries("other", classes=["File"]))["current_version"]
 
@@ -92,6 +105,16 @@ class Site:
 
     def roll_back(self, version):
         return self.run("cluster_rollback", version=version)
+
+    def set_options(self, **options):
+        """Give both plugins other options in the node file."""
+        file = self.node.state.with_suffix(".yaml")
+        settings = json.loads(file.read_text())
+        for name in ("accounts", "buckets"):
+            settings["controllers"][name] = {"options": options}
+        file.write_text(json.dumps(settings))
+        self.node.call("dcm", "reload", timeout=60)
+        self.node.clock.advance("6s")
 
     def contents(self, name):
         path = self.root / name

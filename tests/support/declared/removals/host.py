@@ -247,9 +247,12 @@ class Host:
             is_outstanding=lambda _: self.is_outstanding(cls),
         )
 
-    async def observe_with_secrets(self, cls, declared):
+    def observe_for(self, cls, declared):
         declared.describe(CLASSES[cls])
         return self.observe(cls)
+
+    async def observe_with_secrets(self, cls, declared):
+        return self.observe_for(cls, declared)
 
     # --- the controllers ---
 

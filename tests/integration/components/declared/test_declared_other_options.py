@@ -1,0 +1,85 @@
+"""Other options may select another backend, so what a node knows about a resource may not apply to its namesake."""
+
+import pytest
+from covey.components.declared.model.removal_table import OTHER_OPTIONS
+from covey.errors import Failed
+from covey.testing import clock, cluster
+from support.declared.stores import CLASSES, column, site
+
+__all__ = ["clock", "cluster", "site"]  # fixtures
+
+pytestmark = pytest.mark.slow
+
+PLUGIN_CLASSES = CLASSES[1:]
+NAMESAKE = {"Content": "ours", "mail": "theirs"}
+
+
+@pytest.fixture
+def second(site):
+    """The other backend, on which each class has somebody else's resource `new`."""
+    objects = site.plugin.backends["second"]
+    for by_name in objects.values():
+        by_name["new"] = dict(NAMESAKE)
+    return objects
+
+
+async def fail(*_):
+    raise Failed("the backend is down")
+
+
+def test_a_rollback_leaves_a_namesake_and_an_apply_can_delete_it(site, second):
+    site.apply(site.entries("new", classes=PLUGIN_CLASSES))
+    site.set_options(backend="second")
+    result = site.roll_back(site.first)
+    assert column(result, "new", "removal_note")[1:] == [OTHER_OPTIONS.explanation] * 2
+    assert second == {cls: {"new": NAMESAKE} for cls in PLUGIN_CLASSES}
+    site.apply(site.entries("new", classes=PLUGIN_CLASSES))
+    site.apply({})
+    assert second == {cls: {} for cls in PLUGIN_CLASSES}
+
+
+def test_a_pending_removal_leaves_a_namesake(site, second, monkeypatch):
+    site.apply(site.entries("new", classes=PLUGIN_CLASSES))
+    with monkeypatch.context() as patch:
+        patch.setattr(site.plugin.Buckets, "undefine", fail)
+        site.apply({})
+        site.set_options(backend="second")
+    site.node.clock.advance("20s")
+    assert second == {cls: {"new": NAMESAKE} for cls in PLUGIN_CLASSES}
+    status = site.node.call("resources", "rollout_status")
+    assert status["state"] == "complete"
+    assert f"stays: {OTHER_OPTIONS.explanation}" in str(status)
+
+
+def test_the_undo_of_a_creation_leaves_a_namesake(site, second, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(site.plugin.Buckets, "undefine", fail)
+        site.apply(site.entries("new", classes=["Account"], rollout={"check": ["false"], "timeout": "1s"}))
+        site.set_options(backend="second")
+    site.node.clock.advance("20s")
+    assert second["Account"] == {"new": NAMESAKE}
+
+
+def test_a_failed_restoration_is_not_repeated_over_a_namesake(site, second, monkeypatch):
+    version = site.apply(site.entries("new", classes=["Account"]))["current_version"]
+    site.apply({})
+    with monkeypatch.context() as patch:
+        patch.setattr(site.plugin.Accounts, "restore", fail)
+        site.roll_back(version)
+        site.set_options(backend="second")
+    site.node.clock.advance("20s")
+    assert second["Account"] == {"new": NAMESAKE}
+    assert OTHER_OPTIONS.explanation in site.node.call("resources", "declared")["items"][0]["hint"]
+
+
+def test_a_rotated_secret_is_no_change_of_options(site):
+    token = site.root / "token"
+    token.touch(0o600)
+    token.write_text("first-token")
+    site.set_options(token={"file": str(token)})
+    site.apply(site.entries("new", classes=["Account"]))
+    token.write_text("second-token")
+    site.node.call("dcm", "plugin_restart", name="accounts", timeout=60)
+    site.node.clock.advance("2s")
+    site.roll_back(site.first)
+    assert "new" not in site.objects["Account"]
