@@ -406,6 +406,7 @@ class ChangeRequest(msgspec.Struct, frozen=True):
     `role` is that of the caller, and None for the node's own changes.
 
     Only a node's own declarations use `restore`. Its `values` are the key, and its `action` is the `SavePoint`.
+    Only they give `undefine` the key as `values`, with which it reaches the controller even for an unlisted resource.
     Only they set `process_tag`, which makes an action's commands part of a failover service.
     """
 

@@ -10,10 +10,10 @@ from functools import partial
 import pytest
 from covey.components.declared.apply import removal_decisions, section
 from covey.components.declared.model.removal_table import Decision, Origin
-from covey.components.declared.node import undo
+from covey.components.declared.node import planner, undo
 from covey.components.declared.node.changes import PlannedChange
 from covey.components.declared.node.declared_class import DeclaredClass
-from covey.components.declared.node.entries import RemovalResult
+from covey.components.declared.node.entries import ExpectedResult
 from covey.components.declared.node.record import Record
 from covey.components.resources.local.absences import Absences
 from support.declared.removals.cluster import connect_plans
@@ -32,6 +32,9 @@ WITHOUT_UNDEFINE = 9
 IN_TWO_STEPS = 18
 LATE = 3
 HALFWAY = 6
+SLOW = 9
+THEN_NO_EFFECT = 24
+WITH_NAMESAKE = 3
 
 # Variants.
 EMPTY_HOST = 0
@@ -193,8 +196,29 @@ def test_the_removal_of_a_resource_that_is_already_deleted_keeps_its_copy(world)
     assert play(2 + GUARDED + SECOND_HOST, episode, world) is None
 
 
+def test_a_rollback_removes_a_resource_whose_creation_is_in_flight(world):
+    episode = [*steps("break_call", PAGE + SLOW), ("declare", PAGE, 3), *steps("roll_back", PAGE)]
+    assert play(EMPTY_HOST, episode, world) is None
+
+
+@pytest.mark.parametrize("fault", [LATE, HALFWAY])
+def test_a_plan_does_not_promise_to_delete_what_a_failed_creation_has_left(fault, world):
+    episode = steps("break_call", PAGE + fault) + steps("declare roll_back", PAGE)
+    assert play(EMPTY_HOST, episode, world) is None
+
+
+def test_an_apply_deletes_what_a_failed_creation_has_left(world):
+    episode = [*steps("break_call", BUCKET + HALFWAY), ("declare", BUCKET, 2), *steps("drop", BUCKET)]
+    assert play(6 + GUARDED + SECOND_HOST, episode, world) is None
+
+
 def returning(value):
     return lambda *_: value
+
+
+def believe_change(self, entry, record, assessment):
+    self._accept_values(record)
+    return assessment
 
 
 async def store_nothing(*_):
@@ -253,9 +277,29 @@ FAULTS = {
         "done",
     ),
     "a removal is believed": (
-        (RemovalResult, "find_contradiction", returning("")),
+        (ExpectedResult, "find_contradiction", returning("")),
         (FULL_HOST, steps("declare break_call drop", BUCKET)),
         "done",
+    ),
+    "an undo is believed": (
+        (undo._Review, "_find_contradiction", returning("")),
+        (GUARDED, steps("declare break_call roll_back", PAGE + LATE + THEN_NO_EFFECT)),
+        "marked",
+    ),
+    "giving an attribute back is believed": (
+        (DeclaredClass, "lacks_earlier_values", returning(False)),
+        (FULL_HOST, steps("declare", PAGE) + steps("declare", PAGE + WITH_MODE) + steps("break_call roll_back", PAGE)),
+        "as it was",
+    ),
+    "a change is believed": (
+        (planner._Planner, "_verify", believe_change),
+        (FULL_HOST, steps("break_call", PAGE) + steps("declare", PAGE + NEW_CONTENT)),
+        "reported",
+    ),
+    "another backend is the same": (
+        (DeclaredClass, "has_other_options", returning(False)),
+        (EMPTY_HOST, steps("declare switch roll_back", BUCKET + WITH_NAMESAKE)),
+        "adopted",
     ),
     "a call that has timed out is over": (
         (Host, "is_outstanding", returning(False)),

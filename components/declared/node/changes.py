@@ -15,7 +15,6 @@ from ....controllers.api.abilities import SavePoint
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.conformance import checked_changes
 from ....controllers.schema.content import is_content_reference
-from ....controllers.schema.file_declarations import is_absence
 from ....controllers.schema.values import format_value
 from ....errors import BadAttribute, CoveyError, OtherKey
 from ...resources.messages import ChangeRequest
@@ -32,7 +31,7 @@ from ..model.removal_table import (
 )
 from ..model.units import units_in_use
 from .declared_class import DeclaredClass
-from .entries import Assessment, Entry, Observation, RemovalResult
+from .entries import Assessment, Entry, ExpectedResult, Observation
 from .record import Record
 from .states import Changing, Failed, Ineffective, Restore, SetBack, Settled, State, Undefine, Undo
 from .transitions import ChangeBegun, ChangeWithdrawn, RemovalSeen, ResourceChanged
@@ -51,8 +50,11 @@ class PlannedChange:
         self.assessment = assessment
         self._declared = declared
         self._previous_state: State | None = None
+        state = declared.record_of(self.entry).state
+        self._is_retry = isinstance(state, Changing | Ineffective) and state.change.version == self.entry.version
+        self._has_unfinished_call = self._is_retry and isinstance(state, Changing)
         self._has_saved_original = False
-        self._removal_result: RemovalResult | None = None
+        self._removal_result: ExpectedResult | None = None
         self.has_kept_edits = False
         """Set once the resource has returned from its copy, and was left as it is."""
 
@@ -105,16 +107,14 @@ class PlannedChange:
         """Return whether the controller must save a copy of the resource before this removal.
 
         A guarded removal, which is undone after a failure, needs a copy. Any other needs one only if data could be
-        lost. In both cases, a retry keeps the copy from the first try.
+        lost. In both cases, a retry keeps the copy from the first try, which may have destroyed part of the resource.
         """
         if self.assessment.state == "missing" and self._declared.has_unused_copy(self.entry.id):
             return False  # A note of the absence would replace the only copy of the data.
         if self._declared.is_guarded(self.entry):
             has_copy_from_first_try = isinstance(record.undo, Restore)
             return not has_copy_from_first_try
-        state = record.state
-        is_retry = isinstance(state, Changing | Ineffective) and state.change.version == self.entry.version
-        return self._may_hold_data and not is_retry
+        return self._may_hold_data and not self._is_retry
 
     @property
     def _may_hold_data(self) -> bool:
@@ -137,10 +137,14 @@ class PlannedChange:
         if point == "removal":
             record.copy_digests = record.matched_digests if self._deletes_restorable_data else ()
             record.has_unused_copy = False  # The new copy has replaced any earlier one.
+            record.has_outdated_copy = False
         else:
             record.is_original_saved = True
             record.removed_digest = ""  # The new copy replaces the original that was kept from an earlier removal.
             self._has_saved_original = True
+            if record.is_new and self.assessment.state != "missing":
+                # A failed `define` may have met somebody else's resource, which a rollback now restores.
+                record.adopted_digest = self.entry.declaration.digest
 
     @property
     def _takes_removal_back(self) -> bool:
@@ -221,6 +225,8 @@ class PlannedChange:
         record.handle(now, ChangeBegun(attributes, undo, is_new))
         if self.assessment.action == "undefine":
             record.note = ""  # It says why an earlier removal has left the resource in place.
+            if self._is_retry and self.assessment.state != "missing":
+                self._declared.note_copy_outdated(record)
         elif self._takes_removal_back:
             record.take_removal_back()
         elif self.assessment.action == "set" and self._declared.is_restorable:
@@ -271,7 +277,7 @@ class PlannedChange:
             # If this node has seen or created the resource before, somebody has deleted it and this is a repair.
             is_repair = self.entry.was_seen or record.is_created
             if self._decide(Reason.FAILED, Origin.ADOPTED if is_repair else Origin.CREATED).outcome == "delete":
-                return Undefine()
+                return Undefine(self.key)
             return SetBack(unknown=record.unknown_attributes)  # Without values, it does nothing.
         # A resource that this unfinished change has defined has no previous values to return to.
         if action == "set" and isinstance(undo, SetBack) and not record.is_new:
@@ -320,7 +326,7 @@ class PlannedChange:
         """Return the request that carries out a tombstone, with the role of the user who has confirmed it.
 
         A rollback restores the original instead of undefining, if one was saved. The result is None if nothing is left
-        to remove.
+        to remove. A call that has not succeeded is repeated even if the resource is no longer listed.
         """
         declaration = self.entry.declaration
         assert declaration.tombstone is not None
@@ -328,13 +334,15 @@ class PlannedChange:
             return None  # It is as it was found. The controller's original may be that of an earlier declaration.
         if self._restores_original and (request := self.original_request()):
             return request
-        may_exist_elsewhere = self._removal_decision is OTHER_OPTIONS
-        if self.assessment.state == "missing" and not may_exist_elsewhere:
+        decision = self._removal_decision
+        may_exist_elsewhere = decision is OTHER_OPTIONS
+        may_have_remains = decision.outcome == "delete" and self._has_unfinished_call
+        if self.assessment.state == "missing" and not (may_exist_elsewhere or may_have_remains):
             return None
-        if self._removal_decision.outcome != "delete":
-            self.note_staying(self._removal_decision.explanation)
+        if decision.outcome != "delete":
+            self.note_staying(decision.explanation)
             return None
-        return ChangeRequest("undefine", declaration.cls, self.entry.id, role=declaration.tombstone.role)
+        return ChangeRequest("undefine", declaration.cls, self.entry.id, self.key, role=declaration.tombstone.role)
 
     @property
     def is_spared_by_rollback(self) -> bool:
@@ -358,14 +366,9 @@ class PlannedChange:
     def note_removal_result(self, before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> None:
         """Note what a call of this removal has made of the attributes, which are None without a resource.
 
-        A discovery must confirm that. Only writable attributes count, since the others may change by themselves.
+        A discovery must confirm that.
         """
-        if after is None or is_absence(self.entry.declaration.cls, after):
-            self._removal_result = RemovalResult()
-            return
-        writable = {name: value for name, value in (before or {}).items() if self._declared.is_writable(name)}
-        replaced = {name: value for name, value in writable.items() if after.get(name) not in (None, value)}
-        self._removal_result = RemovalResult(exists=True, replaced=replaced)
+        self._removal_result = self._declared.expect_result(before, after)
 
     def learn_normal_forms(self, names: Collection[str], returned: Mapping[str, Any], at: str) -> None:
         """Note in which other form the controller has returned the attributes `names`. This precedes `finish`.
@@ -431,6 +434,8 @@ class PlannedChange:
         action = self.assessment.action
         if error is None:
             self._note_success(record)
+        elif action == "undefine":
+            self._declared.note_copy_outdated(record)
         elif action == "define" and self._has_saved_original and not self._declared.has_copy_for(self.entry):
             # The saved original says that the resource does not exist. Somebody else may create it before the next
             # attempt, which must therefore save it again. What a failed restoration has left is no original, though.

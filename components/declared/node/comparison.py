@@ -66,10 +66,7 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
         # A missing resource is still to be "undefined", because the actions of its `on_change` must run.
         return Assessment("missing" if actual is None else "different", "is not removed yet", action="undefine")
     if actual is not None and declared.is_partly_restored(entry):
-        message = "has not been restored successfully from its copy"
-        if declared.has_had_other_options(declared.record_of(entry)):
-            return Assessment("different", message, obstacle=MAY_BE_NAMESAKE)
-        return Assessment("different", message, action="define")
+        return _assess_partly_restored(declared, entry)
     if actual is not None:
         return _assess_values(declared, entry, actual, observation)
     # An earlier `define` has created the resource under another key than the declared one.
@@ -81,6 +78,14 @@ def assess(declared: DeclaredClass, entry: Entry, observation: Observation) -> A
     if not declared.record_of(entry).removed and _must_wait_with_secrets(declared, entry, observation):
         return Assessment("missing", "does not exist", obstacle=AWAITS_TURN)
     return Assessment("missing", "does not exist", action="define")
+
+
+def _assess_partly_restored(declared: DeclaredClass, entry: Entry) -> Assessment:
+    """Assess a resource that exists although its restoration has not succeeded. Repeating that overwrites it."""
+    message = "has not been restored successfully from its copy"
+    if declared.has_had_other_options(declared.record_of(entry)):
+        return Assessment("different", message, obstacle=MAY_BE_NAMESAKE)
+    return Assessment("different", message, action="define")
 
 
 def _assess_values(
@@ -217,7 +222,7 @@ def _find_obstacle(declared: DeclaredClass, entry: Entry, observation: Observati
         return unit_conflict({**(actual or {}), **entry.target.key}, entry.target.values, observation.managed)
     record = declared.record_of(entry)
     # A creation lasts until step 1 has succeeded, even if an interrupted try has left the resource in existence.
-    is_being_defined = actual is None or (record.is_new and isinstance(record.state, Changing))
+    is_being_defined = actual is None or record.is_being_defined
     for resource in observation.managed:
         if not names_resource(resource.key, entry.id, entry.target.key):
             continue

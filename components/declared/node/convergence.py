@@ -25,7 +25,7 @@ from .jobs import CHECK_INTERVAL_SECONDS, Job, JobScheduler
 from .record import Records
 from .reports import KEEPS_CHANGING
 from .states import Applying, Failed, Failure, Passed, Restore, Reverting, Settled, Undefine, Undo, Verifying
-from .transitions import UndoReplaced, missed_of
+from .transitions import UndoReplaced, is_undo_unverified, missed_of
 from .turn import LocalTurn, blame
 from .waits import find_unsettled_changes, update_waits
 from .workload import Workload
@@ -193,6 +193,7 @@ class Convergence:
         update_waits(self.workload, self._turn)
         step.jobs, step.next_at = self.jobs.start_due(now, self._turn)
         self._request_verifications(now)
+        self._request_verifications_of_undos(now)
         if turn:
             self._conclude_turn(now, turn, step)
         self._close_passed_changes(now)
@@ -232,6 +233,16 @@ class Convergence:
             if record.name not in waiting:
                 # The tick excludes a discovery that has begun earlier at this same time.
                 record.attempts.observe_at = now + CLOCK_TICK_SECONDS
+                declared.needs_plan = True
+
+    def _request_verifications_of_undos(self, now: float) -> None:
+        """Ask for the discovery that follows an undo. If that is too early, ask for another after the actions."""
+        for declared, _, record in self.workload.active():
+            attempts = record.attempts
+            are_actions_over = attempts.awaits_actions and not record.is_about_to_act
+            if is_undo_unverified(record.state) and (attempts.observe_at == math.inf or are_actions_over):
+                attempts.observe_at = now + CLOCK_TICK_SECONDS
+                attempts.awaits_actions = False
                 declared.needs_plan = True
 
     def _conclude_turn(self, now: float, turn: LocalTurn, step: Step) -> None:

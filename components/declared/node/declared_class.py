@@ -7,14 +7,15 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.file_declarations import is_absence
 from ....controllers.schema.key_notation import key_text
 from ....errors import BadAttribute
 from ..model.compatibility import is_built_in_file, is_reversible
 from ..model.declaration import Declaration, Target, declared_key, interpret
 from ..model.units import Units, parse_quantities, with_units
-from .entries import Entry, RemovalResult, Wait
+from .entries import Entry, ExpectedResult, Wait, is_comparable
 from .record import Record
-from .states import Applying, Changing, Failure, Settled
+from .states import Applying, Failure, Settled
 from .transitions import (
     ChangeFailed,
     Closed,
@@ -329,6 +330,22 @@ class DeclaredClass:
         """Return whether the next removal would replace the only copy of deleted data. Files keep several copies."""
         return self.restores_deleted and self.records.get(resource_id, _NO_RECORD).has_unused_copy
 
+    def note_copy_outdated(self, record: Record) -> None:
+        """Note that a resource may have outlasted the copy for its removal. A file is saved only as it is deleted."""
+        record.has_outdated_copy = self.restores_deleted and bool(record.copy_digests)
+
+    def expect_result(self, before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> ExpectedResult:
+        """Return what a discovery must show after a call that has turned the attributes `before` into `after`.
+
+        Either is None without a resource. Only writable attributes count, since the others may change by themselves.
+        """
+        assert self.description is not None
+        if after is None or is_absence(self.description.name, after):
+            return ExpectedResult()
+        writable = {name: value for name, value in (before or {}).items() if self.is_writable(name)}
+        replaced = {name: value for name, value in writable.items() if after.get(name) not in (None, value)}
+        return ExpectedResult(exists=True, replaced=replaced)
+
     def has_other_options(self, record: Record) -> bool:
         """Return whether the controller's options are known to have changed since a resource was last declared here."""
         are_both_known = bool(record.options_digest and self.options_digest)
@@ -341,8 +358,7 @@ class DeclaredClass:
     def is_partly_restored(self, entry: Entry) -> bool:
         """Return whether a restoration from the copy has begun but not succeeded, so that data may be missing."""
         record = self.record_of(entry)
-        is_being_defined = record.is_new and isinstance(record.state, Changing)
-        return is_being_defined and record.has_unused_copy and self.has_copy_for(entry)
+        return record.is_being_defined and record.has_unused_copy and self.has_copy_for(entry)
 
     def values_to_give_back(self, entry: Entry) -> dict[str, Any]:
         """Return the earlier values of the attributes that a rollback has dropped, until they have been set.
@@ -353,7 +369,16 @@ class DeclaredClass:
         record = self.record_of(entry)
         if not entry.declaration.gives_back or record.given_back == entry.version:
             return {}
+        return self._earlier_values(entry)
+
+    def lacks_earlier_values(self, entry: Entry, actual: Mapping[str, Any]) -> bool:
+        """Return whether the discovered attributes `actual` contradict a value that a rollback gives back."""
+        earlier = self._earlier_values(entry)
+        return any(is_comparable(value) and actual.get(name, value) != value for name, value in earlier.items())
+
+    def _earlier_values(self, entry: Entry) -> dict[str, Any]:
         assert self.description is not None
+        record = self.record_of(entry)
         values = {name: value for name, value in record.earlier.values.items() if name in dropped_attributes(entry)}
         return parse_quantities(self.description, with_units(self.description, values, record.earlier.units))
 
@@ -435,8 +460,12 @@ class DeclaredClass:
             self.fail(now, record, Failure(message, turn_id))
             return
         record.handle(now, ErrorNoted(message))
-        record.attempts.failures += 1
-        record.attempts.retry_at = now + self.backoff(record.attempts.failures)
+        self.back_off(now, record, record.attempts.failures + 1)
+
+    def back_off(self, now: float, record: Record, failures: int) -> None:
+        """Delay the next try of a record's present step, which has had this many `failures`."""
+        record.attempts.failures = failures
+        record.attempts.retry_at = now + self.backoff(failures)
         self.needs_plan = True
 
     def fail(self, now: float, record: Record, failure: Failure) -> None:
@@ -467,7 +496,7 @@ class DeclaredClass:
             record.handle(now, RemovedByHand(entry.version, entry.declaration.triggers))
             entry.error = None
         entry.changed_at = now
-        entry.removal_result = RemovalResult()
+        entry.removal_result = ExpectedResult()
         if is_defined and is_unverified(record.state):
             record.handle(now, RemovalSeen())
 

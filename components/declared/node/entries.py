@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 
 from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.content import FOUND_PREFIX
 from ....controllers.schema.file_declarations import is_absence
 from ....controllers.schema.key_notation import key_text
 from ....errors import CoveyError
@@ -128,10 +129,10 @@ class Assessment:
         return self.state in ("missing", "different")
 
 
-class RemovalResult(NamedTuple):
-    """What a removal has done, according to its controller. The default is that the resource is gone.
+class ExpectedResult(NamedTuple):
+    """What a removal or an undo has done, according to its controller. The default is that the resource is gone.
 
-    A resource `exists` after the restoration of its original, which has then `replaced` these values by others.
+    If the resource `exists`, as after the restoration of a copy, the call has `replaced` these values by others.
     """
 
     exists: bool = False
@@ -188,7 +189,7 @@ class Entry:
     """The contents of the `watched_files` with which the resource was last set or found to match."""
     changed_at: float = -math.inf
     """When a change of the resource has last succeeded."""
-    removal_result: RemovalResult | None = None
+    removal_result: ExpectedResult | None = None
     """What a discovery must show after this run has carried out the tombstone."""
 
     # The attempts to change the resource.
@@ -318,6 +319,14 @@ class Work:
     def discover(self, since: float) -> None:
         """Ask for a discovery that begins no earlier than `since`."""
         self.discover_since = since if self.discover_since is None else max(self.discover_since, since)
+
+
+def is_comparable(value: Any) -> bool:
+    """Return whether a later discovery shows a value in the same form.
+
+    The name that a controller gives to a found content also depends on the declaration, which may change.
+    """
+    return not str(value).startswith(FOUND_PREFIX)
 
 
 def digest(value: Any) -> str:

@@ -103,7 +103,12 @@ class JobScheduler:
 
     def _changing_names(self) -> set[str]:
         """Return the declarations whose resources are about to be changed, or to have a change undone."""
-        names = {name for name, entry in self._workload.entries.items() if entry.is_busy}
+        # A declaration that follows an undo is not applied before the actions that have to show its result.
+        names = {
+            name
+            for name, entry in self._workload.entries.items()
+            if entry.is_busy and not self._workload.record_of(name).attempts.awaits_actions
+        }
         for record in self._workload.active_records():
             # An undo that has an error may never succeed, so no job waits for it.
             if isinstance(record.state, Failed | Reverting) and not record.error:
@@ -113,7 +118,7 @@ class JobScheduler:
 
     def _acting_names(self) -> set[str]:
         """Return the declarations that are past step 1, and have actions left whose last try has not failed."""
-        records = (record for record in self._workload.active_records() if record.actions and not record.error)
+        records = (record for record in self._workload.active_records() if record.is_about_to_act)
         return {record.name for record in records if not isinstance(record.state, Changing)}
 
     def _describe_unfinished(self, names: set[str], turn: LocalTurn | None) -> _Unfinished:

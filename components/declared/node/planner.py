@@ -22,8 +22,8 @@ from .entries import (
     PATIENT_ATTEMPTS,
     Assessment,
     Entry,
+    ExpectedResult,
     Observation,
-    RemovalResult,
     Standing,
     Work,
 )
@@ -72,9 +72,9 @@ class _Planner:
         """Schedule what one declaration needs, and return its standing with the reason."""
         record = self._declared.record_of(entry)
         entry.action = ""
+        self._note_adoption(entry)
         if record.has_failed:
             return self._leave_failed(entry, record)
-        self._note_adoption(entry)
         if waiting := self._wait_for_calls(entry, record):
             return waiting
         if self._has_unseen_removal(entry, record):
@@ -212,7 +212,7 @@ class _Planner:
     def _verify_removal(self, entry: Entry, record: Record) -> None:
         """Judge a removal by the last discovery. One without effect is made again, or undone if it is guarded."""
         assert record.change is not None
-        result = entry.removal_result or RemovalResult()
+        result = entry.removal_result or ExpectedResult()
         contradiction = result.find_contradiction(entry.declaration.cls, self._observation.attributes(entry.id))
         if not contradiction:
             record.handle(self._now, RemovalSeen())
@@ -222,6 +222,7 @@ class _Planner:
         if has_actions and self._observation.listed_at < record.attempts.observe_at:
             return
         record.note_not_removed()
+        self._declared.note_copy_outdated(record)
         if entry.removal_result is None:
             # An earlier run has made the call, which may have restored an original. Only a repetition can tell.
             record.handle(self._now, ChangeBegun((), record.undo, is_new=False))
@@ -237,6 +238,9 @@ class _Planner:
         is_discovery_too_old = self._observation.listed_at < record.attempts.observe_at
         if is_unverified(record.state) and is_discovery_too_old:
             return self._await_discovery(entry, record, assessment)
+        if isinstance(record.state, Verifying) and self._has_failed_to_give_back(entry, record):
+            record.given_back = ""
+            assessment = assess(self._declared, entry, self._observation)
         if assessment.state == "ok":
             entry.was_seen = True
             self._accept_values(record)
@@ -251,6 +255,12 @@ class _Planner:
         if assessment.obstacle and isinstance(record.state, Ineffective):
             record.handle(self._now, DifferenceTolerated())
         return assessment
+
+    def _has_failed_to_give_back(self, entry: Entry, record: Record) -> bool:
+        """Return whether the last discovery lacks an earlier value that a rollback's change has set."""
+        if record.given_back != entry.version or self._observation.problem:
+            return False
+        return self._declared.lacks_earlier_values(entry, self._observation.attributes(entry.id) or {})
 
     def _await_discovery(self, entry: Entry, record: Record, assessment: Assessment) -> Assessment:
         """Schedule the discovery that verifies a change, and return the assessment to act on until then.

@@ -27,10 +27,15 @@ from .transitions import (
     RemovedByHand,
     ResourceChanged,
     UndoEnded,
+    UndoMade,
+    UndoMissed,
+    UndoSeen,
 )
 
 MAX_MATCHED_DIGESTS = 20
 """The versions of a declaration to which a rollback can go, and still get a deleted resource back from its copy."""
+
+OUTDATED_COPY = "its saved copy is from before a failed attempt to remove it, and lacks anything written since"
 
 
 @dataclass(eq=False)
@@ -50,6 +55,8 @@ class Attempts:
     """When the check has run out of time."""
     observe_at: float = math.inf
     """A discovery that begins after this time decides whether the change has taken effect."""
+    awaits_actions: bool = False
+    """Whether that discovery has contradicted an undo, whose result may yet show after its actions."""
     was_interrupted: bool = False
     """Whether the controller has stopped during an action, which did not count as a failure."""
     is_unanswered: bool = False
@@ -94,6 +101,10 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """The `matched_digests` of a resource that was saved and then deleted. Declaring any of them restores the copy."""
     has_unused_copy: bool = False
     """Whether covey has deleted the resource, and has not restored the copy that it saved first."""
+    has_outdated_copy: bool = False
+    """Whether the resource may have been used after that copy was saved, because a removal has failed at first."""
+    has_removal_error: bool = False
+    """Whether the controller has reported an error for the present removal, as opposed to not having responded."""
     overwritten: dict[str, str] = {}
     """As text, what covey's first change of each attribute has replaced in an adopted resource that cannot be saved."""
     managed: tuple[str, ...] = ()
@@ -135,8 +146,9 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             self.unfinished_jobs = {}
         if isinstance(event, Closed | Released):
             self.replaced_secrets = ""
+            self.has_removal_error = False
         match event:
-            case Opened() | ResourceChanged() | ChangeAbandoned():
+            case Opened() | ResourceChanged() | ChangeAbandoned() | UndoMade() | UndoMissed():
                 self.attempts = Attempts(now)
             case ChangeFailed():
                 self.attempts = Attempts(now)
@@ -148,18 +160,24 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
                 self.removed = version
             case UndoEnded(has_changed=True):
                 self.attempts = Attempts(now)
-                if isinstance(self.undo, Undefine):
-                    self.has_unused_copy |= bool(self.copy_digests)  # The resource may have come from that copy.
-                    self._forget_origin()
-                elif isinstance(self.undo, Restore):
-                    self.has_unused_copy = False
-                elif self.replaced_secrets and not self.unknown_attributes:
-                    # The undo has set every attribute back, so the resource has its previous secrets again.
-                    self.secrets = self.replaced_secrets
+                self._note_undone()
+            case UndoSeen():
+                self._note_undone()
             case Released():
                 self.removed = ""  # If the failed change was a removal, it must be carried out again.
             case Closed() if self.removed:  # The removal can no longer be undone.
                 self._forget_origin()
+
+    def _note_undone(self) -> None:
+        """Note that the resource is as it was before the failed change."""
+        if isinstance(self.undo, Undefine):
+            self.has_unused_copy |= bool(self.copy_digests)  # The resource may have come from that copy.
+            self._forget_origin()
+        elif isinstance(self.undo, Restore):
+            self.has_unused_copy = False
+        elif self.replaced_secrets and not self.unknown_attributes:
+            # The undo has set every attribute back, so the resource has its previous secrets again.
+            self.secrets = self.replaced_secrets
 
     def _forget_origin(self) -> None:
         """Forget whether covey has created or adopted the resource, because covey has now removed it.
@@ -187,6 +205,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     def note_removed(self, version: str) -> None:
         """Note that the tombstone with this `version` has been carried out."""
         self.removed = version
+        self.has_removal_error = False
         has_stayed = bool(self.note)
         if self.copy_digests and not has_stayed:
             self.has_unused_copy = True
@@ -211,7 +230,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         if self.origin is Origin.CREATED:
             # `origin` also infers a creation from an unfinished `define`, whose result a crash may have lost.
             self.is_created = True
-        elif not self.is_new:  # No unfinished change has defined the resource, so the host already had it.
+        else:  # The host already had it, or may have had it before a `define` that has not succeeded.
             self.adopted_digest = digest
 
     def add_matched_digest(self, digest: str) -> None:
@@ -227,6 +246,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         self.matched_digests = (*others, digest)[-MAX_MATCHED_DIGESTS:]
         if isinstance(self.state, Settled):  # An unfinished change may be undone, and the copy needed again.
             self.copy_digests = ()
+            self.has_outdated_copy = False
 
     def note_secrets_sent(self, stamp: str) -> None:
         """Note the secret files that a change has used. `stamp` identifies them by their modification times.
@@ -276,6 +296,11 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         return self.change is not None and self.change.is_new
 
     @property
+    def is_being_defined(self) -> bool:
+        """Whether a creation has begun, and has not succeeded yet."""
+        return self.is_new and isinstance(self.state, Changing)
+
+    @property
     def is_removing(self) -> bool:
         """Whether a removal has begun, and none of its calls has succeeded. Only a tombstone's name has a suffix."""
         return isinstance(self.state, Changing) and source_name(self.name) != self.name
@@ -294,6 +319,11 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     def actions(self) -> tuple[Trigger, ...]:
         """The actions that have yet to run."""
         return transitions.actions_of(self.state)
+
+    @property
+    def is_about_to_act(self) -> bool:
+        """Whether some actions have yet to run, and are not failing."""
+        return bool(self.actions) and not self.error
 
     @property
     def check(self) -> RolloutPolicy | None:
@@ -363,10 +393,14 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         parts = [self.state.failure.message]
         if not isinstance(self.state, GivenUp):
             parts.append("the previous values are not back yet")
+        elif self.state.expected is not None:
+            parts.append("no discovery has confirmed the return yet")
         elif self.is_new:
             parts.append(NEW_AND_STAYING)  # This says that the undo has not removed the new resource.
         elif self.has_something_to_undo:
             parts.append("the previous values are back")
+        if isinstance(self.undo, Restore) and self.has_outdated_copy:
+            parts.append(OUTDATED_COPY)
         if self.unknown_attributes:
             names = ", ".join(self.unknown_attributes)
             parts.append(f"the previous value of {names} is not known, so the new one stays")

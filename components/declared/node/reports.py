@@ -35,7 +35,7 @@ from .changes import secret_problem
 from .comparison import AWAITS_TURN, FAILING_OBSTACLES, KEY_CHANGES, assess
 from .declared_class import DeclaredClass, dropped_attributes
 from .entries import Assessment, Entry, Observation
-from .record import Record
+from .record import OUTDATED_COPY, Record
 from .states import Changing, GivenUp, RunningActions
 from .transitions import is_unverified
 
@@ -152,9 +152,14 @@ def _describe_adjustments(entry: Entry, record: Record) -> Iterator[str]:
 def turn_warnings(name: str, entry: Entry, record: Record) -> list[str]:
     """Return how a resource that has passed its turn is not quite as declared.
 
-    Either a removal has left it in place, for the reason in `record.note`, or its controller has adjusted a value.
+    Its controller has adjusted a value, its removal has left an outdated copy, or it stays for the reason in `note`.
     """
-    messages = [record.note] if entry.declaration.tombstone else list(_describe_adjustments(entry, record))
+    if not entry.declaration.tombstone:
+        messages = list(_describe_adjustments(entry, record))
+    elif record.has_outdated_copy and not record.note:
+        messages = [f"is removed, but {OUTDATED_COPY}"]
+    else:
+        messages = [record.note]
     return [f"resources/{source_name(name)} {message}" for message in messages if message]
 
 
@@ -172,6 +177,8 @@ def removal_item(
     state = NOT_REMOVED if failure else REMOVING
     message = f"{cls} '{key}' {failure or 'is being removed'}"
     hint = f"see `covey cluster rollout status`; `covey resource keep {cls} {key}` gives up"
+    if record is not None and record.has_outdated_copy and not record.has_failed:
+        hint = f"{OUTDATED_COPY}; {hint}"
     return DeclaredDifference(source_name(name), cls, key, state, [], message, hint)
 
 
@@ -216,6 +223,8 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
             note = f"will fail: {problem.message}"
         diffs = _text_diffs(entry, observation) if action in ("set", "skip") else {}
         row = DeclaredChange(name, entry.declaration.cls, entry.key, action, note, diffs or UNSET)
+        if returns_from_copy and declared.record_of(entry).has_outdated_copy:
+            row = replace(row, warnings=[OUTDATED_COPY])
         yield replace(row, has_unused_copy=passes_over_copy or UNSET)
 
 
@@ -262,7 +271,7 @@ def preview_releases(
             yield DeclaredChange(name, cls, entry.key, "unknown", f"it cannot be checked: {observation.problem}")
         elif identity is None:
             yield DeclaredChange(name, cls, "", "release", KEY_DOES_NOT_FIT, origin=Origin.UNKNOWN.value)
-        elif identity.id in maintained or not observation.is_gone(identity.id) or observation.is_settling(identity.id):
+        elif identity.id in maintained or _may_exist(after, identity.id, observation):
             record = after.records.get(identity.id) or after.new_record(name)
             is_unlisted = record.is_new and not record.is_created and observation.is_gone(identity.id)
             row = _release_row(name, cls, identity.key, record)
@@ -271,6 +280,13 @@ def preview_releases(
         elif name not in after.entries and (key_change := after.record_of(entry).key_change):
             # Its resource exists under a key that no declaration has, so not even `--undefine` removes it.
             yield DeclaredChange(name, cls, entry.key, "skip", f"what it has created stays: {key_change}")
+
+
+def _may_exist(declared: DeclaredClass, resource_id: str, observation: Observation) -> bool:
+    """Return whether a resource exists, or may be about to appear."""
+    record = declared.records.get(resource_id)
+    is_define_in_flight = record is not None and record.is_being_defined and not record.attempts.failures
+    return is_define_in_flight or not observation.is_gone(resource_id) or observation.is_settling(resource_id)
 
 
 def _release_row(name: str, cls: str, key: str, record: Record) -> DeclaredChange:

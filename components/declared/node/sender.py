@@ -18,7 +18,7 @@ from ....controllers.runtime.interface import call_controller
 from ....controllers.runtime.rpc import CALL_TIMEOUT_SECONDS
 from ....controllers.schema.key_notation import names_resource
 from ....controllers.schema.queries import AssignedResource, Row
-from ....errors import Busy, CoveyError, Failed, Refused, ResourceStays, ServiceDied, Timeout
+from ....errors import Busy, CoveyError, Failed, Gone, PluginError, Refused, ResourceStays, ServiceDied, Timeout
 from ...interfaces.resources import DeclaredCorrection
 from ...resources.local.changes import was_unavailable
 from ...resources.messages import SERVICE, ChangeRequest
@@ -36,7 +36,7 @@ from .entries import Observation
 from .reports import status_item
 from .states import Reverting, SetBack
 from .surroundings import Surroundings, now
-from .undo import note_undo, undo_request
+from .undo import note_undo, note_undo_error, undo_request
 
 log = logging.getLogger(__name__)
 
@@ -72,12 +72,28 @@ class ChangeSender:
         `removal`. A change whose copy cannot be made counts as failed. Raises CoveyError if the controller is
         unavailable.
         """
+        changes = [change for change in changes if not await self._refuse_before_saving(change, observation)]
         for point in get_args(SavePoint):
             needing = [change for change in changes if point in change.save_points()]
             for start in range(0, len(needing), SAVE_BATCH_SIZE):
                 failed = await self._save_batch(needing[start : start + SAVE_BATCH_SIZE], point, observation)
                 changes = [change for change in changes if change not in failed]
         return changes
+
+    async def _refuse_before_saving(self, change: PlannedChange, observation: Observation) -> bool:
+        """Fail a removal that needs a copy but is refused, and return whether it is. Raises CoveyError.
+
+        A retry keeps the first copy, which would lack all that is written to the resource while the refusal lasts.
+        """
+        if "removal" not in change.save_points():
+            return False
+        try:
+            await self._require_same_settings(change, observation)
+            self._refuse_if_used_by_failover(change)
+        except Refused as error:
+            self.finish(change, observation, error)
+            return True
+        return False
 
     async def _save_batch(
         self, batch: list[PlannedChange], point: SavePoint, observation: Observation
@@ -219,12 +235,19 @@ class ChangeSender:
     async def _request_removal(self, change: PlannedChange, request: ChangeRequest) -> None:
         """Send the `undefine` or `restore` of a removal, and note what it claims to have done. Raises CoveyError."""
         before = self._surroundings.observe(self._cls).attributes(change.entry.id)
-        attempts = self._declared.record_of(change.entry).attempts
+        record = self._declared.record_of(change.entry)
+        attempts = record.attempts
         attempts.is_unanswered = True
         try:
             row = await self._surroundings.runner.request(request)
         except CoveyError as error:
             attempts.is_unanswered = isinstance(error, Timeout | ServiceDied)
+            has_controller_failed = isinstance(error, Failed | Gone | PluginError)
+            # A controller may reject the `undefine` of a missing resource, which an unanswered call has then removed.
+            if has_controller_failed and request.what == "undefine" and before is None and not record.has_removal_error:
+                change.note_removal_result(before, None)
+                return
+            record.has_removal_error |= has_controller_failed
             raise
         attempts.is_unanswered = False
         change.note_removal_result(before, row.attributes if _is_restored(request, row) else None)
@@ -291,19 +314,24 @@ class ChangeSender:
         record = self._declared.records[resource_id]
         if not isinstance(record.state, Reverting):
             return  # Its state has changed since the plan, as after a removal by hand.
-        self._surroundings.observe_for(self._cls, self._declared)
+        before = self._surroundings.observe_for(self._cls, self._declared).attributes(resource_id)
         if self._declared.has_other_options(record) and not isinstance(record.undo, SetBack):
             return  # The controller has restarted with other options since the plan.
+        is_repetition = record.attempts.failures > 0
+        is_repeated_miss = record.state.misses > 0
+        request = undo_request(self._cls, resource_id, record)
         failure = None
         try:
-            await self._surroundings.runner.request(undo_request(self._cls, resource_id, record))
+            row = await self._surroundings.runner.request(request)
         except CoveyError as error:
             failure = error
-        note_undo(now(), self._declared, record, failure)
+            note_undo_error(now(), self._declared, record, error)
+        else:
+            note_undo(now(), self._declared, record, before, row.attributes if _is_restored(request, row) else None)
         correction = self._last_corrections.pop(record.name, None)
         if correction is not None and correction in self._corrections:  # The list keeps only the latest ones.
             self._corrections.remove(correction)
-        is_repeated_failure = record.attempts.failures > 1  # A successful undo has reset the count.
+        is_repeated_failure = is_repeated_miss or (is_repetition and isinstance(record.state, Reverting))
         # The record no longer `has_failed` if somebody has removed the resource by hand during the request.
         if record.has_failed and not is_repeated_failure:
             log.warning("resources/%s: %s", record.name, record.describe_failure())

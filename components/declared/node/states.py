@@ -10,6 +10,8 @@ before it is `Settled`:
 
     Failed -> Reverting -> GivenUp
 
+A discovery verifies the undo too. One without effect leads from `GivenUp` back to `Reverting`.
+
 Any other change stays in the step that has failed, with an `error`, and that step is retried. If its verification
 fails, it is `Ineffective` until it is made again. That repetition leaves the actions out. Once a discovery shows the
 values, the record passes through `Passed` at once, and the actions and another verification follow:
@@ -40,6 +42,7 @@ import msgspec
 
 from ..model.declaration import RolloutPolicy, Trigger
 from ..model.units import Units
+from .entries import ExpectedResult
 
 
 class _Stored(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -59,7 +62,9 @@ class SetBack(_Stored, frozen=True, tag="set_back"):
 
 
 class Undefine(_Stored, frozen=True, tag="undefine"):
-    """Undoes the creation of a resource. Only a restorable class has this."""
+    """Undoes the creation of a resource. Only a restorable class has this. 0.7.0 has recorded no `key`."""
+
+    key: dict[str, Any] = {}
 
 
 class Restore(_Stored, frozen=True, tag="restore"):
@@ -184,17 +189,24 @@ class Failed(_Stored, frozen=True, tag="failed"):
 
 
 class Reverting(_Stored, frozen=True, tag="reverting"):
-    """The undo is being carried out. A `SetBack` concerns only these `attributes`. Next: `GivenUp`."""
+    """The undo is being carried out. A `SetBack` concerns only these `attributes`. Next: `GivenUp`.
+
+    `misses` counts the calls that have succeeded without effect.
+    """
 
     change: Change
     failure: Failure
     attributes: tuple[str, ...] = ()
     actions: tuple[Trigger, ...] = ()
     error: str = ""
+    misses: int = 0
 
 
 class GivenUp(_Stored, frozen=True, tag="given_up"):
     """The undo is over. The `actions` run once more, and otherwise the resource is left alone.
+
+    `expected` is set until a discovery has shown that result of the undo. If it shows another, `Reverting` follows
+    again. After such `misses`, the actions are left out until the undo has had its effect.
 
     `left` identifies the values and the secret files that the undo has left behind. The resource is released once those
     or the declaration change, or a new turn comes. Next: `RunningActions` if any actions remain, and otherwise
@@ -206,6 +218,8 @@ class GivenUp(_Stored, frozen=True, tag="given_up"):
     actions: tuple[Trigger, ...] = ()
     left: str = ""
     error: str = ""
+    expected: ExpectedResult | None = None
+    misses: int = 0
 
 
 Applying = Changing | RunningActions | Checking | Verifying | Ineffective | Passed

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from ....bus.machine import ImpossibleTransition
 from ..model.declaration import RolloutPolicy, Trigger
+from .entries import ExpectedResult
 from .states import (
     Applying,
     Change,
@@ -157,8 +158,26 @@ class UndoBegun(Event):
 
 
 @dataclass(frozen=True)
+class UndoMade(Event):
+    """The call of an undo has succeeded, so its actions and a verification are due."""
+
+    expected: ExpectedResult
+
+
+class UndoSeen(Event):
+    """A discovery shows the result of an undo."""
+
+
+@dataclass(frozen=True)
+class UndoMissed(Event):
+    """The discovery after an undo contradicts its result."""
+
+    message: str
+
+
+@dataclass(frozen=True)
 class UndoEnded(Event):
-    """The undo has succeeded, or is unnecessary or hopeless. If the resource `has_changed`, the actions are due."""
+    """The undo is unnecessary or hopeless. If the resource `has_changed`, the actions are due."""
 
     has_changed: bool
 
@@ -262,12 +281,13 @@ def _while_undoing(state: Undoing, event: Event) -> State | None:
             return replace(state, change=replace(change, undo=undo, is_new=False))
         case Failed(), UndoBegun(attributes):
             return Reverting(change, state.failure, attributes, state.actions)
-        case Failed() | Reverting(), UndoEnded(has_changed=False):
-            return GivenUp(change, state.failure, state.actions, error=error_of(state))
+        case Failed(), UndoEnded(has_changed=False):
+            return GivenUp(change, state.failure, state.actions)
+        case Reverting() as reverting, UndoEnded(has_changed=False):
+            # The empty undo keeps a message from saying that the previous values are back.
+            return GivenUp(replace(change, undo=SetBack()), state.failure, state.actions, error=reverting.error)
         case Failed() | Reverting(), UndoEnded(has_changed=True):
-            # An `Undefine` has removed the new resource. After any other undo, that resource stays.
-            is_new = change.is_new and not isinstance(change.undo, Undefine)
-            return GivenUp(replace(change, is_new=is_new), state.failure, _with_on_change(state.actions, change))
+            return GivenUp(_as_undone(change), state.failure, _with_on_change(state.actions, change))
         case Reverting() | GivenUp() as retrying, ErrorNoted(message):
             return replace(retrying, error=message)
         case GivenUp(), ActionsLeft(actions):
@@ -282,7 +302,27 @@ def _while_undoing(state: Undoing, event: Event) -> State | None:
         # A failed change needs its undo, which can therefore be converted but not dropped.
         case _, UndoReplaced(SetBack() | Undefine() | Restore() as undo):
             return replace(state, change=replace(change, undo=undo))
+    return _while_verifying_undo(state, event)
+
+
+def _while_verifying_undo(state: Undoing, event: Event) -> State | None:
+    """Return the next state once the call of an undo has succeeded, or None for any other event."""
+    change = state.change
+    match state, event:
+        case Reverting(misses=misses), UndoMade(expected):
+            actions = state.actions if misses else _with_on_change(state.actions, change)
+            return GivenUp(change, state.failure, actions, expected=expected, misses=misses)
+        case GivenUp(misses=misses, error=error), UndoSeen():
+            actions = _with_on_change(state.actions, change) if misses else state.actions
+            return GivenUp(_as_undone(change), state.failure, actions, error=error)
+        case GivenUp(expected=ExpectedResult() as expected, misses=misses), UndoMissed(message):
+            return Reverting(change, state.failure, tuple(expected.replaced), state.actions, message, misses + 1)
     return None
+
+
+def _as_undone(change: Change) -> Change:
+    """Return a change after its undo. An `Undefine` has removed the new resource, and any other undo leaves it."""
+    return replace(change, is_new=False) if isinstance(change.undo, Undefine) else change
 
 
 class _Steps(NamedTuple):
@@ -378,6 +418,11 @@ def error_of(state: State) -> str:
 def missed_of(state: State) -> str:
     """Return what the last verification has shown instead of the declared values, or ""."""
     return state.missed if isinstance(state, Changing | Verifying | Ineffective) else ""
+
+
+def is_undo_unverified(state: State) -> bool:
+    """Return whether the call of an undo has succeeded, and no discovery has shown its result yet."""
+    return isinstance(state, GivenUp) and state.expected is not None
 
 
 def is_unverified(state: State) -> bool:

@@ -302,9 +302,9 @@ class LocalTurn:
         stays, one whose undo or actions are failing, and one whose previous values are not known.
         """
         records = self._failed_records()
-        settling = self._workload.list_settling_undos()
+        unverified = self._workload.list_unverified_undos()
         for record in records:
-            is_finished = isinstance(record.state, GivenUp) and not record.actions and record.name not in settling
+            is_finished = isinstance(record.state, GivenUp) and not record.actions and record.name not in unverified
             if not is_finished and not record.error:
                 return None
         parts = [record.describe_failure() for record in records if record.name == failure.name] or [failure.message]

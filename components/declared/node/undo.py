@@ -7,14 +7,19 @@ or dropped, or a failed change may be tried again. `states.py` explains the stat
 
 from __future__ import annotations
 
+import math
+from collections.abc import Mapping
+from typing import Any
+
 from ....controllers.schema.classes import ClassDescription
+from ....controllers.schema.file_declarations import is_absence
 from ....errors import CoveyError, ResourceStays
 from ...resources.messages import ChangeRequest
 from ..model.declaration import source_name
 from ..model.removal_table import OTHER_OPTIONS
 from ..model.units import parse_quantities, units_in_use, with_units
 from .declared_class import DeclaredClass
-from .entries import OUTSTANDING, PATIENT_ATTEMPTS, Entry, Observation, Work, digest
+from .entries import OUTSTANDING, PATIENT_ATTEMPTS, Entry, ExpectedResult, Observation, Work, digest, is_comparable
 from .record import Record
 from .states import Applying, Changing, Failed, Failure, GivenUp, Restore, Reverting, SetBack, Settled, Undefine
 from .transitions import (
@@ -30,7 +35,11 @@ from .transitions import (
     RetryAllowed,
     UndoBegun,
     UndoEnded,
+    UndoMade,
+    UndoMissed,
     UndoReplaced,
+    UndoSeen,
+    is_undo_unverified,
 )
 
 REPLACED = "the declaration was replaced before the change had succeeded"
@@ -84,11 +93,14 @@ def _review_options(now: float, declared: DeclaredClass, resource_id: str, obser
         record.options_digest = declared.options_digest
     if not declared.has_other_options(record):
         return
-    if isinstance(record.undo, Undefine | Restore) and not isinstance(record.state, GivenUp):
+    if isinstance(record.undo, Undefine | Restore):
         if isinstance(record.state, Reverting):
             record.handle(now, ErrorNoted(UNDO_DROPPED))
             record.handle(now, UndoEnded(has_changed=False))
-        record.handle(now, UndoReplaced(SetBack()))
+        elif is_undo_unverified(record.state):
+            record.handle(now, UndoSeen())  # No discovery can show it any more, and it must not be repeated.
+        elif not isinstance(record.state, GivenUp):
+            record.handle(now, UndoReplaced(SetBack()))
     entry = declared.entry_of(resource_id)
     if entry is None or entry.declaration.tombstone or observation.problem:
         return
@@ -146,23 +158,46 @@ def undo_request(cls: str, resource_id: str, record: Record) -> ChangeRequest:
     match record.undo:
         case SetBack(values):
             return ChangeRequest("set", cls, resource_id, {name: values[name] for name in record.state.attributes})
-        case Undefine():
-            return ChangeRequest("undefine", cls, resource_id)
+        case Undefine(key):
+            return ChangeRequest("undefine", cls, resource_id, key)
         case Restore(key):
             # "removal" selects the copy that the controller has saved just before it removed the resource.
             return ChangeRequest("restore", cls, resource_id, key, "removal")
 
 
-def note_undo(now: float, declared: DeclaredClass, record: Record, error: CoveyError | None) -> None:
-    """Note the outcome of an `undo_request`.
+def note_undo(
+    now: float,
+    declared: DeclaredClass,
+    record: Record,
+    before: Mapping[str, Any] | None,
+    restored: Mapping[str, Any] | None,
+) -> None:
+    """Note that an `undo_request` has succeeded, and what a discovery must show.
+
+    `before` has the attributes from before the call, and `restored` those that a `restore` has returned. Either is None
+    without a resource.
+    """
+    if not isinstance(record.state, Reverting):
+        return  # Somebody has carried out the record's tombstone by hand meanwhile.
+    if not isinstance(record.undo, SetBack):
+        record.handle(now, UndoMade(declared.expect_result(before, restored)))
+        return
+    replaced = {}
+    for name in record.state.attributes:
+        value = record.undo.values[name]
+        if is_comparable(value) and before is not None and before.get(name, value) != value:
+            replaced[name] = before[name]
+    record.handle(now, UndoMade(ExpectedResult(exists=True, replaced=replaced)))
+
+
+def note_undo_error(now: float, declared: DeclaredClass, record: Record, error: CoveyError) -> None:
+    """Note that an `undo_request` has failed.
 
     After an ordinary error, the record stays `Reverting`, and the undo is retried after a back-off.
     """
     if not isinstance(record.state, Reverting):
         return  # Somebody has carried out the record's tombstone by hand meanwhile.
-    if error is None:
-        record.handle(now, UndoEnded(has_changed=True))
-    elif isinstance(error, ResourceStays):  # The controller leaves the resource as it is, so no retry can help.
+    if isinstance(error, ResourceStays):  # The controller leaves the resource as it is, so no retry can help.
         record.handle(now, ErrorNoted(error.message))
         record.handle(now, UndoEnded(has_changed=False))
     else:
@@ -196,8 +231,12 @@ class _Review:
             self._end_outdated_change()
         if isinstance(record.state, Failed):
             self._choose_undo(record.state)
+        if is_undo_unverified(record.state):
+            self._verify_undo()
         if isinstance(record.state, Reverting):
             self._schedule_undo()
+        if is_undo_unverified(record.state):
+            return
         if self._entry is not None and self._entry.rival:
             return  # What follows may begin to apply the declaration.
         if isinstance(record.state, GivenUp) and self._may_try_again(record.state):
@@ -270,9 +309,14 @@ class _Review:
         record = self._record
         is_gone = self._observation.is_gone(self._id)
         is_hopeless = self._is_outdated and record.attempts.failures >= PATIENT_ATTEMPTS
+        # A failed `undefine` may have removed only the part of the resource that a discovery looks for.
+        may_have_remains = isinstance(record.undo, Undefine) and bool(record.undo.key and record.attempts.failures)
+        is_removed = is_gone and isinstance(record.undo, Undefine) and (is_hopeless or not may_have_remains)
+        if is_gone and isinstance(record.undo, Restore) and record.copy_digests:
+            record.has_unused_copy = True  # Even a failed removal may have left only the copy.
         if self._observation.is_outstanding(self._id):
             record.handle(self._now, ErrorNoted(record.error or OUTSTANDING))  # The turn reports this, and ends.
-        elif is_gone and isinstance(record.undo, Undefine):  # The undo's aim is reached, so its actions are due.
+        elif is_removed:  # The undo's aim is reached, so its actions are due.
             record.handle(self._now, UndoEnded(has_changed=True))
         elif is_hopeless or (is_gone and isinstance(record.undo, SetBack)):
             record.handle(self._now, UndoEnded(has_changed=False))
@@ -280,6 +324,39 @@ class _Review:
             self._work.plan_at(record.attempts.retry_at)
         elif not self._observation.is_paused:
             self._work.undos.append(self._id)
+
+    def _verify_undo(self) -> None:
+        """Judge an undo by a discovery that follows it, and have it repeated if it has had no effect."""
+        record, observation = self._record, self._observation
+        observe_at = record.attempts.observe_at
+        if observation.listed_at < observe_at:
+            if observe_at <= self._now:
+                self._work.discover(observe_at)
+            elif observe_at < math.inf:  # It is infinite until the next step asks for the discovery.
+                self._work.plan_at(observe_at)
+            return
+        if observation.problem or observation.is_settling(self._id) or record.attempts.awaits_actions:
+            return
+        contradiction = self._find_contradiction()
+        if not contradiction:
+            record.handle(self._now, UndoSeen())
+            return
+        if record.is_about_to_act:  # The result may show only after an action, such as a reload.
+            record.attempts.awaits_actions = True
+            return
+        record.handle(self._now, UndoMissed(f"a discovery after the return shows that it {contradiction}"))
+        assert isinstance(record.state, Reverting)
+        self._declared.back_off(self._now, record, record.state.misses)
+
+    def _find_contradiction(self) -> str:
+        """Return how the last discovery contradicts the result of the undo, or ""."""
+        state, description = self._record.state, self._declared.description
+        assert isinstance(state, GivenUp) and state.expected is not None and description is not None
+        actual = self._observation.attributes(self._id)
+        is_missing = actual is None or is_absence(description.name, actual)
+        if is_missing and isinstance(self._record.undo, SetBack):
+            return ""  # Nothing is left to set back.
+        return state.expected.find_contradiction(description.name, actual)
 
     def _may_try_again(self, state: GivenUp) -> bool:
         """Return whether a resource that was given up may be changed again.

@@ -13,6 +13,7 @@ from .declared_class import DeclaredClass
 from .entries import Entry, Observation
 from .record import Record, Records
 from .states import GivenUp, Settled
+from .transitions import is_undo_unverified
 
 RUNNING_ATTRIBUTE = "ShouldRun"
 """A resource of any class is meant to be stopped where this is declared as false."""
@@ -169,6 +170,16 @@ class Workload:
             if not observation.problem and observation.is_settling(resource_id):
                 names.add(record.name)
         return names
+
+    def list_unverified_undos(self) -> set[str]:
+        """Return the declarations whose undo is made, and which a discovery can and must still confirm."""
+        return {
+            record.name
+            for declared, _, record in self.active()
+            if is_undo_unverified(record.state)
+            and declared.description is not None
+            and not self.observe(declared.description.name).problem
+        }
 
     def proves_nothing(self, name: str) -> bool:
         """Return whether this node cannot show that a declaration works, because its actions or check do not run.

@@ -275,6 +275,9 @@ class ChangeQueue:
             stored = polled.resource.attributes if polled else None
             arguments = {"cls": query.cls, "key": change.key, "point": query.action, "stored": stored}
             return Change(change.call_id, "restore", deadline, arguments)
+        if polled is None and query.what == "undefine" and query.values:
+            change.key = query.values
+            return Change(change.call_id, "undefine", deadline, {"cls": query.cls, "key": change.key})
         if polled is None:
             raise ResourceNotFound(f"there is no {query.cls} with the id {query.id}")
         change.key = polled.resource.key

@@ -153,8 +153,9 @@ class Host:
         work = self.convergence.plan(now, cls, observation)
         self.wake_at = min(self.wake_at, work.next_at or math.inf)
         for identity in work.undos:
+            before = observation.attributes(identity)
             self._change(undo_request(cls, identity, planner.records[identity]))
-            note_undo(now, planner, planner.records[identity], None)
+            note_undo(now, planner, planner.records[identity], before, observation.attributes(identity))
         for name in [] if work.undos else work.due:
             change = PlannedChange(planner, name, assess(planner, planner.entries[name], observation))
             for point in change.save_points():

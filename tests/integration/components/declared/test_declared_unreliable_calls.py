@@ -8,8 +8,10 @@ from functools import partial
 
 import pytest
 import yaml
+from covey.components.declared.node.record import OUTDATED_COPY
+from covey.components.declared.node.sender import ChangeSender
 from covey.components.declared.node.surroundings import Surroundings
-from covey.errors import Failed
+from covey.errors import Failed, Refused
 from covey.testing import clock, cluster
 from support.declared.stores import column, site
 
@@ -142,6 +144,84 @@ def test_a_restoration_that_fails_halfway_is_repeated(site, monkeypatch):
     assert site.objects["Account"]["new"]["mail"] == "unread"
     site.roll_back(site.first)
     assert "new" not in site.objects["Account"]
+
+
+@pytest.mark.parametrize(("method", "name", "content"), [("undefine", "new", None), ("set", "found", "theirs")])
+def test_an_undo_without_effect_is_reported_and_repeated(site, monkeypatch, method, name, content):
+    real = getattr(site.plugin.Buckets, method)
+    ignored = []
+
+    async def ignore_first_undo(controller, resource, values=None):
+        if values == {"Content": "ours"} or ignored:
+            await real(controller, resource, *filter(None, [values]))
+        else:
+            ignored.append(resource)
+
+    monkeypatch.setattr(site.plugin.Buckets, method, ignore_first_undo)
+    site.apply(site.entries(name, classes=["Account"], rollout={"check": ["false"], "timeout": "1s"}))
+    assert (
+        "a discovery after the return shows that it still" in site.node.call("resources", "rollout_status")["message"]
+    )
+    assert site.contents(name)[1] == content
+
+
+def test_a_failed_removal_is_repeated_although_the_resource_is_no_longer_listed(site, monkeypatch):
+    calls = []
+
+    async def remove_only_the_index(controller, resource):
+        controller.objects.pop("new", None)
+        raise Failed("the mail is locked")
+
+    async def remove_the_rest(_, resource):
+        calls.append(resource.key)
+
+    site.apply(site.entries("new", classes=["Account"]))
+    monkeypatch.setattr(site.plugin.Buckets, "undefine", remove_only_the_index)
+    site.apply({})
+    site.node.clock.advance("6s")
+    assert drift(site) == [("not_removed", "Account 'new' is not removed yet: the mail is locked")]
+    monkeypatch.setattr(site.plugin.Buckets, "undefine", remove_the_rest)
+    site.node.clock.advance("20s")
+    assert (rollout_state(site), calls) == ("complete", [{"Name": "new"}])
+
+
+def test_a_controller_may_reject_the_repetition_of_a_late_removal(site, monkeypatch, hang):
+    async def reject(*_):
+        raise Failed("there is no such account")
+
+    site.apply(site.entries("new", classes=["Account"]))
+    undefine = hang("undefine")
+    site.apply({})
+    site.node.clock.advance("8s")
+    monkeypatch.setattr(site.plugin.Buckets, "undefine", reject)
+    undefine.release()
+    assert (rollout_state(site), drift(site)) == ("complete", [])
+
+
+def test_a_retried_removal_says_that_its_copy_lacks_later_data(site, monkeypatch):
+    version = site.apply(site.entries("new", classes=["Account"]))["current_version"]
+    with monkeypatch.context() as patch:
+        patch.setattr(site.plugin.Buckets, "undefine", do_nothing)
+        site.apply({})
+        assert OUTDATED_COPY in site.node.call("resources", "declared")["items"][0]["hint"]
+    site.node.clock.advance("10s")
+    assert f"is removed, but {OUTDATED_COPY}" in str(site.node.call("resources", "rollout_status"))
+    assert site.roll_back(version)["warnings"] == [f"on n1, resources/Account-new: {OUTDATED_COPY}"]
+
+
+def test_a_removal_that_was_refused_saves_the_data_written_meanwhile(site, monkeypatch):
+    def refuse(*_):
+        raise Refused("it belongs to the failover service web")
+
+    version = site.apply(site.entries("new", classes=["Account"]))["current_version"]
+    with monkeypatch.context() as patch:
+        patch.setattr(ChangeSender, "_refuse_if_used_by_failover", refuse)
+        site.apply({})
+        site.objects["Account"]["new"]["mail"] = "unread"
+    site.node.clock.advance("10s")
+    assert "new" not in site.objects["Account"]
+    assert site.roll_back(version)["warnings"] == []
+    assert site.objects["Account"]["new"]["mail"] == "unread"
 
 
 def plan(site, resources):

@@ -73,6 +73,7 @@ class Cluster:
         self.owners = {}
         self.version = 0
         self.table = self
+        self.on_complete = lambda: None
         self._clock = clock
         self._nodes = [host for host in hosts if not host.is_actor]
         self._actors = {cls: CLASSES[cls].controller for host in hosts if host.is_actor for cls in host.resources}
@@ -91,6 +92,11 @@ class Cluster:
     @property
     def is_halted(self):
         return self._rollout.progress.state == "halted"
+
+    @property
+    def changed_classes(self):
+        """The classes that the present rollout concerns."""
+        return {each.cls for name, each in self._rollout.wanted.items() if name in self._rollout.changes}
 
     async def read_prefix(self, prefix):
         if prefix == NODES_PREFIX:
@@ -198,6 +204,8 @@ class Cluster:
             return False
         self._rollout = Rollout(rollout.wanted, rollout.changes, progress)
         self.distribute()
+        if progress.state == "complete":
+            self.on_complete()
         return True
 
     def _drop_removals(self, host):

@@ -1,5 +1,6 @@
 """A host with modelled controllers, under the real planner, previews and sender."""
 
+import asyncio
 import math
 from enum import Enum
 from types import SimpleNamespace
@@ -22,6 +23,7 @@ from support.declared import hosts
 
 SETTLE_SECONDS = 5.0
 LATE_SECONDS = 12.0
+SLOW_SECONDS = 8.0
 PARTIAL = "partial"
 
 _PAGE = replace(hosts.CLASSES["Page"], settle=SETTLE_SECONDS)
@@ -49,11 +51,25 @@ FOUND = Stored("found", "640", "found")
 
 
 class Fault(Enum):
-    """How the call of a removal or of a restoration goes wrong."""
+    """How a call that changes a resource goes wrong."""
 
     NO_EFFECT = "it returns without effect"
     LATE = "it times out, keeps running, and takes effect later"
-    HALFWAY = "a removal fails after it has taken effect, and a restoration before it has written the data"
+    HALFWAY = "it fails after a part of its work: see `_do_half`"
+    SLOW = "it takes several seconds, in which the node goes on with everything but its class"
+
+
+class SlowCall(NamedTuple):
+    """The reconciliation `task` waits in a call until `has_returned` is set."""
+
+    returns_at: float
+    has_returned: asyncio.Event
+    task: asyncio.Task
+
+
+def _look_alike(first, second):
+    """Return whether no listing can tell two resources apart. Nothing could notice that such a call has no effect."""
+    return first and second and (first.content, first.mode) == (second.content, second.mode)
 
 
 class Clock:
@@ -104,6 +120,8 @@ class Host:
         self.selected = []
         self.report = None
         self.has_had_fault = False
+        self.uncertain_origins = set()
+        """The classes whose resources count as adopted, because of a failed `define` or of other options."""
         self.bus = self.runner = self
         self._clock = clock
         self._on_change = on_change
@@ -113,6 +131,10 @@ class Host:
         self.on_lost_copy = lambda *_: None
         self._faults = {}
         self._late_calls = {}
+        self._slow_calls = {}
+        self._task = None
+        self._slow_call_begun = None
+        self._options = dict.fromkeys(CLASSES, "first")
         self._removed_file = None
         self._listed = dict(resources)
         self._listed_at = dict.fromkeys(CLASSES, clock())
@@ -126,9 +148,9 @@ class Host:
 
     @property
     def node(self):
-        return Node(
-            self.name if self.is_actor else f"id{self.number}", self.name, self.is_online, {}, labels=self.labels
-        )
+        node_id = self.name if self.is_actor else f"id{self.number}"
+        given_up = self.convergence.given_up() if self.is_online else {}
+        return Node(node_id, self.name, self.is_online, given_up, labels=self.labels)
 
     # --- the node ---
 
@@ -139,6 +161,7 @@ class Host:
         self.wake_at = math.inf
 
     def restart(self):
+        self.cancel_slow_calls()
         self._start(decode_records(encode_records(self.convergence.workload.records)))
 
     def _new_class(self):
@@ -158,21 +181,41 @@ class Host:
     async def run(self):
         """Plan each class that is due, and take one step of the turn."""
         self._finish_late_calls()
+        await self._finish_slow_calls()
         for cls in filter(self._absences.is_in_doubt, self.resources):
             self._discover(cls)
         classes = self.convergence.workload.classes
         for cls, declared in classes.items():
-            while declared.needs_plan or self._plan_at.get(cls, -math.inf) <= self._clock():
-                await self._reconcile(cls, declared)
+            while self._needs_plan(cls):
+                await self._reconcile_until_slow_call(cls, declared)
         step = self.convergence.step(self._clock())
         if step.report:
             turn, outcome = step.report
             self.report = Report(turn.id, outcome.failed, outcome.message, outcome.is_final, tuple(outcome.absent))
         self.selected = list_selected(self.convergence.workload, self.selected)
         look_at = self._absences.next_look_at(self._clock()) or math.inf
-        self.wake_at = min(step.next_at, look_at, *self._plan_at.values(), *(at for at, _ in self._late_calls.values()))
-        if any(declared.needs_plan for declared in classes.values()):
+        plan_at = [at for cls, at in self._plan_at.items() if cls not in self._slow_calls]
+        returns_at = [call[0] for call in (*self._late_calls.values(), *self._slow_calls.values())]
+        self.wake_at = min(step.next_at, look_at, *plan_at, *returns_at)
+        if any(map(self._needs_plan, classes)):
             self.wake_at = -math.inf
+
+    def _needs_plan(self, cls):
+        is_due = self.convergence.workload.classes[cls].needs_plan or self._plan_at.get(cls, -math.inf) <= self._clock()
+        return is_due and cls not in self._slow_calls
+
+    async def _reconcile_until_slow_call(self, cls, declared):
+        if Fault.SLOW not in self._faults.get(cls, ()):
+            await self._reconcile(cls, declared)
+            return
+        self._task = asyncio.create_task(self._reconcile(cls, declared))
+        await self._await_end_or_slow_call()
+
+    async def _await_end_or_slow_call(self):
+        self._slow_call_begun = asyncio.get_running_loop().create_future()
+        await asyncio.wait([self._task, self._slow_call_begun], return_when=asyncio.FIRST_COMPLETED)
+        if self._task.done():
+            self._task.result()
 
     async def _reconcile(self, cls, declared):
         observation = await self.observe_with_secrets(cls, declared)
@@ -183,9 +226,9 @@ class Host:
         elif work.due:
             (name,) = work.due
             change = PlannedChange(declared, name, assess(declared, declared.entries[name], observation))
-            await calls.save([change], observation)
-            change.begin(self._clock(), observation)
-            await calls.send([change], observation, "")
+            if await calls.save([change], observation):
+                change.begin(self._clock(), observation)
+                await calls.send([change], observation, "")
         self._plan_at[cls] = -math.inf if work.undos or work.due else work.next_at or math.inf
         if work.discover_since is not None:
             self._discover(cls)
@@ -209,6 +252,19 @@ class Host:
         self._hidden_until[cls] = -math.inf
         self._discover(cls)
         self.wake_at = -math.inf
+
+    def switch_backend(self, cls, stored):
+        """Restart a controller with options that select another backend, which has `stored`. The copies stay."""
+        if cls in self._slow_calls:
+            return False  # A reload waits for a running call.
+        self._late_calls.pop(cls, None)
+        self.has_had_fault = True
+        self.uncertain_origins.add(cls)
+        self._options[cls] = f"from {self._clock():.4f}"
+        self._absences.forget(cls)
+        self._listed[cls] = None
+        self.write(cls, stored)
+        return True
 
     def discover(self, cls, _since):
         """Discover for a plan."""
@@ -245,10 +301,12 @@ class Host:
             is_settling=lambda _: self._absences.is_in_doubt(cls),
             is_in_doubt=lambda _: self._absences.is_in_doubt(cls),
             is_outstanding=lambda _: self.is_outstanding(cls),
+            options_digest=self._options.get(cls, ""),
         )
 
     def observe_for(self, cls, declared):
         declared.describe(CLASSES[cls])
+        declared.options_digest = self._options[cls]
         return self.observe(cls)
 
     async def observe_with_secrets(self, cls, declared):
@@ -265,40 +323,63 @@ class Host:
         self._copies[cls, point] = self.resources[cls]
         return [""]
 
-    def break_next_call(self, cls, fault):
-        """Have the next call that a `Fault` concerns go wrong."""
-        self._faults[cls] = fault
+    def break_next_calls(self, cls, faults):
+        """Give each of the next calls of a class one of the `faults`. With None, it succeeds."""
+        self._faults[cls] = list(faults)
 
     async def request(self, request):
         cls = request.cls
         if cls in self._late_calls:
             raise Retry("an earlier call is still running")
-        fault = self._take_fault(request)
-        result = self._carry_out(request, self.resources[cls])
-        if fault:
+        fault = self._faults[cls].pop(0) if self._faults.get(cls) else None
+        if fault is Fault.SLOW:
+            await self._be_slow(cls)
+        elif fault:
             self.has_had_fault = True
             self._hidden_until[cls] = -math.inf  # An empty listing would confirm a removal.
+        result = self._carry_out(request, self.resources[cls])
+        if fault in (Fault.LATE, Fault.HALFWAY) and request.what == "define":
+            self.uncertain_origins.add(cls)
         if fault is Fault.LATE:
             self._late_calls[cls] = (self._clock() + LATE_SECONDS, result)
             raise Timeout("timed out")
+        self._absences.forget(cls)
         if fault is Fault.HALFWAY:
-            self._store(cls, result._replace(data=PARTIAL) if result and not self.resources[cls] else result)
-            self._absences.forget(cls)
+            self._store(cls, self._do_half(request, result))
             self._listed[cls] = self.resources[cls]
             raise Failed("failed halfway")
         self._listed[cls] = result
-        self._absences.forget(cls)
-        if fault is None:
+        if fault is not Fault.NO_EFFECT or _look_alike(result, self.resources[cls]):
             self._store(cls, result)
         return SimpleNamespace(attributes=self._attributes(cls), age_s=0.0 if result else None)
 
-    def _take_fault(self, request):
-        entry = self.convergence.workload.classes[request.cls].entry_of(request.id)
-        is_removal = entry is not None and entry.action == "undefine"
-        is_restoration = entry is not None and entry.action == "define" and request.what == "restore"
-        if is_restoration and self._faults.get(request.cls) is Fault.NO_EFFECT:
-            return None  # The model's `set`, which follows, cannot fail for a missing resource.
-        return self._faults.pop(request.cls, None) if is_removal or is_restoration else None
+    def _do_half(self, request, result):
+        """Return the resource after a call that should have made it `result`. A removal has its whole effect."""
+        before = self.resources[request.cls]
+        if request.what in ("define", "set"):
+            return result._replace(content=PARTIAL)
+        # The controller of files restores a file in one step.
+        lacks_data = result and not before and request.cls != "File"
+        return result._replace(data=PARTIAL) if lacks_data else result
+
+    async def _be_slow(self, cls):
+        self._slow_calls[cls] = SlowCall(self._clock() + SLOW_SECONDS, asyncio.Event(), self._task)
+        self._slow_call_begun.set_result(None)
+        await self._slow_calls[cls].has_returned.wait()
+
+    async def _finish_slow_calls(self):
+        for cls, call in list(self._slow_calls.items()):
+            if call.returns_at <= self._clock():
+                del self._slow_calls[cls]
+                call.has_returned.set()
+                self._task = call.task
+                await self._await_end_or_slow_call()
+
+    def cancel_slow_calls(self):
+        """End the running calls before they have taken effect."""
+        for call in self._slow_calls.values():
+            call.task.cancel()
+        self._slow_calls = {}
 
     def _finish_late_calls(self):
         for cls, (returns_at, result) in list(self._late_calls.items()):
@@ -311,7 +392,7 @@ class Host:
     def _store(self, cls, after):
         before = self.resources[cls]
         self.resources[cls] = after
-        if cls == "File" and after is None:
+        if cls == "File" and before and after is None:
             self._removed_file = before
         copy = self._copies.get((cls, "removal"))
         if cls == "Page" and copy and before and before.data == copy.data and after is None:
@@ -329,5 +410,7 @@ class Host:
             stored = self._removed_file or Stored("", "644", "")  # A file returns with the mode that it had.
         elif request.what == "define":
             stored = Stored("", "644", f"written at {self._clock():.4f}")  # This resets an existing resource.
+        elif stored is None:
+            raise Failed("it does not exist")
         values = request.values
         return Stored(values.get("Content", stored.content), values.get("Mode", stored.mode), stored.data)

@@ -6,9 +6,11 @@
 | slip | No plan removes a resource whose selector has a typo, or that the other owner's file lists |
 | adopted | No rollback deletes a page, bucket or zone whose data is the host's own |
 | done | A marked deletion happens, and a declared resource has its content |
+| reported | The same holds as soon as a rollout is complete, so that `--wait` succeeds |
 | as it was | After an apply and its `rollback --undefine`, each file and page is as before |
 
 The last promise gives way where keeping it would break `slip` or `adopted`. `_list_allowed` has both cases.
+It is not checked for a host's `uncertain_origins`.
 
 An episode is a list of `(operation, choice, rounds to run afterwards)`. The choice also selects the class.
 """
@@ -25,7 +27,7 @@ from covey.components.sections.owners import entry_path
 from covey.errors import Refused
 
 from support.declared.removals.cluster import Cluster
-from support.declared.removals.host import FOUND, KEY, PARTIAL, Fault, Host
+from support.declared.removals.host import FOUND, KEY, PARTIAL, Fault, Host, Stored
 from support.declared.world import Broken
 
 UNTIL_SETTLED = 100
@@ -35,7 +37,7 @@ TYPO = {"role": "Web"}
 RESTORABLE = ("File", "Page")
 OTHER = {"web": "db", "db": "web"}
 APPLIES = {"declare": 4, "drop": 6, "mistype": 2, "narrow": 1, "rename": 1, "list_too": 2}
-EVENTS = {"hide": 3, "restart": 1, "power": 1, "write": 2, "roll_back": 2, "break_call": 4, "use": 3}
+EVENTS = {"hide": 3, "restart": 1, "power": 1, "write": 2, "roll_back": 2, "break_call": 6, "use": 3, "switch": 2}
 
 
 class Before(NamedTuple):
@@ -68,6 +70,9 @@ class RemovalWorld:
         for host in self.hosts:
             host.on_lost_copy = self._check_lost_copy
         self.cluster = Cluster(self.hosts, clock)
+        self.cluster.on_complete = self._check_completion
+        self._has_lost_host = False
+        self._has_switched = False
         self._also_listed = {}
         """By name, the owner whose file lists a declaration of the other one."""
         self._marks = {}
@@ -99,13 +104,16 @@ class RemovalWorld:
 
     def run(self, rounds):
         is_settled = self._call(self.cluster.run(rounds))
-        while is_settled and self.cluster.is_halted and (faulty := [host for host in self.hosts if host.has_had_fault]):
+        while is_settled and self._has_given_up() and (faulty := [host for host in self.hosts if host.has_had_fault]):
             faulty[0].has_had_fault = False
             self.cluster.start_rollout()  # The operator retries what a fault has halted.
             is_settled = self._call(self.cluster.run(rounds))
         if rounds == UNTIL_SETTLED and not is_settled:
             raise Broken("done", "the hosts never settle")
         return is_settled
+
+    def _has_given_up(self):
+        return self.cluster.is_halted or any(host.node.given_up for host in self.hosts)
 
     # --- operations ---
 
@@ -171,8 +179,29 @@ class RemovalWorld:
             self.check_settled()
 
     def break_call(self, choice):
+        """Have the next call go wrong, or the one after it, or both. The second may be a retry or an undo."""
+        fault = list(Fault)[choice // 3 % len(Fault)]
+        other = list(Fault)[choice // 36 % 2]
+        faults = ([fault], [None, fault], [fault, other])[choice // 12 % 3]
         for host in self._hosts_of(choice):
-            host.break_next_call(self._class_of(choice), list(Fault)[choice // 3 % len(Fault)])
+            host.break_next_calls(self._class_of(choice), faults)
+
+    def switch(self, choice):
+        """Point a plugin at another backend, which may have a namesake. No earlier plan allows the loss of that."""
+        cls = self._class_of(choice)
+        namesake = Stored("first", "640", f"{FOUND.data} elsewhere after {self.cluster.version}")
+        stored = namesake if choice // 3 % 4 else None
+        for host in [] if cls == "File" else self._hosts_of(choice):
+            if not host.switch_backend(cls, stored):
+                continue
+            self._settled[host][cls] = stored
+            self._found[host, cls] = {stored}
+            self._marks.pop((host, cls), None)
+            self._restorations.discard((host, cls))
+            self._doomed.discard((host, cls))
+            self._before = self._before and self._before._replace(resources=None)
+            self._is_settled = False
+            self._has_switched = True
 
     def restart(self, choice):
         self._hosts_of(choice)[0].restart()
@@ -182,6 +211,7 @@ class RemovalWorld:
         """Switch the second host off or on. If its loss has halted a rollout, the operator retries on its return."""
         if host := self.cluster.by_number.get(2):
             host.is_online = not host.is_online
+            self._has_lost_host = True
             host.restart()
             if host.is_online and self.cluster.is_halted:
                 self.cluster.start_rollout()
@@ -211,7 +241,7 @@ class RemovalWorld:
         self._command(listed, undefine=True, is_repeated=is_repeated, **options)
         self.finish()
         for (host, cls), results in allowed.items():
-            if host.resources[cls] not in results:
+            if host.resources[cls] not in results and cls not in host.uncertain_origins:
                 raise Broken("as it was", f"the {cls} on {host.name} is {host.resources[cls]}, not one of {results}")
 
     def roll_back_all(self, undefine, is_repeated=False):
@@ -284,7 +314,7 @@ class RemovalWorld:
             raise Broken("slip", f"the plan removes the {row.cls} from {row.nodes}")
         for host in (host for host in self.hosts if host.name in row.nodes):
             stored = host.resources[row.cls]
-            has_own_data = row.cls != "File" and stored and stored.data == FOUND.data
+            has_own_data = row.cls != "File" and stored and stored.data.startswith(FOUND.data)
             if is_rollback and has_own_data and (row.removal == "delete" or row.cls not in RESTORABLE):
                 raise Broken("adopted", f"a rollback deletes the {row.cls} that {host.name} had")
             # A plan cannot know that an offline host has never had the declaration, and so keeps its own resource.
@@ -304,7 +334,8 @@ class RemovalWorld:
     def _check_change(self, host, cls, before, after):
         if before is None or before.data == PARTIAL or (after and after.data == before.data):
             return
-        if (host, cls) in self._restorations and after in self._found[host, cls]:
+        is_original = after in self._found[host, cls] or (after and cls in host.uncertain_origins)
+        if (host, cls) in self._restorations and is_original:
             if (host, cls) not in self._irreversible:
                 raise Broken("marked", f"the restoration over the {cls} on {host.name} was not marked as irreversible")
             return
@@ -342,20 +373,30 @@ class RemovalWorld:
             return  # `finish` brings the lost host back, and checks then.
         for host in self.cluster.online:
             self._settled[host] = dict(host.resources)
-            for cls, stored in host.resources.items():
+            for cls in host.resources:
                 self._marks.pop((host, cls), None)
                 self._restorations.discard((host, cls))
                 self._irreversible.discard((host, cls))
-                if stored and (host, cls) in self._doomed:
-                    raise Broken("done", f"the {cls} is still on {host.name}")
-            for entry in self.cluster.entries.values():
-                stored = host.resources.get(entry["class"])
-                is_selected = is_declared(self.cluster.entries, host, entry["class"])
-                if is_selected and (
-                    stored is None or stored.data == PARTIAL or stored.content != entry["values"]["Content"]
-                ):
-                    raise Broken("done", f"the {entry['class']} on {host.name} is {stored}")
+                self._check_resource("done", host, cls)
         self._is_settled = self.cluster.online == self.hosts
+
+    def _check_completion(self):
+        """Check the resources of the rollout's changes. Drift and hosts that catch up are repaired outside a turn."""
+        if self._has_lost_host or self._has_switched:
+            return
+        for host in self.hosts:
+            for cls in self.cluster.changed_classes & host.resources.keys():
+                self._check_resource("reported", host, cls)
+
+    def _check_resource(self, promise, host, cls):
+        stored = host.resources[cls]
+        if stored and (host, cls) in self._doomed:
+            raise Broken(promise, f"the {cls} is still on {host.name}")
+        if not is_declared(self.cluster.entries, host, cls):
+            return
+        (values,) = (entry["values"] for entry in self.cluster.entries.values() if entry["class"] == cls)
+        if stored is None or stored.data == PARTIAL or stored.content != values["Content"]:
+            raise Broken(promise, f"the {cls} on {host.name} is {stored}")
 
     def finish(self):
         if self.cluster.online != self.hosts:
@@ -367,7 +408,7 @@ class RemovalWorld:
 def generate(seed):
     """Return a few applies and faults, most of them about one class, and a rollback of the last apply."""
     rng = random.Random(seed)
-    names = ["declare"]
+    names = ["break_call", "declare"] if rng.random() < 0.2 else ["declare"]
     for _ in range(rng.randint(0, 4)):
         last_apply = next(name for name in reversed(names) if name in APPLIES)
         applies = {"declare": 8} if last_apply == "drop" else APPLIES  # The others need a declaration.

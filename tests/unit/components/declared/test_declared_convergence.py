@@ -25,7 +25,7 @@ from covey.components.declared.node.jobs import Job
 from covey.components.declared.node.journal import decode_records, encode_records
 from covey.components.declared.node.reports import differences
 from covey.components.declared.node.states import Restore, Settled, Undefine
-from covey.components.declared.node.undo import note_undo, undo_request
+from covey.components.declared.node.undo import note_undo, note_undo_error, undo_request
 from covey.components.interfaces.failover import State
 from covey.components.resources.rpc.failover_rules import ManagedResource
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
@@ -138,8 +138,11 @@ class Host:
             self.save()
         for identity in work.undos:
             record = planner.records[identity]
-            error = self.write("return", record.name, undo_request(cls, identity, record).values)
-            note_undo(self.now, planner, record, error)
+            before = observation.attributes(identity)
+            if error := self.write("return", record.name, undo_request(cls, identity, record).values):
+                note_undo_error(self.now, planner, record, error)
+            else:
+                note_undo(self.now, planner, record, before, None)
         for change in due:
             error = self.write(change.assessment.action, change.entry.key, change.request({}).values)
             change.finish(self.now, observation, error)
