@@ -207,6 +207,21 @@ def test_a_plan_does_not_promise_to_delete_what_a_failed_creation_has_left(fault
     assert play(EMPTY_HOST, episode, world) is None
 
 
+@pytest.mark.parametrize("switches", [False, True])
+def test_a_record_without_a_digest_of_the_options_gets_the_present_one(switches, world):
+    played = world(EMPTY_HOST)
+    played.declare(BUCKET)
+    played.finish()
+    (record,) = played.hosts[0].convergence.workload.records["Bucket"].values()
+    record.options_digest = ""  # As 0.7.0 has written it.
+    played.restart(BUCKET)
+    played.finish()
+    if switches:
+        played.switch(BUCKET + WITH_NAMESAKE)
+    played.roll_back_all(undefine=True)
+    assert bool(played.hosts[0].resources["Bucket"]) == switches
+
+
 def test_an_apply_deletes_what_a_failed_creation_has_left(world):
     episode = [*steps("break_call", BUCKET + HALFWAY), ("declare", BUCKET, 2), *steps("drop", BUCKET)]
     assert play(6 + GUARDED + SECOND_HOST, episode, world) is None
@@ -274,12 +289,12 @@ FAULTS = {
     "a removal is skipped": (
         (PlannedChange, "_removal_request", returning(None)),
         (FULL_HOST, steps("declare drop", BUCKET)),
-        "done",
+        "reported",
     ),
     "a removal is believed": (
         (ExpectedResult, "find_contradiction", returning("")),
         (FULL_HOST, steps("declare break_call drop", BUCKET)),
-        "done",
+        "reported",
     ),
     "an undo is believed": (
         (undo._Review, "_find_contradiction", returning("")),
@@ -309,7 +324,7 @@ FAULTS = {
     "a resource that exists is restored": (
         (DeclaredClass, "is_partly_restored", returning(False)),
         (FULL_HOST, steps("declare drop break_call roll_back", PAGE + HALFWAY)),
-        "done",
+        "reported",
     ),
     "an original is not restored": (
         (PlannedChange, "original_request", returning(None)),

@@ -95,8 +95,8 @@ class Cluster:
 
     @property
     def changed_classes(self):
-        """The classes that the present rollout concerns."""
-        return {each.cls for name, each in self._rollout.wanted.items() if name in self._rollout.changes}
+        """The classes that the completed rollout has changed."""
+        return {each.cls for name, each in self._rollout.wanted.items() if name in self._rollout.progress.completed}
 
     async def read_prefix(self, prefix):
         if prefix == NODES_PREFIX:
