@@ -49,6 +49,9 @@ SWEEP_SECONDS = 1.0
 SWEPT_FILES_PER_SECOND = 250
 """A sweep compares each declared path with the host. With more paths than this, sweeps become less frequent."""
 
+SECRET_POLL_SECONDS = 0.2
+"""How often a change that waits for its secrets reads them."""
+
 TIMESTAMP_RESOLUTION_NANOSECONDS = 2 * 10**9
 """A file that changed more recently may change again without a new timestamp, so it is read once more."""
 
@@ -300,6 +303,8 @@ class File(Controller, Restorable, Previewable):
                 writes_body = spec.body and (is_new or bodies or not values.keys().isdisjoint(_TEMPLATE_INPUTS))
                 if not (writes_body or is_new or was_absent or os.path.lexists(path)):
                     raise Failed(f"{path} no longer exists")
+                if writes_body:
+                    self._wait_for_secrets(spec)
                 data = self._wanted_data(spec) if writes_body else None
                 is_repair = is_new and self._was_found_as_declared(path, entry)
                 self._write(spec, data, _parse_found_id(resource.attributes))
@@ -358,6 +363,17 @@ class File(Controller, Restorable, Previewable):
                 with self._lock:
                     self._changing_path = ""
                     entry.signature = None
+
+    def _wait_for_secrets(self, spec: Spec) -> None:
+        """Wait until the changes of a template's secrets have settled, so that replaced ones are not written."""
+        while paths := spec.secret_files():
+            with self._lock:
+                if self._templates.inputs.poll(time.monotonic()):
+                    self._forget_renderings()
+                if not self._templates.inputs.has_pending_change(paths):
+                    return
+            if cancelled(wait=SECRET_POLL_SECONDS):
+                raise Cancelled(f"the change of {spec.path} was cancelled while its secrets were changing")
 
     def _wanted_data(self, spec: Spec) -> bytes:
         if spec.body == "Target":

@@ -64,6 +64,10 @@ class Inputs:
             raise Failed(str(self._settled[name]))
         return self._settled[name]
 
+    def has_pending_change(self, names: Collection[str]) -> bool:
+        """Return whether the last `poll` has found a change of one of these inputs that has yet to take effect."""
+        return any(self._latest.get(name) != self._settled.get(name) for name in names)
+
     def retain(self, names: Collection[str]) -> None:
         """Stop following the other inputs."""
         for name in self._settled.keys() - names:
