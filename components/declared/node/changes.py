@@ -223,6 +223,9 @@ class PlannedChange:
         # A `set` leaves the resource new if an earlier try of this change has defined it.
         is_new = {"define": True, "set": record.is_new, "undefine": False}[self.assessment.action]
         record.handle(now, ChangeBegun(attributes, undo, is_new))
+        replaces_values_for_good = undo is None and self.assessment.action != "undefine" and not self.entry.applied
+        if replaces_values_for_good:
+            record.applied_digest = ""
         if self.assessment.action == "undefine":
             record.note = ""  # It says why an earlier removal has left the resource in place.
             if self._is_retry and self.assessment.state != "missing":

@@ -138,6 +138,7 @@ class DeclaredClass:
                 self.release(entry.id)  # A resource that is declared again is adopted as it is now.
                 if entry.declaration.tombstone:  # This node has missed that declaration, so it has adopted nothing.
                     self.records.setdefault(entry.id, Record(name=name, is_foreign=True))
+            self.recall_applied(entry)
 
     def _note_rivals(self, first_name: str, second_name: str) -> None:
         """Mark two entries of one resource as rivals if either has a selector. A tombstone only gives way."""
@@ -241,6 +242,22 @@ class DeclaredClass:
             for name, entry in self.entries.items()
             if entry.applied and entry.declaration.drift == "report"
         }
+
+    def remember_applied(self, entry: Entry) -> None:
+        """Record whether the values that a resource has settled on have `drift: report`."""
+        if entry.target is None or entry.invalid:
+            return
+        record = self.record_of(entry)
+        if not entry.applied or not isinstance(record.state, Settled):
+            return
+        digest = entry.declaration.digest if entry.declaration.drift == "report" else ""
+        if digest != record.applied_digest:
+            self.keep_record(entry).applied_digest = digest
+
+    def recall_applied(self, entry: Entry) -> None:
+        """Count a declaration with `drift: report` as applied if its record says so."""
+        if entry.declaration.drift == "report" and self.record_of(entry).applied_digest == entry.declaration.digest:
+            entry.applied = True
 
     def follow(self, entry: Entry, wait: Wait | None, changed_at: float) -> None:
         """Note what a declaration waits for, and require a new discovery once its predecessors have finished.
@@ -477,6 +494,8 @@ class DeclaredClass:
         """Forget a change that has passed, together with its undo."""
         record = self.records[resource_id]
         record.handle(now, Closed())
+        if entry := self.entry_of(resource_id):
+            self.remember_applied(entry)
         if record.is_blank:
             del self.records[resource_id]
         elif resource_id not in self.names_by_id:

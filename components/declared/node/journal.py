@@ -37,7 +37,14 @@ FORMAT: Final = 5
 
 ADDED_FIELDS = {
     4: ("is_foreign", "managed_since", "released_for", "matched_digests", "copy_digests", "overwritten", "selector"),
-    5: ("has_unused_copy", "has_outdated_copy", "has_removal_error", "options_digest", "has_had_other_options"),
+    5: (
+        "has_unused_copy",
+        "has_outdated_copy",
+        "has_removal_error",
+        "applied_digest",
+        "options_digest",
+        "has_had_other_options",
+    ),
 }
 """The fields of a record that each format has added. 0.6.0 writes format 3, and 0.7.0 format 4."""
 

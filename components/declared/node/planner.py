@@ -75,6 +75,7 @@ class _Planner:
         self._note_adoption(entry)
         if record.has_failed:
             return self._leave_failed(entry, record)
+        self._declared.recall_applied(entry)  # A failure has made the entry forget that.
         if waiting := self._wait_for_calls(entry, record):
             return waiting
         if self._has_unseen_removal(entry, record):
@@ -104,6 +105,7 @@ class _Planner:
                 self._note_secrets(entry)
         elif assessment.state == "different" and assessment.obstacle == DRIFT_IS_REPORTED:
             self._note_restorable_match(entry)
+        self._declared.remember_applied(entry)
         return standing, reason
 
     def _wait_for_calls(self, entry: Entry, record: Record) -> tuple[Standing, str] | None:

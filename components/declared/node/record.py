@@ -85,6 +85,11 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """If a rollback has released the resource, the token of the only removal that may still use this record."""
     is_original_saved: bool = False
     """Whether the controller has saved the resource as it was before covey's first change."""
+    applied_digest: str = ""
+    """The digest of the values with `drift: report` that were last applied, and that are therefore not set again.
+
+    It outlasts a change that is undone, after which their declaration returns and must not overwrite an edit.
+    """
     adopted_digest: str = ""
     """The digest of the declared values that the resource has last had, unless covey has created it.
 
@@ -187,6 +192,7 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         """
         self.removed_digest = self.adopted_digest if self.is_original_saved else ""
         self.adopted_digest = ""
+        self.applied_digest = ""
         self.matched_digests = ()
         self.overwritten = {}
         self.managed_since = None
@@ -206,6 +212,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         """Note that the tombstone with this `version` has been carried out."""
         self.removed = version
         self.has_removal_error = False
+        if self.undo is None:
+            self.applied_digest = ""
         has_stayed = bool(self.note)
         if self.copy_digests and not has_stayed:
             self.has_unused_copy = True
