@@ -275,7 +275,8 @@ class ChangeQueue:
             stored = polled.resource.attributes if polled else None
             arguments = {"cls": query.cls, "key": change.key, "point": query.action, "stored": stored}
             return Change(change.call_id, "restore", deadline, arguments)
-        if polled is None and query.what == "undefine" and query.values:
+        has_key = query.values.keys() == set(description.key)
+        if polled is None and query.what == "undefine" and has_key:
             change.key = query.values
             return Change(change.call_id, "undefine", deadline, {"cls": query.cls, "key": change.key})
         if polled is None:

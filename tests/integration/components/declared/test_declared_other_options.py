@@ -49,6 +49,7 @@ def test_a_pending_removal_leaves_a_namesake(site, second, monkeypatch):
     status = site.node.call("resources", "rollout_status")
     assert status["state"] == "complete"
     assert f"stays: {OTHER_OPTIONS.explanation}" in str(status)
+    assert site.node.call("dcm", "cluster_history")[-1]["rollout"] == "skipped"
 
 
 def test_the_undo_of_a_creation_leaves_a_namesake(site, second, monkeypatch):
