@@ -2,6 +2,7 @@
 
 import pytest
 from covey.components.declared.model.removal_table import OTHER_OPTIONS
+from covey.components.declared.node import undo
 from covey.errors import Failed
 from covey.testing import clock, cluster
 from support.declared.stores import CLASSES, column, site
@@ -53,6 +54,7 @@ def test_a_pending_removal_leaves_a_namesake(site, second, monkeypatch):
 
 
 def test_the_undo_of_a_creation_leaves_a_namesake(site, second, monkeypatch):
+    monkeypatch.setattr(undo, "PATIENT_ATTEMPTS", 100)  # The undo must still be due when the options change.
     with monkeypatch.context() as patch:
         patch.setattr(site.plugin.Buckets, "undefine", fail)
         site.apply(site.entries("new", classes=["Account"], rollout={"check": ["false"], "timeout": "1s"}))
