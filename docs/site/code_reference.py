@@ -14,8 +14,10 @@ from typing import Any, Union, get_args, get_origin, is_typeddict
 import covey
 import covey.testing
 from covey.bus.messages import Role
+from covey.bus.rpc.calls.long_polls import PollingIterator
 from covey.bus.rpc.services.service import Verb
 from covey.components import SERVICE_PACKAGES
+from covey.components.client.blocking.methods import Forwarded
 from covey.plugins import hookspecs
 from covey.plugins.manager import PluginManager
 from markup import code, prose, table
@@ -66,11 +68,24 @@ def describe(name: str, value: Any, level: str = "##") -> Iterator[str]:
     yield from code(format_signature(name.rpartition(".")[2], value), "py")
     yield from (prose(value.__doc__ or ""), "")
     if inspect.isclass(value):
-        bases = [base for base in reversed(value.__mro__) if base.__module__ == value.__module__]
-        for method, function in {name: member for base in bases for name, member in vars(base).items()}.items():
-            is_derived = getattr(function, "__module__", value.__module__) != value.__module__  # See the async form.
-            if inspect.isfunction(function) and not method.startswith("_") and not is_derived:
-                yield from describe(f"{value.__name__}.{method}", function, f"{level}#")
+        yield from _describe_members(value, f"{level}#")
+
+
+def _describe_members(cls: type, level: str) -> Iterator[str]:
+    """Yield a class's properties and methods. Only name those that a blocking class derives from its async form."""
+    bases = [base for base in reversed(cls.__mro__) if base.__module__ == cls.__module__ or base is PollingIterator]
+    members = {name: member for base in bases for name, member in vars(base).items() if not name.startswith("_")}
+    functions = {name: member for name, member in members.items() if inspect.isfunction(member)}
+    own_modules = {base.__module__ for base in bases}
+    methods = {name: function for name, function in functions.items() if function.__module__ in own_modules}
+    forwarded = [name for name, member in members.items() if isinstance(member, Forwarded)]
+    if derived := sorted([*forwarded, *(functions.keys() - methods.keys())]):
+        yield from ("As in the async form: " + ", ".join(f"`{name}`" for name in derived) + ".", "")
+    properties = {name: each.__doc__ for name, each in members.items() if isinstance(each, property) and each.__doc__}
+    if properties:
+        yield from table(("Property", "Description"), ((f"`{name}`", prose(text)) for name, text in properties.items()))
+    for name, function in methods.items():
+        yield from describe(f"{cls.__name__}.{name}", function, level)
 
 
 class _SourceText(str):

@@ -78,6 +78,40 @@ def test_a_blocking_connection_stays_read_only_in_a_forked_child(daemon: testing
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout.split() == ["denied"] * 2
 
 
+HOLDER = """
+import os, sys
+import covey
+
+with covey.connect_sync(sys.argv[1]) as bus, bus.lock("forked") as lock:
+    if os.fork() == 0:
+        try:
+            lock.check()
+        except covey.LockLost:
+            print(lock.held, flush=True)
+        os._exit(0)
+    os.wait()
+    print(lock.held)
+"""
+
+
+def test_a_forked_child_does_not_hold_the_lock_of_its_parent(daemon: testing.Node) -> None:
+    command = [sys.executable, "-P", "-c", HOLDER, str(daemon.state)]
+    assert subprocess.run(command, capture_output=True, text=True, check=True).stdout.split() == ["False", "True"]
+
+
+def test_a_blocking_wait_without_time_returns_the_events_that_have_arrived(
+    daemon: testing.Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("covey.components.client.blocking.loop_thread.LOOP_TURN_SECONDS", 30)  # The host may be busy.
+    with covey.connect_sync(daemon.state) as bus, bus.subscribe("tick") as events:
+        for number in range(5):
+            bus.publish("tick", number)
+        block_until(lambda: events.backlog == 5)
+        assert [events.get(timeout=0).body for _ in range(5)] == list(range(5))
+        with pytest.raises(covey.Timeout):
+            events.get(timeout=0)
+
+
 def test_a_blocking_lock_can_be_held_outside_a_block(daemon: testing.Node) -> None:
     with covey.connect_sync(daemon.state) as bus:
         lock = bus.lock("export")

@@ -36,6 +36,9 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 CLOSED_MESSAGE = "this connection is closed"
 
+LOOP_TURN_SECONDS = 0.1
+"""The most that a busy event loop may add to the timeout of `SyncIterator.get`."""
+
 
 async def resolve(function: Callable[[], Any]) -> Any:
     """Call a function, and await its result if it is awaitable."""
@@ -86,8 +89,9 @@ class LoopThread:
         """Start a function on the loop; raises ConnectionLost."""
         self.check_process()
         if threading.current_thread() is self._thread:
-            hint = "make the handler a plain function, or give the middleware another connection"
-            raise not_run(UsageError("middleware or an async handler cannot use the blocking connection", hint))
+            hint = "make the handler a plain function, or give the middleware or callback another connection"
+            message = "a callback, middleware or an async handler cannot use the blocking connection"
+            raise not_run(UsageError(message, hint))
         with self._lock:
             if self._closed.is_set():
                 raise not_run(ConnectionLost(CLOSED_MESSAGE))
@@ -178,7 +182,7 @@ class ClosableIterator(Protocol[T_co]):
 
 
 class SyncIterator(Generic[T]):
-    """A blocking iterator for use by one thread. As a context manager, it closes on exit.
+    """A blocking iterator for use by one thread, such as a watch. As a context manager, it closes on exit.
 
     A timeout or an interrupted wait loses no event, because the wait continues in the background. It ends when the
     iterator is closed or garbage-collected.
@@ -219,7 +223,7 @@ class SyncIterator(Generic[T]):
         self._loop.check_process()
         try:
             future = self._pending = self._pending or self._loop.submit(self._events.__anext__)
-            error = self._loop.wait(future, timeout)
+            error = self._wait(future, timeout)
         except TimeoutError:
             raise Timeout(f"no event within {timeout:g} s") from None
         except (CancelledError, ConnectionLost):
@@ -228,3 +232,12 @@ class SyncIterator(Generic[T]):
         if isinstance(error, StopAsyncIteration):
             raise StopIteration
         return future.result()
+
+    def _wait(self, future: Future[T], timeout: float | None) -> BaseException | None:
+        """Wait for the future. However short the timeout, let the loop fetch an event that has already arrived."""
+        try:
+            return self._loop.wait(future, timeout)
+        except TimeoutError:
+            # The loop works in order, so it has taken the first step of `future` once this has run.
+            self._loop.submit(lambda: None).exception(LOOP_TURN_SECONDS)
+            return future.exception(0)

@@ -198,7 +198,7 @@ async def _send(registry: RegistryMethods, call: Call) -> Outcome:
 
 
 class Held:
-    """What leases and locks have in common. Use them with `async with`, or call `acquire` and `release`."""
+    """What leases and locks have in common. Use each once: with `async with`, or call `acquire` and `release`."""
 
     def __init__(self, renewal: Renewal) -> None:
         self._renewal = renewal
@@ -206,10 +206,13 @@ class Held:
         self._task: asyncio.Task[Any] | None = None
         self._cancelling = 0  # The task's pending cancellations when it entered the block.
         self._cancelled = False
+        self._pid = os.getpid()
 
     @property
     def held(self) -> bool:
         """Whether it may be relied on now. This reads the clock, so it is right even if the event loop was blocked."""
+        if self._pid != os.getpid():  # A forked child does not learn when its parent releases it.
+            return False
         return self._machine.state == "held" and lease_clock() < self.deadline
 
     @property
@@ -224,6 +227,8 @@ class Held:
 
     def check(self) -> None:
         """Raise LeaseLost or LockLost unless it is held."""
+        if self._pid != os.getpid():
+            raise self._loss_error("it stays with the process that has forked this one")
         if not self.held:
             error = self._machine.error if self._machine.state == "ended" else CoveyError("its deadline has passed")
             raise self._loss_error(error.message if error and self._renewal.was_held else "it is not held")

@@ -30,7 +30,8 @@ class FileSystem(Controller):
     @cached_property
     def _listed(self) -> ListedNames:
         state = self.node.state if hasattr(self, "node") else ""
-        file = Path(state, "controllers", "filesystem.json") if state else None
+        name = __name__.removeprefix("covey.controllers.builtin.")  # A copy of this package gets a file of its own.
+        file = Path(state, "controllers", f"{name}.json") if state else None
         return ListedNames(file, logging.getLogger(__name__))
 
     def discover(self) -> Iterator[Found]:
