@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping
 from ....controllers.schema.file_declarations import is_absence
 from ....errors import Refused
 from ..model.declaration import Declaration
+from .dependants import Dependants
 from .removal_plan import Classes, PlacedResource, declared_resources
 
 HINT = "nothing was changed; first remove `protect` in an apply of its own"
@@ -36,6 +37,19 @@ def refuse_protected_removals(
         for (cls, key), declared in declared_resources(existing, classes, node).items():
             if (cls, key) in removed:
                 raise Refused(f"resources/{declared.name} protects {cls} {key} on {node} from removal", HINT)
+
+
+def refuse_protected_dependants(dependants: Dependants) -> None:
+    """Raise Refused if a confirmed removal may take a protected resource with it."""
+    protected = {name for name, each in dependants.before.items() if each.protect}
+    if not protected:
+        return
+    for cls, key, node in dependants.list_removals():
+        for each in dependants.find((cls, key, node)):
+            if each.name in protected:
+                resource = f"{each.cls} {each.key}".strip()
+                message = f"resources/{each.name} protects {resource}, which may go with {cls} {key} on {node}"
+                raise Refused(message, HINT)
 
 
 def _is_absent_on(node: str, declaration: Declaration) -> bool:

@@ -8,8 +8,10 @@ Planning it takes these steps, each of which has a module of its own:
 4. Ask each node what it would do.
 5. Add the confirmed removals that the removal table allows, and the cancelled ones.
 6. Add the rollout.
+7. Name the dependants that the removals may take with them.
 
-`../README.md` defines *actor*, `slips.py` defines *slip* and *claim*, and `leftover_plan.py` defines *leftovers*.
+`../README.md` defines *actor*, `slips.py` defines *slip* and *claim*, `leftover_plan.py` defines *leftovers*, and
+`dependants.py` defines *dependant*.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from ...resources.rpc.class_variants import ClassVariants
 from ...sections.node_names import find_former_names, warn_of_former_names
 from ...sections.plan import ClusterFile, Plan
 from ...sections.section import Section, SectionPlanner, StoredSections
-from ..model.actors import Actors, assign_to_actors
+from ..model.actors import Actors, actor_name, assign_to_actors
 from ..model.declaration import GUARD_KEY, PREFIX, SECTION, Declaration
 from ..model.selectors import LabelsByNode, bind_selectors
 from ..rollouts.driver import RolloutDriver, list_online
@@ -43,13 +45,14 @@ from ..store.actors import fetch_actors, plan_actors, with_present_scopes
 from ..store.content_store import ContentStore
 from ..store.removals import read_removals
 from .cluster_check import ClusterCheck
+from .dependants import Dependants
 from .effects import declared_effects
 from .leftover_plan import plan_leftovers, resume_rollback
 from .node_preview import NodePreview, call_peer
 from .open_rollout import OpenRollout
 from .parsing import as_declarations, parse_section, problem_at
 from .pending_plan import PendingRemovals
-from .protection import refuse_protected_removals
+from .protection import refuse_protected_dependants, refuse_protected_removals
 from .redeclarations import find_last_undeclared
 from .removal_decisions import RemovalDecisions
 from .removal_plan import RemovalUpdate, plan_removals
@@ -180,9 +183,10 @@ class DeclarationSection(SectionPlanner):
         return plan
 
     async def _plan_work(self, file: ClusterFile, plan: Plan, review: Review, reviewed: _Reviewed) -> None:
-        """Add the nodes' changes, the removals and the rollout to a valid plan: steps 4 to 6 of the module's list."""
+        """Add the nodes' changes, the removals and the rollout to a valid plan: steps 4 to 7 of the module's list."""
         file, compared = await self._compare_declarations(file, plan, review, reviewed)
         previewed = await self._ask_nodes(file, plan, review, reviewed, compared)
+        confirmed = set(file.undefine)
         file, removals, pending_rows = await self._plan_removals(file, plan, review, reviewed, compared, previewed)
 
         plan.warnings += previewed.warnings
@@ -206,6 +210,13 @@ class DeclarationSection(SectionPlanner):
                 compared.left_alone,
             )
         plan.node_changes += pending_rows
+
+        nodes = {*reviewed.nodes, *map(actor_name, reviewed.actors.values())}
+        pending = removals.before.items
+        rows = plan.node_changes
+        dependants = Dependants(file, compared.old, compared.new, review.classes, nodes, pending, rows, confirmed)
+        await asyncio.to_thread(refuse_protected_dependants, dependants)
+        plan.node_changes = await asyncio.to_thread(dependants.mark_rows)
 
     async def _compare_declarations(
         self, file: ClusterFile, plan: Plan, review: Review, reviewed: _Reviewed

@@ -1,0 +1,185 @@
+"""Finds the declared resources that a removal may take with it, as a repository takes its hooks. Pure: no I/O.
+
+`depends` relates whole classes, so only the values can tell which hook belongs to which repository. A declaration
+*names* a resource if its values include all values of that resource's key. A resource of a dependent class is a
+*dependant* of a removed one, unless it names only other resources of the removed one's class.
+
+covey saves a copy only of what it removes itself, so a removal that has a dependant is irreversible.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from ....config.utilities.suggestions import format_some
+from ...interfaces.cluster_file import NodeChange
+from ...interfaces.declarations import controller_of
+from ...sections.plan import ClusterFile
+from ..model.declaration import SECTION, Declaration
+from ..model.removals import Removal
+from .removal_plan import Classes, PlacedResource, declared_resources
+
+
+class Dependant(NamedTuple):
+    """A declared resource on one node or actor. `key` is empty if it is not known, as when no node has the class."""
+
+    name: str
+    cls: str
+    key: str
+    node: str
+
+    @property
+    def placed(self) -> PlacedResource:
+        return self.cls, self.key, self.node
+
+
+class _Index(NamedTuple):
+    """The dependants of one class's resources on one node."""
+
+    by_key: dict[str, list[Dependant]]
+    unattributed: list[Dependant]
+    """Those that name no resource of the class, and so may belong to any."""
+
+
+@dataclass
+class Dependants:
+    """The dependants of one apply's removals, among the resources that are declared `before` it.
+
+    `nodes` includes the actors. `pending` are the removals of earlier applies, `rows` are the plan's, and `confirmed`
+    has the resources whose removal the user has confirmed.
+    """
+
+    file: ClusterFile
+    before: Mapping[str, Declaration]
+    after: Mapping[str, Declaration]
+    classes: Classes
+    nodes: Collection[str]
+    pending: Collection[Removal]
+    rows: Sequence[NodeChange]
+    confirmed: set[PlacedResource]
+    _indexes: dict[tuple[str, str], _Index] = field(default_factory=dict, init=False)
+
+    def list_removals(self) -> list[PlacedResource]:
+        """Return the confirmed removals, except those that leave their resources in place."""
+        return sorted(self.confirmed - self._list_with_outcome("leave"))
+
+    def find(self, removed: PlacedResource) -> list[Dependant]:
+        """Return the dependants of a resource, and theirs in turn, except those that the apply deletes first."""
+        found: dict[Dependant, None] = {}
+        parents = [removed]
+        while parents:
+            cls, key, node = parents.pop()
+            if (cls, node) not in self._indexes:
+                self._indexes[cls, node] = self._build_index(cls, node)
+            index = self._indexes[cls, node]
+            for each in (*index.by_key.get(key, ()), *index.unattributed):
+                if each not in found and each.placed not in self._deleted:
+                    found[each] = None
+                    parents.append(each.placed)
+        return list(found)
+
+    def mark_rows(self) -> list[NodeChange]:
+        """Return the rows with the dependants of their removals named. A row is split if these differ by node."""
+        marked = []
+        for row in self.rows:
+            if row.action != "undefine" and row.removal not in ("delete", "restore"):
+                marked.append(row)
+                continue
+            nodes_by_note: dict[str, list[str]] = {}
+            for node in row.nodes:
+                nodes_by_note.setdefault(self._describe_loss((row.cls, row.key, node)), []).append(node)
+            marked += [_with_loss(replace(row, nodes=nodes), note) for note, nodes in nodes_by_note.items()]
+        return marked
+
+    def _describe_loss(self, removed: PlacedResource) -> str:
+        """Return a note that names the dependants of a resource, or "" if it has none."""
+        subjects = list(dict.fromkeys(map(self._describe, self.find(removed))))
+        return f"{format_some(subjects)} may go with it, without a saved copy" if subjects else ""
+
+    def _describe(self, dependant: Dependant) -> str:
+        resource = f"{dependant.cls} {dependant.key}".strip()
+        owner = self.file.owner_of(SECTION, dependant.name)
+        entry = f"resources/{dependant.name} of {owner}" if owner else f"resources/{dependant.name}"
+        return f"{resource} ({entry})"
+
+    @cached_property
+    def _deleted(self) -> set[PlacedResource]:
+        """The resources with a deletion of their own. A plan without confirmations shows what all of them would do."""
+        deletions = self._list_with_outcome("delete")
+        return deletions & self.confirmed if self.confirmed else deletions
+
+    def _list_with_outcome(self, outcome: str) -> set[PlacedResource]:
+        return {(row.cls, row.key, node) for row in self.rows if row.removal == outcome for node in row.nodes}
+
+    def _build_index(self, cls: str, node: str) -> _Index:
+        index = _Index({}, [])
+        candidates = list(self._list_candidates(cls, node))
+        keys = self._list_keys(cls, node) if candidates else {}
+        for candidate, values in candidates:
+            texts = _as_texts(values)
+            named = [key for key, parts in keys.items() if parts <= texts]
+            for key in named:
+                index.by_key.setdefault(key, []).append(candidate)
+            is_known_to_depend = bool(self.classes.get(candidate.cls))
+            if not named and is_known_to_depend:
+                index.unattributed.append(candidate)
+        return index
+
+    def _list_keys(self, cls: str, node: str) -> dict[str, set[str]]:
+        """Return the values in the key of each resource of a class that the apply knows, by the key as text."""
+        keys = {each.key: each.values for each in self.pending if each.cls == cls}
+        for declarations in (self.before, self.after):
+            resources = declared_resources(declarations, {cls: self.classes.get(cls, ())}, node)
+            keys |= {key: declared.key for (_, key), declared in resources.items()}
+        return {key: _as_texts(values) for key, values in keys.items()}
+
+    def _list_candidates(self, cls: str, node: str) -> Iterator[tuple[Dependant, Mapping[str, Any]]]:
+        """Yield the resources that could depend on those of a class on a node, with their values at the removal.
+
+        A class that no online node has may depend on any other.
+        """
+        classes = {
+            name: descriptions
+            for name, descriptions in self.classes.items()
+            if not descriptions or any(cls in each.depends for each in descriptions)
+        }
+        before = {name: each for name, each in sorted(self.before.items()) if each.cls in classes}
+        removes_first = any(each.removes_first for each in self.classes.get(cls, ()))
+        for place in self._list_related_nodes(node) if before else ():
+            keys = {each.name: key for (_, key), each in declared_resources(before, classes, place).items()}
+            later = declared_resources(self.after, classes, place)
+            for name, declaration in before.items():
+                if not declaration.concerns(place):
+                    continue
+                key = keys.get(name, "")
+                successor = later.get((declaration.cls, key))
+                # The apply may move the resource to another parent, which usually precedes the old parent's removal.
+                current = self.after[successor.name] if successor and not removes_first else declaration
+                yield Dependant(name, declaration.cls, key, place), current.for_node(place).values
+
+    def _list_related_nodes(self, node: str) -> list[str]:
+        """Return the nodes whose resources can depend on those of a node. An actor's belong to the whole cluster."""
+        if controller_of(node):
+            return sorted(self.nodes)
+        return [node, *sorted(filter(controller_of, self.nodes))]
+
+
+def _with_loss(row: NodeChange, note: str) -> NodeChange:
+    if not note:
+        return row
+    notes = [row.removal_note, note] if row.removal_note else [note]
+    return replace(row, removal_note="; ".join(notes), is_irreversible=True)
+
+
+def _as_texts(value: Any) -> set[str]:
+    """Return the single values in a value, which may have lists and mappings, as text."""
+    if isinstance(value, Mapping):
+        return _as_texts(list(value.values()))
+    if isinstance(value, list | tuple):
+        return {text for item in value for text in _as_texts(item)}
+    return {str(value)}
