@@ -27,6 +27,7 @@ from ...interfaces.cluster_file import NODE_IS_OFFLINE, RETURNS_FROM_COPY, NodeC
 from ...interfaces.declarations import controller_of
 from ...interfaces.resources import DeclaredChange
 from ...resources.actors.directory import ActorDirectory
+from ...resources.change_roles import requires_admin
 from ...resources.messages import SERVICE
 from ...sections.plan import ClusterFile
 from ..model.actors import Actors, actor_definitions
@@ -128,13 +129,23 @@ class NodePreview:
         expected = self._offline_rows(node, old, _concerning(node, self._after))
         released = {row.name: old[row.name] for row in expected if row.action == "release"}
         rows = await self._ask(node, number, is_online, old=released, new={})
-        # Clear the fields that would reveal the host's contents to this caller.
-        return [replace(row, warnings=UNSET, stays=UNSET, overwritten=UNSET) for row in rows]
+        return [_without_host_details(row) for row in rows]
 
     async def _rows_of(self, node: str, number: int, is_online: bool) -> list[DeclaredChange]:
-        """Return all rows of one node."""
+        """Return all rows of one node. They include the differences of declarations that the caller may not change."""
         old = _concerning(node, self._replaced)
-        return await self._ask(node, number, is_online, old, _concerning(node, self._after))
+        if self._file.role >= Role.ADMIN:
+            # A node previews a class that requires an admin only with an approval, which an operator's entry lacks.
+            old = {name: replace(each, approval=each.approval or "given") for name, each in old.items()}
+        rows = await self._ask(node, number, is_online, old, _concerning(node, self._after))
+        return [row if self._may_see_previews(row.cls) else _without_host_details(row) for row in rows]
+
+    def _may_see_previews(self, cls: str) -> bool:
+        """Return whether the caller's role is known to allow changes of a class, in all its versions."""
+        if self._file.role >= Role.ADMIN:
+            return True
+        descriptions = self._classes.get(cls, ())
+        return bool(descriptions) and not any(map(requires_admin, descriptions))
 
     async def _ask(
         self, node: str, number: int, is_online: bool, old: _Declarations, new: _Declarations
@@ -352,6 +363,11 @@ def _as_node_change(row: DeclaredChange, node: str, decisions: RemovalDecisions)
         removal_note=decision.explanation or UNSET,
         is_irreversible=decision.is_irreversible or UNSET,
     )
+
+
+def _without_host_details(row: DeclaredChange) -> DeclaredChange:
+    """Return a row without the fields that could reveal the host's contents to a caller whose role is too low."""
+    return replace(row, warnings=UNSET, stays=UNSET, overwritten=UNSET)
 
 
 def _has_content(declaration: Declaration) -> bool:

@@ -24,6 +24,7 @@ from ....controllers.schema.queries import AssignedResource
 from ....errors import CoveyError
 from ...interfaces.cluster_file import NOT_REMOVABLE
 from ...interfaces.resources import DeclaredChange
+from ...resources.change_roles import requires_admin
 from ..model.declaration import Declaration, interpret
 from ..model.removal_table import Ability, Origin, ability_of
 from . import reports
@@ -170,8 +171,8 @@ class NodePreview:
         description = observation.description
         if description is None or not description.is_previewable or observation.problem:
             return observation
-        entries = [each for each in declared.entries.values() if _may_be_shown(each) and each.id not in except_for]
-        unlisted = [each for each in entries if not self._is_listed(each, observation)]
+        entries = [each for each in declared.entries.values() if _may_be_previewed(each, description)]
+        unlisted = [each for each in entries if each.id not in except_for and not self._is_listed(each, observation)]
         previews = await _ask(self._bus, description, _as_items(unlisted), wants_attributes=True)
         found = {entry.id: preview.attributes for entry, preview in zip(unlisted, previews, strict=True)}
         # Empty attributes mean that the controller cannot tell, so those of a discovery are better.
@@ -201,9 +202,9 @@ class NodePreview:
         """
         if new.description is None or not new.description.is_previewable:
             return rows
-        names = [row.name for row in rows if _may_be_shown(source.entries[row.name])]
+        names = [row.name for row in rows if _may_be_previewed(source.entries[row.name], new.description)]
         items = _as_items(source.entries[name] for name in names)
-        declared = _as_items(filter(_may_be_shown, new.entries.values()))
+        declared = _as_items(each for each in new.entries.values() if _may_be_previewed(each, new.description))
         previews = await _ask(self._bus, new.description, items, declared, is_removal=is_removal)
         by_name = dict(zip(names, previews, strict=True))
         return [_with_preview(row, by_name.get(row.name, ReportedPreview())) for row in rows]
@@ -226,9 +227,10 @@ class NodePreview:
         if observation.description is None or not observation.description.is_previewable:
             return [], False
         keys, admin_keys = _action_targets(observation.description, list(declarations))
-        # The controller is asked about a target that an admin names, or that it has already discovered. A target that
-        # only an operator names does not become a resource, so it counts as missing.
-        reachable = [text for text in keys if text in admin_keys or observation.find(text)]
+        # If the class requires an admin, a target that only an operator names does not become a resource. So it counts
+        # as missing, unless the controller has already discovered it.
+        permitted = admin_keys if requires_admin(observation.description) else keys.keys()
+        reachable = [text for text in keys if text in permitted or observation.find(text)]
         items = [AssignedResource(keys[text], {}) for text in reachable]
         previews = await _ask(self._bus, observation.description, items, wants_attributes=True)
         existing = {text for text, preview in zip(reachable, previews, strict=True) if preview.attributes is not None}
@@ -353,14 +355,14 @@ async def _ask(
     return previews + [ReportedPreview(warnings=[UNCHECKED_WARNING])] * (len(items) - len(previews))
 
 
-def _may_be_shown(entry: Entry) -> bool:
-    """Return whether a controller may see a declaration that is not stored: it is valid, and an admin has written it.
+def _may_be_previewed(entry: Entry, description: ClassDescription) -> bool:
+    """Return whether a controller may see a declaration: it is valid, and its author's role may change the class.
 
     A controller runs as the daemon's user, so its preview could reveal what an operator may not read. A node without
     `ResourcesCapability.CHANGE_ROLES` lets an operator plan any class, so this node tests the `approval`, the mark of
     an admin.
     """
-    return entry.target is not None and bool(entry.declaration.approval)
+    return entry.target is not None and not entry.declaration.lacks_approval(description)
 
 
 def _as_items(entries: Iterable[Entry]) -> list[AssignedResource]:
