@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -140,10 +141,22 @@ class SimulatedHost(covey.Controller):
         return stored
 
     async def undefine(self, resource: covey.Resource) -> None:
+        name = resource.key["Name"]
         if self._host.has("removal-fails"):
             raise covey.Failed("the setting is in use")
-        self._host.record("undefine", resource.key["Name"], "changes")
-        self._host.remove_setting(resource.key["Name"])
+        if self._host.has("removal-ignored"):
+            return
+        if self._host.has(f"removal-hangs.{name}"):
+            await self._hang_in_removal(name)
+        self._host.record("undefine", name, "changes")
+        self._host.remove_setting(name)
+
+    async def _hang_in_removal(self, name: str) -> None:
+        """Outlast the deadline, as a thread does that waits for a lock."""
+        self._host.set_flag(f"removal-sent.{name}", True)
+        while self._host.has(f"removal-hangs.{name}"):
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0.5)
 
     def _check_headers(self, resource: covey.Resource, tenant: str = "") -> None:
         if resource.headers != tenant_headers(tenant):

@@ -14,7 +14,10 @@ from ..world import Area, Timeline, Unsettled, World
 from .alerts import Alerts
 from .faults import Faults
 
-FAULTS = ("changes-fail", "reload-fails", "removal-fails", "slow-changes", "action-fails", "check-fails")
+FAULTS = (
+    *("changes-fail", "reload-fails", "removal-fails", "removal-ignored"),
+    *("slow-changes", "action-fails", "check-fails"),
+)
 SETTINGS = ("limits", "owner", "site")
 ALERT_WITHIN_SECONDS = 90.0
 
@@ -101,9 +104,7 @@ class Declared(Area):
         """The resource must stay, also once nothing prevents its removal."""
         world = self.world
         blocked = [node for node, key in self._removals if key == name and world.hosts[node].has("removal-fails")]
-        outcome = await world.covey(f"resource keep Setting {name}")
-        if not outcome.is_refused:
-            self._removals = {removal: at for removal, at in self._removals.items() if removal[1] != name}
+        outcome = await self.keep(name)
         if outcome.code == 0 and blocked:
             await asyncio.sleep(3)  # An attempt may be in flight.
             first = len(self.changes())
@@ -112,6 +113,13 @@ class Declared(Area):
             for change in self.changes()[first:]:
                 if (change.event, change.key) == ("undefine", name):
                     world.report("kept-but-removed", f"{name} was removed from {change.node}")
+
+    async def keep(self, name: str) -> Outcome:
+        """Cancel the removal of a setting."""
+        outcome = await self.world.covey(f"resource keep Setting {name}")
+        if not outcome.is_refused:
+            self._removals = {removal: at for removal, at in self._removals.items() if removal[1] != name}
+        return outcome
 
     @step("declared", weight=2, commands=["cluster wait-for"])
     async def wait_until_converged(self) -> None:
