@@ -104,7 +104,9 @@ class Declared(Area):
         """The resource must stay, also once nothing prevents its removal."""
         world = self.world
         blocked = [node for node, key in self._removals if key == name and world.hosts[node].has("removal-fails")]
-        outcome = await self.keep(name)
+        outcome = await world.covey(f"resource keep Setting {name}")
+        if not outcome.is_refused:
+            self.forget_removal(name)
         if outcome.code == 0 and blocked:
             await asyncio.sleep(3)  # An attempt may be in flight.
             first = len(self.changes())
@@ -114,12 +116,8 @@ class Declared(Area):
                 if (change.event, change.key) == ("undefine", name):
                     world.report("kept-but-removed", f"{name} was removed from {change.node}")
 
-    async def keep(self, name: str) -> Outcome:
-        """Cancel the removal of a setting."""
-        outcome = await self.world.covey(f"resource keep Setting {name}")
-        if not outcome.is_refused:
-            self._removals = {removal: at for removal, at in self._removals.items() if removal[1] != name}
-        return outcome
+    def forget_removal(self, name: str) -> None:
+        self._removals = {removal: at for removal, at in self._removals.items() if removal[1] != name}
 
     @step("declared", weight=2, commands=["cluster wait-for"])
     async def wait_until_converged(self) -> None:

@@ -131,6 +131,8 @@ class Removals(Area):
             await asyncio.sleep(delay)
             outcome = await self._cancel_removal(name, way, history[-1]["version"])
             await removal
+        if outcome is not None and not outcome.is_refused:
+            world.area(Declared).forget_removal(name)  # The apply has noted it, and may have ended only now.
         if outcome is None or not is_comparable or not world.is_calm_since(baseline.at):
             return
         world.log.info("the cancellation of the removal of %s is judged", name)
@@ -147,7 +149,7 @@ class Removals(Area):
 
     async def _cancel_removal(self, name: str, way: str, version: int) -> Outcome | None:
         if way == "keep":
-            return await self.world.area(Declared).keep(name)
+            return await self.world.covey(f"resource keep Setting {name}")
         line = self._apply_line(name, _setting(name))
         if way == "rollback":
             line = f"cluster rollback {version} --owner {name}"
