@@ -252,7 +252,7 @@ def _with_preview(row: DeclaredChange, preview: ReportedPreview) -> DeclaredChan
     origin, its answer replaces the row's. But the answer "created" is ignored if it is about an earlier declaration of
     the same resource.
     """
-    row = replace(row, warnings=_warnings_of(preview) or UNSET)
+    row = replace(row, warnings=[*(row.warnings or ()), *_warnings_of(preview)] or UNSET)
     if row.action != "release":
         return row
     # The controller's answer comes from the *original*, the state that it saved before covey's first change. If the
