@@ -211,6 +211,8 @@ class DeclaredChange(DeclaredResource, frozen=True):
     """Whether the controller has a copy from an earlier deletion that was never restored. Nodes send it from 0.8.0."""
     has_had_other_options: Maybe[bool] = UNSET
     """Whether the controller's options have changed since the node's record of a released resource began."""
+    has_other_options: Maybe[bool] = UNSET
+    """Whether the node has yet to adopt a released resource under those options, so that it would not remove it."""
 
 
 class RunError(Result, frozen=True):

@@ -16,6 +16,7 @@ from covey.components.declared.node.declared_class import DeclaredClass
 from covey.components.declared.node.entries import ExpectedResult
 from covey.components.declared.node.record import Record
 from covey.components.resources.local.absences import Absences
+from covey.errors import ResourceStays
 from support.declared.removals.cluster import connect_plans
 from support.declared.removals.host import FOUND, Clock, Host, connect_hosts
 from support.declared.removals.world import UNTIL_SETTLED, VARIANTS, RemovalWorld, generate
@@ -225,6 +226,83 @@ def test_a_record_without_a_digest_of_the_options_gets_the_present_one(switches,
 def test_an_apply_deletes_what_a_failed_creation_has_left(world):
     episode = [*steps("break_call", BUCKET + HALFWAY), ("declare", BUCKET, 2), *steps("drop", BUCKET)]
     assert play(6 + GUARDED + SECOND_HOST, episode, world) is None
+
+
+def test_a_plan_does_not_promise_a_deletion_just_after_a_change_of_options(world):
+    episode = [*steps("declare", BUCKET), ("switch", BUCKET + WITH_NAMESAKE, 0), *steps("drop", BUCKET)]
+    assert play(EMPTY_HOST, episode, world) is None
+
+
+def test_the_copy_of_a_resource_that_has_never_matched_is_not_replaced_unmarked(world):
+    episode = [*steps("break_call", 64), ("declare", 64, 2), *steps("drop", 64), *steps("declare roll_back", PAGE)]
+    assert play(FULL_HOST, episode, world) is None
+
+
+def test_an_apply_deletes_what_a_creation_brings_after_its_timeout(world):
+    episode = [*steps("break_call", BUCKET + LATE), ("declare", BUCKET, 2), *steps("drop", BUCKET)]
+    assert play(GUARDED + ZONE_FOR_BUCKET, episode, world) is None
+
+
+def test_a_declaration_that_is_renamed_after_its_failure_is_tried_again(world):
+    episode = [("declare", 17, 1), ("switch", 17, 1), *steps("rename", BUCKET)]
+    assert play(3 + GUARDED, episode, world) is None
+
+
+def record_plans(played):
+    plans, apply = [], played.cluster.apply
+
+    async def recording(*arguments, **options):
+        plans.append(await apply(*arguments, **options))
+        return plans[-1]
+
+    played.cluster.apply = recording
+    return plans
+
+
+def test_plans_say_that_a_failed_removal_may_have_left_only_the_copy_intact(world):
+    played = world(EMPTY_HOST)
+    (host,) = played.hosts
+    played.declare(PAGE)
+    played.finish()
+    plans = record_plans(played)
+    host._do_half = lambda request, _: host.resources["Page"]  # No listing shows the damage.
+    played.break_call(PAGE + HALFWAY)
+    played.drop(PAGE)
+    played.run(1)
+    played.declare(PAGE)
+    assert any("may have damaged it" in warning for warning in plans[-1].warnings)
+    played.finish()
+    played.drop(PAGE)
+    assert [row.is_irreversible for row in plans[-1].node_changes] == [True]
+
+
+def test_a_plan_warns_that_a_copy_is_from_before_a_change_of_options(world):
+    played = world(EMPTY_HOST)
+    for operation in (played.declare, played.drop, played.switch):
+        operation(PAGE)
+        played.finish()
+    plans = record_plans(played)
+    played.declare(PAGE)
+    assert any("its copy may be another's" in warning for warning in plans[-1].warnings)
+
+
+def test_a_turn_reports_a_resource_that_has_returned_without_its_data(world, monkeypatch):
+    played = world(EMPTY_HOST)
+    (host,) = played.hosts
+    for operation in (played.declare, played.drop):
+        operation(PAGE)
+        played.finish()
+    carry_out = host._carry_out
+
+    def lack_copy(request, stored):
+        if request.what == "restore":
+            raise ResourceStays("its copy is gone")
+        return carry_out(request, stored)
+
+    monkeypatch.setattr(host, "_carry_out", lack_copy)
+    played.declare(PAGE)
+    played.finish()
+    assert "is defined without its earlier data: its copy is gone" in host.report.message
 
 
 def returning(value):

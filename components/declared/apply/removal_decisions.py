@@ -65,7 +65,7 @@ class RemovalDecisions:
             return decide(Reason.SLIP, origin, ability)._replace(explanation=self.slips[row.name])
         if has_missed_release(row.managed_since or None, self.last_undeclared.get(row.name)):
             return MISSED_RELEASE
-        if row.has_had_other_options and self.file.is_rollback:
+        if row.has_other_options or (row.has_had_other_options and self.file.is_rollback):
             return OTHER_OPTIONS
         decision = decide(Reason.ROLLED_BACK if self.file.is_rollback else Reason.DROPPED, origin, ability)
         if decision.outcome == "leave":

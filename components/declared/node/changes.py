@@ -135,7 +135,9 @@ class PlannedChange:
         """Note that the controller has saved a copy."""
         record = self._declared.keep_record(self.entry)
         if point == "removal":
-            record.copy_digests = record.matched_digests if self._deletes_restorable_data else ()
+            # The copy of a resource that has never matched its declaration returns for one that has only the key.
+            digests = record.matched_digests or (self.entry.declaration.digest,)
+            record.copy_digests = digests if self._deletes_restorable_data else ()
             record.has_unused_copy = False  # The new copy has replaced any earlier one.
             record.has_outdated_copy = False
         else:
@@ -439,6 +441,7 @@ class PlannedChange:
             self._note_success(record)
         elif action == "undefine":
             self._declared.note_copy_outdated(record)
+            record.has_unused_copy |= record.has_outdated_copy  # The call may have left only the copy intact.
         elif action == "define" and self._has_saved_original and not self._declared.has_copy_for(self.entry):
             # The saved original says that the resource does not exist. Somebody else may create it before the next
             # attempt, which must therefore save it again. What a failed restoration has left is no original, though.

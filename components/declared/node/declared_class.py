@@ -290,8 +290,9 @@ class DeclaredClass:
         for name, entry in self.entries.items():
             if name in names:
                 entry.error = None
-        for record in self.records.values():
-            if record.name not in names:
+        for resource_id, record in self.records.items():
+            is_renamed_in_turn = self.names_by_id.get(resource_id) in names
+            if record.name not in names and not is_renamed_in_turn:
                 continue
             if record.error:
                 record.handle(now, ErrorNoted(""))  # An empty message clears the error.

@@ -197,6 +197,8 @@ class Entry:
     attempted_at: float = -math.inf
     retry_at: float = -math.inf
     error: CoveyError | None = None
+    missing_data: str = ""
+    """Says that the controller could not restore the deleted resource from its copy, and why."""
     was_interrupted: bool = False
     """Whether the controller has stopped during the last change, which therefore did not count as an attempt."""
     corrected_at: list[float] = field(default_factory=list)

@@ -143,7 +143,10 @@ class _Planner:
             return
         if entry.target is None or entry.invalid or self._observation.problem:
             return
-        if self._observation.listed_at >= entry.declared_at and self._observation.attributes(entry.id) is not None:
+        observation = self._observation
+        is_listed = observation.listed_at >= entry.declared_at and observation.attributes(entry.id) is not None
+        may_yet_appear = observation.is_outstanding(entry.id) and self._declared.record_of(entry).is_new
+        if is_listed or may_yet_appear:
             self._declared.keep_record(entry).note_match(entry.declaration.digest)
 
     def _is_settling(self, entry: Entry) -> bool:

@@ -51,6 +51,11 @@ KEEPS_CHANGING = "it was corrected three times in five minutes, so something els
 
 MAX_NODE_DIFF_LINES = 50
 
+MAY_BE_DAMAGED = (
+    "a failed attempt to remove it may have damaged it; "
+    "to get its saved copy back, let the removal finish before you declare it again"
+)
+
 
 # --- drift ---
 
@@ -152,10 +157,11 @@ def _describe_adjustments(entry: Entry, record: Record) -> Iterator[str]:
 def turn_warnings(name: str, entry: Entry, record: Record) -> list[str]:
     """Return how a resource that has passed its turn is not quite as declared.
 
-    Its controller has adjusted a value, its removal has left an outdated copy, or it stays for the reason in `note`.
+    Its controller has adjusted a value or lacks its data, its removal has left an outdated copy, or it stays for the
+    reason in `note`.
     """
     if not entry.declaration.tombstone:
-        messages = list(_describe_adjustments(entry, record))
+        messages = [*_describe_adjustments(entry, record), entry.missing_data]
     elif record.has_outdated_copy and not record.note:
         messages = [f"is removed, but {OUTDATED_COPY}"]
     else:
@@ -210,6 +216,10 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
         for attribute in _without_earlier_value(declared, entry, observation):
             note = f"{attribute} stays as it is, because covey knows no earlier value"
             yield DeclaredChange(name, entry.declaration.cls, entry.key, "skip", note)
+        record = declared.record_of(entry)
+        if record.is_removing and record.has_unused_copy and found.action != "define":
+            note = "its removal is cancelled"
+            yield DeclaredChange(name, entry.declaration.cls, entry.key, "skip", note, warnings=[MAY_BE_DAMAGED])
         if found.state == "ok":
             continue
         action, note = _describe_action(found)
@@ -223,9 +233,17 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
             note = f"will fail: {problem.message}"
         diffs = _text_diffs(entry, observation) if action in ("set", "skip") else {}
         row = DeclaredChange(name, entry.declaration.cls, entry.key, action, note, diffs or UNSET)
-        if returns_from_copy and declared.record_of(entry).has_outdated_copy:
-            row = replace(row, warnings=[OUTDATED_COPY])
+        if returns_from_copy:
+            row = replace(row, warnings=_doubts_about_copy(declared, record) or UNSET)
         yield replace(row, has_unused_copy=passes_over_copy or UNSET)
+
+
+def _doubts_about_copy(declared: DeclaredClass, record: Record) -> list[str]:
+    """Return why the copy from which a deleted resource returns may not have the data that the user expects."""
+    doubts = [OUTDATED_COPY] if record.has_outdated_copy else []
+    if declared.has_other_options(record):
+        doubts.append("the options of its controller have changed since its deletion, so its copy may be another's")
+    return doubts
 
 
 def _without_earlier_value(declared: DeclaredClass, entry: Entry, observation: Observation) -> list[str]:
@@ -276,6 +294,7 @@ def preview_releases(
             is_unlisted = record.is_new and not record.is_created and observation.is_gone(identity.id)
             row = _release_row(name, cls, identity.key, record)
             row = replace(row, has_had_other_options=after.has_had_other_options(record) or UNSET)
+            row = replace(row, has_other_options=after.has_other_options(record) or UNSET)
             yield replace(row, is_unlisted=is_unlisted or UNSET, has_unused_copy=after.has_unused_copy(identity.id))
         elif name not in after.entries and (key_change := after.record_of(entry).key_change):
             # Its resource exists under a key that no declaration has, so not even `--undefine` removes it.

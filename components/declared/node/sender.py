@@ -193,7 +193,8 @@ class ChangeSender:
         try:
             row = await self._surroundings.runner.request(request)
         except ResourceStays as error:
-            log.warning("resources/%s is defined without its earlier data: %s", change.name, error.message)
+            change.entry.missing_data = f"is defined without its earlier data: {error.message}"
+            log.warning("resources/%s %s", change.name, change.entry.missing_data)
             record.copy_digests = ()
             return False
         record.note_copy_restored()

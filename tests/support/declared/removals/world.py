@@ -241,7 +241,7 @@ class RemovalWorld:
         self._command(listed, undefine=True, is_repeated=is_repeated, **options)
         self.finish()
         for (host, cls), results in allowed.items():
-            if host.resources[cls] not in results and cls not in host.uncertain_origins:
+            if results and host.resources[cls] not in results and cls not in host.uncertain_origins:
                 raise Broken("as it was", f"the {cls} on {host.name} is {host.resources[cls]}, not one of {results}")
 
     def roll_back_all(self, undefine, is_repeated=False):
@@ -354,13 +354,16 @@ class RemovalWorld:
             raise Broken("marked", f"{host.name} has replaced the only copy of {copy}, which was not marked")
 
     def _list_allowed(self, host, cls, earlier, target, slips):
-        """Return what a resource may be after a rollback to the entries `target`, under which it was `earlier`."""
+        """Return what a resource may be after a rollback to the entries `target`, under which it was `earlier`.
+
+        Return None if that depends on how far an unfinished change gets.
+        """
         if is_declared(target, host, cls) or not is_declared(self.cluster.entries, host, cls):
             return {earlier}
         if cls in slips:
             # Only a removal could take the apply back, and `slip` forbids it: the selector of the target matches no
-            # node, or the other owner lists the resource. So it stays as it is, unless an unfinished change is undone.
-            return {host.resources[cls]} if self._is_settled else {host.resources[cls], earlier}
+            # node, or the other owner lists the resource. So it stays as it is, unless a change is unfinished.
+            return {host.resources[cls]} if self._is_settled else None
         (values,) = (entry["values"] for entry in self.cluster.entries.values() if entry["class"] == cls)
         if earlier is None and values in self._declared[cls]:
             # The apply may have undone the deletion of an adopted resource, and so given the host its own one back.
