@@ -248,6 +248,11 @@ def test_a_declaration_that_is_renamed_after_its_failure_is_tried_again(world):
     assert play(3 + GUARDED, episode, world) is None
 
 
+def test_a_rollback_keeps_the_copy_whose_restoration_has_had_no_effect(world):
+    episode = [*steps("declare drop break_call", PAGE), ("declare", PAGE, 3), *steps("roll_back", PAGE)]
+    assert play(GUARDED, episode, world) is None
+
+
 def record_plans(played):
     plans, apply = [], played.cluster.apply
 
@@ -376,8 +381,8 @@ FAULTS = {
     ),
     "an undo is believed": (
         (undo._Review, "_find_contradiction", returning("")),
-        (GUARDED, steps("declare break_call roll_back", PAGE + LATE + THEN_NO_EFFECT)),
-        "marked",
+        (GUARDED, [*steps("break_call", SLOW + THEN_NO_EFFECT), ("declare", FILE, 3), *steps("roll_back", FILE)]),
+        "reported",
     ),
     "giving an attribute back is believed": (
         (DeclaredClass, "lacks_earlier_values", returning(False)),

@@ -109,7 +109,9 @@ class PlannedChange:
         A guarded removal, which is undone after a failure, needs a copy. Any other needs one only if data could be
         lost. In both cases, a retry keeps the copy from the first try, which may have destroyed part of the resource.
         """
-        if self.assessment.state == "missing" and self._declared.has_unused_copy(self.entry.id):
+        # A restoration without effect has cleared `has_unused_copy`, but not `copy_digests`.
+        may_need_copy = self._declared.restores_deleted and (record.has_unused_copy or record.copy_digests)
+        if self.assessment.state == "missing" and may_need_copy:
             return False  # A note of the absence would replace the only copy of the data.
         if self._declared.is_guarded(self.entry):
             has_copy_from_first_try = isinstance(record.undo, Restore)

@@ -290,6 +290,10 @@ class Host:
         listed = self._listed[cls]
         return listed and {"Path": KEY, "Content": listed.content, "Mode": listed.mode}
 
+    def is_partly_restored(self, cls):
+        declared = self.convergence.workload.classes.get(cls)
+        return declared is not None and any(map(declared.is_partly_restored, declared.entries.values()))
+
     def is_outstanding(self, cls):
         return cls in self._late_calls
 

@@ -104,6 +104,8 @@ class RemovalWorld:
 
     def run(self, rounds):
         is_settled = self._call(self.cluster.run(rounds))
+        if not is_settled and rounds == UNTIL_SETTLED and self._remove_refused_restorations():
+            is_settled = self._call(self.cluster.run(rounds))
         while is_settled and self._has_given_up() and (faulty := [host for host in self.hosts if host.has_had_fault]):
             faulty[0].has_had_fault = False
             self.cluster.start_rollout()  # The operator retries what a fault has halted.
@@ -111,6 +113,13 @@ class RemovalWorld:
         if rounds == UNTIL_SETTLED and not is_settled:
             raise Broken("done", "the hosts never settle")
         return is_settled
+
+    def _remove_refused_restorations(self):
+        """A node with other options refuses to repeat a restoration, until the operator removes what is there."""
+        refused = [host for host in self.hosts if self._has_switched and host.is_partly_restored("Page")]
+        for host in refused:
+            host.write("Page", None)
+        return bool(refused)
 
     def _has_given_up(self):
         return self.cluster.is_halted or any(host.node.given_up for host in self.hosts)
@@ -319,7 +328,8 @@ class RemovalWorld:
                 raise Broken("adopted", f"a rollback deletes the {row.cls} that {host.name} had")
             # A plan cannot know that an offline host has never had the declaration, and so keeps its own resource.
             is_foreign = not (host.is_online or row.cls == "File" or host.convergence.workload.records.get(row.cls))
-            if row.removal == "delete" and not is_foreign:
+            may_have_other_options = self._has_switched and not host.is_online  # Nor can it know of those.
+            if row.removal == "delete" and not (is_foreign or may_have_other_options):
                 self._doomed.add((host, row.cls))
             if row.removal == "delete" and not row.is_adopted:
                 self._found[host, row.cls].clear()
