@@ -24,8 +24,8 @@ MAX_NAMED_DECLARATIONS = 10
 rollout_wait_option = click.option(
     "--wait",
     is_flag=True,
-    help="Show each node's progress with the declared resources, and fail if the rollout does, or if a new or changed "
-    "failover service starts on no node (--timeout: 1h).",
+    help="Show each node's progress with the declared resources, and fail if the rollout or a planned correction "
+    "does, or if a new or changed failover service starts on no node (--timeout: 1h).",
 )
 
 command = CommandGroup("rollout", help="Show or retry the rollout of declared resources.")

@@ -78,6 +78,8 @@ class NodeChange(Result, frozen=True):
     removal_note: Maybe[str] = UNSET
     is_irreversible: Maybe[bool] = UNSET
     """Marks a step after which covey cannot bring some data back: its own, or that of a saved copy."""
+    is_correction: Maybe[bool] = UNSET
+    """Marks a step for an unchanged declaration of the file. No rollout of the apply includes it."""
 
 
 class Effect(Result, frozen=True):

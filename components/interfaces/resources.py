@@ -146,6 +146,12 @@ class DeclaredDifference(DeclaredResource, frozen=True):
 REMOVING, NOT_REMOVED = "removing", "not_removed"
 """The further states of a `DeclaredDifference`: a pending removal before and after a failed attempt."""
 
+CORRECTING_HINT = "covey is correcting it"
+"""The `hint` of a `DeclaredDifference` that its node is working on."""
+
+FIRST_ATTEMPT_HINT = "attempt 1 will follow"
+"""Ends the `hint` of a failed change that its node was told to retry, until that attempt has ended."""
+
 
 class KeptResource(msgspec.Struct):
     """A resource whose pending removal was given up on some nodes."""

@@ -8,8 +8,9 @@ import msgspec
 
 from ....config.utilities.suggestions import format_some
 from ....errors import Failed
-from ...interfaces.cluster_file import Applied, RolledBack, VersionSummary
+from ...interfaces.cluster_file import Applied, Change, ChangeSummary, RolledBack, VersionSummary
 from ...interfaces.rollouts import RolloutStatus
+from .operation import Operation
 
 
 def list_removed(applied: Applied) -> set[str]:
@@ -18,6 +19,25 @@ def list_removed(applied: Applied) -> set[str]:
     Rows with a `note` are left out, because they describe the pending removals of earlier applies.
     """
     return {row.name for row in applied.node_changes or () if row.action == "undefine" and not row.note}
+
+
+async def list_changed_since(operation: Operation, rollback: RolledBack) -> set[str]:
+    """Return the declarations that have changed since a rollback's version, even if they have changed back.
+
+    If that version is still the current one, return those that it has changed itself. An owner's rollback gets only
+    that owner's declarations.
+    """
+    history = await operation.dcm().cluster_history()
+    later = [each for each in history if each.version > rollback.version]
+    changes: list[Change | ChangeSummary] = []
+    for summary in later or history[-1:]:
+        changes += summary.changes
+        is_abridged = summary.count > len(summary.changes)
+        if is_abridged:
+            changes += (await operation.dcm().cluster_diff(old=summary.version - 1, new=summary.version)).changes
+    if rollback.owner:
+        changes = [change for change in changes if change.owner == rollback.owner]
+    return {change.name for change in changes if change.section == "resources"}
 
 
 def require_carried_out(

@@ -12,12 +12,13 @@ from msgspec.structs import replace
 from ....config.utilities.control_characters import one_line
 from ....config.utilities.suggestions import format_some
 from ....errors import CoveyError, Failed, NoQuorum, NoVerb, Timeout
-from ...interfaces.cluster_file import Applied
+from ...interfaces.cluster_file import Applied, RolledBack
 from ...interfaces.health import ClusterStatus, NodeStatus
 from ...interfaces.hold import HELD
 from ...interfaces.rollouts import RolloutNode, RolloutStatus
+from .corrections import wait_for_corrections
 from .operation import TIMEOUT_HINT, Operation
-from .outcome import list_removed, require_carried_out
+from .outcome import list_changed_since, list_removed, require_carried_out
 from .overview import fetch_hold
 from .service_starts import wait_for_starts
 from .waiting import poll_until
@@ -33,7 +34,8 @@ PROBE_TIMEOUT_SECONDS = 2.0
 async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> Applied:
     """Add the state of the rollout to the result of an apply.
 
-    With `wait`, raise Failed unless the rollout succeeds, or if a new or changed failover service cannot start.
+    With `wait`, raise Failed unless the rollout and the planned corrections succeed, or if a new or changed failover
+    service cannot start.
     """
     if wait:
         applied = await _wait_for_declarations(operation, applied)
@@ -51,8 +53,10 @@ async def follow_rollout(operation: Operation, applied: Applied, wait: bool) -> 
 
 
 async def _wait_for_declarations(operation: Operation, applied: Applied) -> Applied:
+    context = "the settings were applied, but " if applied.changed else ""
     try:
-        context = "the settings were applied, but " if applied.changed else ""
+        if isinstance(applied, RolledBack):
+            applied = await _with_unfinished(operation, applied)
         rollout = await wait_for_rollout(operation, context, list_own_declarations(applied), applied.owner or None)
     except NoVerb:  # This node lacks `ResourcesCapability.ROLLOUTS`.
         await wait_until_converged(operation)
@@ -66,7 +70,25 @@ async def _wait_for_declarations(operation: Operation, applied: Applied) -> Appl
         operation.warnings.append("the declarations were changed again meanwhile, and this is their rollout")
     if any(row.state == "unsupported" for row in rollout.nodes):  # A rollout ignores nodes before 0.4.0.
         await wait_until_converged(operation)
+    await wait_for_corrections(operation, applied, context)
     return replace(applied, rollout=rollout)
+
+
+async def _with_unfinished(operation: Operation, rollback: RolledBack) -> RolledBack:
+    """Add the declarations that an earlier command has returned to the rollback's version, but not on all nodes.
+
+    The rollback neither changes nor retries them, but it has not succeeded while they are unfinished.
+    """
+    if not isinstance(rollback.unfinished, dict):  # The rollback waits for all declarations anyway.
+        return rollback
+    # The first status is enough, but `poll_until` repeats the call after a transient error.
+    rollout = await poll_until(operation, lambda: _fetch_status(operation), lambda _: "", lambda _: True, "the rollout")
+    names = set(rollout.unfinished or ()).difference(list_own_declarations(rollback) or ())
+    if names:
+        names &= await list_changed_since(operation, rollback)
+    if not names:
+        return rollback
+    return replace(rollback, unfinished={**rollback.unfinished, "resources": sorted(names)})
 
 
 def list_own_declarations(applied: Applied) -> set[str] | None:

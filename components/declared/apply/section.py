@@ -190,7 +190,7 @@ class DeclarationSection(SectionPlanner):
         file, removals, pending_rows = await self._plan_removals(file, plan, review, reviewed, compared, previewed)
 
         plan.warnings += previewed.warnings
-        _add_rows(plan, previewed.rows, file.role)
+        _add_rows(plan, _mark_corrections(previewed.rows, file, compared), file.role)
         plan.effects = declared_effects(compared.old, compared.new, plan.node_changes, file.undefine)
         warn_of_slips(plan, compared.slips)
 
@@ -409,6 +409,20 @@ def _plan_entries(current: StoredSections, parsed: Sections, after: dict[str, An
 def _find_rescoped(old: Mapping[str, Any], enforced: Mapping[str, Any], remaining: Collection[str]) -> set[str]:
     """Return the `remaining` declarations that differ from what the nodes enforce only because of their scope."""
     return {name for name in old if name in remaining and old[name] != enforced[name]}
+
+
+def _mark_corrections(rows: Sequence[NodeChange], file: ClusterFile, compared: _Compared) -> list[NodeChange]:
+    """Mark the rows of the steps that the nodes take for the file's declarations outside the rollout."""
+    in_rollout = compared.changed | compared.unfinished.names
+
+    def is_correction(row: NodeChange) -> bool:
+        if row.name in in_rollout or row.name in compared.left_alone:
+            return False
+        if row.action == "unknown":
+            return row.cls in file.classes  # The new settings of its controller may call for a step.
+        return row.action in ("define", "set")
+
+    return [replace(row, is_correction=True) if is_correction(row) else row for row in rows]
 
 
 def _add_rows(plan: Plan, rows: Sequence[NodeChange], role: Role) -> None:

@@ -1,0 +1,125 @@
+"""Waits for the corrections that the plan of an apply lists.
+
+A *correction* is a change of a resource whose declaration stays the same: the resource has drifted, a secret file has
+changed, or its controller has other settings. The apply starts no rollout for it, so the nodes are asked directly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import NamedTuple
+
+from ....config.utilities.control_characters import one_line
+from ....errors import CoveyError, Failed, NoQuorum, Timeout
+from ...interfaces.cluster_file import Applied, NodeChange
+from ...interfaces.declarations import controller_of
+from ...interfaces.health import NodeStatus
+from ...interfaces.resources import CORRECTING_HINT, FIRST_ATTEMPT_HINT, DeclaredDifference
+from .operation import Operation
+from .overview import fetch_hold
+from .waiting import poll_until
+
+CALL_TIMEOUT_SECONDS = 10.0
+
+
+class _State(IntEnum):
+    """How far a correction is. The lowest state among all corrections decides how long the wait goes on."""
+
+    RUNNING = 1
+    """The node is making it, or a rollout is running that may include it."""
+    FAILING = 2
+    """Its last attempt has failed."""
+    BLOCKED = 3
+    """The node makes no attempt, for example while the controller starts or another declaration must go first."""
+
+
+PATIENCE_SECONDS = {_State.RUNNING: math.inf, _State.FAILING: 10.0, _State.BLOCKED: 60.0}
+"""For how long a state is not yet final. A node repeats a failed change several times within 10 s."""
+
+
+class _Pending(NamedTuple):
+    """A correction that a node has not finished."""
+
+    state: _State
+    message: str
+
+
+async def wait_for_corrections(operation: Operation, applied: Applied, context: str) -> None:
+    """Wait until the online nodes have made the planned corrections. Raises Failed, starting with `context`."""
+    rows = [row for row in applied.node_changes or () if row.is_correction]
+    if not rows:
+        return
+    clock = asyncio.get_running_loop().time
+    first_seen: dict[_State, float] = {}
+    # A row is "unknown" if its controller gets other settings, and a listing from before that proves nothing.
+    needs_discovery = any(row.action == "unknown" for row in rows)
+
+    async def fetch() -> list[_Pending]:
+        nonlocal needs_discovery
+        try:
+            pending = await _list_pending(operation, rows, fresh=needs_discovery)
+        except Timeout as error:  # Losing the primary can cause a timeout, and `poll_until` retries only NoQuorum.
+            raise NoQuorum(error.message) from None
+        needs_discovery = False
+        return pending
+
+    def describe(pending: list[_Pending]) -> str:
+        return pending[0].message if pending else ""
+
+    def is_final(pending: list[_Pending]) -> bool:
+        if not pending:
+            return True
+        state = pending[0].state
+        return clock() >= first_seen.setdefault(state, clock()) + PATIENCE_SECONDS[state]
+
+    if pending := await poll_until(operation, fetch, describe, is_final, "the planned changes of resources"):
+        message = f"{context}a resource is not as declared on {describe(pending)}"
+        raise Failed(message, "fix the cause and apply again; see `covey cluster drift`")
+
+
+async def _list_pending(operation: Operation, rows: Sequence[NodeChange], *, fresh: bool) -> list[_Pending]:
+    """Return the unfinished corrections of the online nodes, with the lowest state first."""
+    cluster = await operation.dcm(timeout=CALL_TIMEOUT_SECONDS).cluster_status()
+    if not cluster.quorate:
+        raise NoQuorum("this node has no quorum")
+    if await fetch_hold(operation, cluster):
+        return []  # No node corrects anything until the hold ends.
+    online = [node for node in cluster.nodes if node.state == "online"]
+    by_node = await asyncio.gather(*(_ask_node(operation, node, rows, fresh=fresh) for node in online))
+    pending = sorted(each for of_node in by_node for each in of_node)
+    if not pending:
+        return []
+    rollout = await operation.resources(timeout=CALL_TIMEOUT_SECONDS).rollout_status()
+    if rollout.state == "running":  # Under `rollout:`, a changed secret reaches each node in its turn.
+        return [each._replace(state=_State.RUNNING) for each in pending]
+    return pending
+
+
+async def _ask_node(
+    operation: Operation, node: NodeStatus, rows: Sequence[NodeChange], *, fresh: bool
+) -> list[_Pending]:
+    """Return the unfinished corrections of one node. Any node may be the one that acts for a cluster-scoped class."""
+    names = {row.name for row in rows if node.name in row.nodes or any(map(controller_of, row.nodes))}
+    if not names:
+        return []
+    try:
+        declared = await operation.resources(node=node.number, timeout=CALL_TIMEOUT_SECONDS).declared(fresh=fresh)
+    except CoveyError as error:
+        return [_Pending(_State.BLOCKED, f"{node.name}: its resources cannot be checked: {error.message}")]
+    items = [item for item in declared.items if item.name in names and not item.is_left]
+    return [
+        _Pending(_state_of(each), one_line(f"{node.name}: resources/{each.name}: {each.message}")) for each in items
+    ]
+
+
+def _state_of(item: DeclaredDifference) -> _State:
+    if item.hint.endswith(FIRST_ATTEMPT_HINT):
+        return _State.RUNNING  # An apply resets the count of attempts, so this failure is from before the apply.
+    if item.state in ("failed", "invalid"):
+        return _State.FAILING
+    if item.hint == CORRECTING_HINT:
+        return _State.RUNNING
+    return _State.BLOCKED

@@ -1,0 +1,150 @@
+"""What `wait` covers beyond the rollout that the same call starts."""
+
+import sys
+from importlib import import_module
+
+import pytest
+import yaml
+from covey.components.client.operations import corrections
+from covey.errors import Failed
+from covey.testing import clock, cluster
+from support.nodes.fake_packages import put_package
+
+__all__ = ["clock", "cluster"]  # fixtures
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
+
+CODE = """\
+import asyncio
+import covey
+import pydantic
+
+texts, broken, slow = {}, set(), set()
+
+class Options(pydantic.BaseModel, extra="forbid"):
+    book: str = "first"
+
+class Notes(covey.Controller):
+    options: Options
+
+    def describe(self):
+        text = {"type": "string", "kind": "persistent"}
+        attributes = {"Name": text, "Text": text | {"writable": True}}
+        return {"Note": {"version": 1, "key": ["Name"], "attributes": attributes}}
+
+    async def discover(self):
+        for (book, name), text in list(texts.items()):
+            if book == self.options.book:
+                yield covey.Found("Note", key={"Name": name}, Text=text)
+
+    async def define(self, resource, values):
+        await self.write(resource.key["Name"], values["Text"])
+
+    async def set(self, resource, changes):
+        await self.write(resource.key["Name"], changes["Text"])
+
+    async def write(self, name, text):
+        if name in broken:
+            raise covey.Failed("the pen is broken")
+        if name in slow:
+            await asyncio.sleep(1.5)
+        texts[self.options.book, name] = text
+"""
+
+
+@pytest.fixture
+def notes(tmp_path, monkeypatch):
+    put_package(tmp_path, "covey-notes", {"covey_notes/__init__.py": CODE}, {"notes": "covey_notes:Notes"})
+    monkeypatch.syspath_prepend(tmp_path)
+    yield import_module("covey_notes")
+    del sys.modules["covey_notes"]
+
+
+@pytest.fixture
+def node(notes, cluster):
+    return cluster(1, controllers={"notes": {}})[1]
+
+
+@pytest.fixture
+def apply(node, tmp_path):
+    def apply(*declarations, **keys):
+        file = tmp_path / "cluster.yaml"
+        resources = {each["values"]["Name"]: each for each in declarations}
+        file.write_text(yaml.safe_dump({"covey": 1, "resources": resources, **keys}))
+        return node.run(node.bus.cluster.apply(file, timeout=120))
+
+    return apply
+
+
+def note(name, text="v1", **keys):
+    return {"class": "Note", "values": {"Name": name, "Text": text}, **keys}
+
+
+@pytest.mark.parametrize("owner", [None, "web"])
+def test_a_repeated_rollback_fails_until_its_changes_are_rolled_out(notes, node, apply, owner) -> None:
+    keys = {"owner": owner} if owner else {}
+
+    def roll_back(version):
+        return node.run(node.bus.cluster.rollback(version, owner=owner, yes=True))
+
+    apply(note("a", rollout={"at_once": 1}), **keys)
+    apply(note("a", "v2", rollout={"at_once": 1}), **keys)
+    notes.broken.add("a")
+    for version in (1, 1, 3):  # The first rollback makes version 3.
+        with pytest.raises(Failed, match="the pen is broken"):
+            roll_back(version)
+
+    apply(note("b"), **keys)  # This parks `a`.
+    with pytest.raises(Failed, match="the pen is broken"):
+        roll_back(1)
+
+    notes.broken.clear()
+    node.call("resources", "rollout_retry")
+    roll_back(1)
+    assert notes.texts["first", "a"] == "v1"
+
+
+def test_a_repeated_rollback_does_not_fail_for_another_owner(notes, node, apply) -> None:
+    apply(note("a"), owner="web")
+    apply(note("a", "v2"), owner="web")
+    notes.broken.add("b")
+    with pytest.raises(Failed):
+        apply(note("b", rollout={"at_once": 1}), owner="db")
+    for _ in range(2):
+        node.run(node.bus.cluster.rollback(1, owner="web"))
+
+
+@pytest.mark.parametrize("drifted", [{}, {("first", "a"): "edited"}], ids=["define", "set"])
+def test_an_unchanged_file_waits_for_its_corrections(notes, node, apply, drifted, monkeypatch) -> None:
+    monkeypatch.setitem(corrections.PATIENCE_SECONDS, corrections._State.FAILING, 0.5)
+    apply(note("a"))
+    notes.broken.add("a")
+    notes.texts = dict(drifted)
+    node.call("resources", "refresh")
+    with pytest.raises(Failed, match=r"n1: resources/a: .* the pen is broken"):
+        apply(note("a"))
+
+    notes.broken.clear()
+    notes.slow.add("a")  # The node reports the earlier failure for as long as the new attempt takes.
+    apply(note("a"))
+    assert notes.texts == {("first", "a"): "v1"}
+
+
+def test_a_changed_option_waits_for_the_corrections_that_it_causes(notes, apply) -> None:
+    apply(note("a"))
+    apply(note("a"), controllers={"notes": {"options": {"book": "second"}}})
+    assert notes.texts["second", "a"] == "v1"
+
+    notes.broken.add("a")
+    with pytest.raises(Failed, match=r"the settings were applied, but .* the pen is broken"):
+        apply(note("a"), controllers={"notes": {"options": {"book": "third"}}})
+
+
+def test_an_apply_does_not_wait_for_differences_that_are_not_its_own_to_correct(notes, node, apply) -> None:
+    apply(note("foreign"), owner="db")
+    apply(note("omitted"), note("reported", drift="report"), owner="web")
+    notes.broken.update({"foreign", "omitted", "reported"})
+    notes.texts.clear()
+    node.call("resources", "refresh")
+    applied = apply(note("reported", drift="report"), owner="web")
+    assert {row.name for row in applied.node_changes} == {"foreign", "omitted", "reported"}
