@@ -21,6 +21,8 @@ from ....controllers.schema.values import format_value
 from ...interfaces.cluster_file import KEY_DOES_NOT_FIT, PASSES_OVER_COPY, RETURNS_FROM_COPY
 from ...interfaces.hold import HELD
 from ...interfaces.resources import (
+    CORRECTING_HINT,
+    FIRST_ATTEMPT_HINT,
     NOT_REMOVED,
     REMOVING,
     ActionOutcome,
@@ -45,7 +47,6 @@ HINTS = {
 }
 """The hints for the states in which a resource cannot be compared, and so is not corrected."""
 
-CORRECTING_HINT = "covey is correcting it"
 GIVEN_UP_HINT = "it is tried again when the declaration or the resource changes, or after `covey cluster apply`"
 KEEPS_CHANGING = "it was corrected three times in five minutes, so something else keeps changing it"
 
@@ -117,7 +118,8 @@ def _explain_difference(now: float, entry: Entry, record: Record, found: Assessm
         state = "failed" if found.obstacle == KEY_CHANGES else found.state
         return state, found.message, f"it is not corrected, because {found.obstacle}"
     if found.action and entry.error is not None:
-        hints = filter(None, [entry.error.hint, f"attempt {entry.attempts + 1} will follow"])
+        next_attempt = f"attempt {entry.attempts + 1} will follow" if entry.attempts else FIRST_ATTEMPT_HINT
+        hints = filter(None, [entry.error.hint, next_attempt])
         return "failed", f"{found.message}; {found.action} failed: {entry.error.message}", "; ".join(hints)
     if isinstance(record.state, Changing) and record.error:
         return "failed", f"{found.message}; {record.error}", hint
