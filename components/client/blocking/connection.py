@@ -52,6 +52,7 @@ DROPPED_POLL_SECONDS = 1.0
 class SyncRegistry(SyncPart):
     """The blocking form of `covey.Registry`."""
 
+    HOLD_KEY = Registry.HOLD_KEY
     get = make_blocking(Registry.get)
     ls = make_blocking(Registry.ls)
     put = make_blocking(Registry.put)

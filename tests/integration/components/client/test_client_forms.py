@@ -55,7 +55,7 @@ def test_both_forms_of_a_class_have_the_same_members_and_parameters(name: str) -
             assert parameters(theirs[member]) == parameters(ours[member]), member
             assert not inspect.iscoroutinefunction(theirs[member]), member
         else:
-            assert isinstance(theirs[member], Forwarded | property), member
+            assert isinstance(theirs[member], Forwarded | property) or theirs[member] == ours[member], member
 
 
 def test_both_ways_to_connect_have_the_same_parameters() -> None:
