@@ -15,6 +15,7 @@ from covey.components.declared.node.changes import PlannedChange
 from covey.components.declared.node.declared_class import DeclaredClass
 from covey.components.declared.node.entries import ExpectedResult
 from covey.components.declared.node.record import Record
+from covey.components.declared.node.states import Change, Failure, GivenUp, Undefine
 from covey.components.resources.local.absences import Absences
 from covey.errors import ResourceStays
 from support.declared.removals.cluster import connect_plans
@@ -279,6 +280,12 @@ def test_plans_say_that_a_failed_removal_may_have_left_only_the_copy_intact(worl
     played.finish()
     played.drop(PAGE)
     assert [row.is_irreversible for row in plans[-1].node_changes] == [True]
+
+
+def test_a_failure_says_that_its_undo_saves_no_new_copy():
+    undone = Change(version="v", undo=Undefine({"Path": "one"}), is_new=True)
+    record = Record(name="page", state=GivenUp(undone, Failure("the check failed")), copy_digests=("a",))
+    assert "lacks anything written during this turn" in record.describe_failure()
 
 
 def test_a_plan_warns_that_a_copy_is_from_before_a_change_of_options(world):

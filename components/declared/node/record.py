@@ -409,6 +409,8 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             parts.append("the previous values are back")
         if isinstance(self.undo, Restore) and self.has_outdated_copy:
             parts.append(OUTDATED_COPY)
+        if isinstance(self.undo, Undefine) and self.copy_digests:
+            parts.append("its saved copy stays, but lacks anything written during this turn")
         if self.unknown_attributes:
             names = ", ".join(self.unknown_attributes)
             parts.append(f"the previous value of {names} is not known, so the new one stays")
