@@ -146,7 +146,8 @@ class ServiceMachine:
         if status is not None and status.phase == "blocked" and status.epoch == state.epoch:
             return self._record_failed_stop(situation, status)
         if has_unrecorded_run:
-            return Decision("stop" if retiring else "keep", "wait" if token is None else "release")
+            mode: Mode = "stop" if retiring else "keep"
+            return Decision(mode) if token is None else Decision(mode, "release")
         if token is None and situation.holder == self._me and not self.is_lock_foreign:
             return Decision(None, "adopt")
         # A restore can bring back a lock that this node has released since, and that another host has taken.
