@@ -18,7 +18,6 @@ from ..messages import Kind
 from .endpoints import count_malformed
 from .session import (
     ACCEPT,
-    DATA,
     END,
     END_FULL,
     END_IDLE,
@@ -114,26 +113,18 @@ class Acceptor:
         return effects
 
     def record_sent(self, now: float, session: Session, frames: list[Any], service: str) -> None:
-        """Note that a message has left with the result of its session's `next_frame`."""
+        """Note that a message has left as the result of its session's `pack_next`."""
         session.record_sent(now, frames, service)
         self._next_check_at = min(self._next_check_at, now + _CHECK_SECONDS)
         self._follow_ack_deadline(session)
 
-    def take_next(self, connection: bytes, frames: list[Any], public_key: str) -> tuple[InboundSession, int] | None:
-        """Do `Session.take_next`, and return the session and the frame's ack. After None, call `handle_frames`."""
-        try:
-            type, number, sequence, ack, token = parse_frame(frames[0], len(frames))
-        except Malformed:
-            return None
+    def authenticated_on(self, connection: bytes, public_key: str) -> InboundSession | None:
+        """Return the session that uses a connection, if it belongs to this key."""
         inbound = self._connections.get(connection)
-        if type != DATA or inbound is None or inbound.public_key != public_key:
-            return None
-        session = inbound.session
-        is_authentic = session.number == number and token == inbound.token
-        return (inbound, ack) if is_authentic and session.take_next(sequence, ack) else None
+        return inbound if inbound is not None and inbound.public_key == public_key else None
 
     def record_taken(self, now: float, session: Session, ack: int, frames: list[Any]) -> list[Effect]:
-        """Finish `take_next` after the delivery, which may have ended the session."""
+        """Finish `Session.take_packed` after the delivery, which may have ended the session."""
         effects = session.record_taken(now, ack, frames)
         if session.number not in self.sessions:
             return []

@@ -27,7 +27,7 @@ from .acceptor import Acceptor
 from .endpoints import count_malformed
 from .link_meter import Connected
 from .pacing import TcpPath
-from .session import ACK_DELAY_SECONDS, Closed, Deliver, Down, Effect, Transmit
+from .session import ACK_DELAY_SECONDS, FRAME_SIZE, Closed, Deliver, Down, Effect, Transmit
 
 OPEN_TIMEOUT_SECONDS = 6.0
 """Seconds that a connection has to complete its handshake and open a session: as long as a dialer waits for that."""
@@ -141,13 +141,12 @@ class InboundLinks:
         connection = self._connections.get(inbound.connection or b"") if inbound else None
         if inbound is None or connection is None or self._traffic.is_cut:
             return False
-        size = len(frames[0]) + len(frames[1])
-        session_frame = inbound.session.next_frame(size)
-        if session_frame is None:
+        packed = inbound.session.pack_next(*frames)
+        if packed is None:
             return False
-        self._listener.send(connection, framing.pack([session_frame, *frames], self._policy is not None))
+        self._listener.send(connection, [packed])
         self._acceptor.record_sent(self._loop.time(), inbound.session, frames, service)
-        self._traffic.sent(connection.host, service, len(session_frame) + size)
+        self._traffic.sent(connection.host, service, FRAME_SIZE + len(frames[0]) + len(frames[1]))
         if not self._is_timer_near:
             self._arm_soon()
         return True
@@ -272,15 +271,15 @@ class InboundLinks:
             return
         if self._traffic.is_cut and not self._traffic.allows_inbound(host):
             return
-        frames = framing.unpack(frames, self._limits.body_bytes)
-        if taken := self._acceptor.take_next(name, frames, connection.key):
-            inbound, ack = taken
-            message = frames[1:]
+        inbound = self._acceptor.authenticated_on(name, connection.key)
+        if inbound and len(frames) == 1 and (taken := inbound.session.take_packed(frames[0], inbound.token)):
+            message, ack = taken
             try:
                 self._on_frames(inbound.key, message, connection)
             finally:
                 self._perform(self._acceptor.record_taken(self._loop.time(), inbound.session, ack, message))
             return
+        frames = framing.unpack(frames, self._limits.body_bytes)
         # A lone session frame is counted here. A message is counted by its receiver, which knows its service.
         if len(frames) == 1:
             self._traffic.received(host, "", len(frames[0]))

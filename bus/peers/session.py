@@ -110,6 +110,8 @@ FRAMING_BYTES = 80
 
 _FRAME = struct.Struct("!BBQQQQ")
 FRAME_SIZE = _FRAME.size
+_PACKED = struct.Struct(_FRAME.format + "H")  # How `framing.pack` begins a small message. The envelope's size is last.
+_PACKED_SIZE = _PACKED.size
 _MICROSECONDS = 1e6
 
 
@@ -341,19 +343,24 @@ class Session:
         self.backlog.add(message)
         return self._send_backlog(now)
 
-    def next_frame(self, size: int) -> bytes | None:
-        """Return the session frame with which a call or a response of `size` bytes may leave now, or None.
+    # These four methods are the short path of a small message on an idle link. They do what `send`, `handle_frame` and
+    # `framing` do together, but keep the books after the message has gone on. A property test compares both paths.
 
-        This changes nothing. The caller writes the message, and then calls `record_sent`. Together they do what `send`
-        does for a small message on an idle link, but nothing delays the write.
+    def pack_next(self, envelope: bytes, body: Any) -> bytes | None:
+        """Return the one frame in which a call or a response may leave now, or None if it needs `send`.
+
+        This changes nothing. The caller writes the frame, and then calls `record_sent`.
         """
-        is_light = self._in_flight_bytes + size <= SMALL_CALL_EXTRA_BYTES  # This also rules out a full window.
+        envelope_size = len(envelope)
+        # This also rules out a full window.
+        is_light = self._in_flight_bytes + envelope_size + len(body) <= SMALL_CALL_EXTRA_BYTES
         if not is_light or not self.attached or self.backlog.messages:
             return None
-        return _FRAME.pack(VERSION, DATA, self.number, self._queued + 1, self._received, self.token)
+        prefix = _PACKED.pack(VERSION, DATA, self.number, self._queued + 1, self._received, self.token, envelope_size)
+        return prefix + envelope + body
 
     def record_sent(self, now: float, frames: list[Any], service: str) -> None:
-        """Note that a message has left with the result of `next_frame`."""
+        """Note that a message has left as the result of `pack_next`."""
         size = len(frames[0]) + len(frames[1])
         self._window.add(size)
         self._record_accepted(now, size)
@@ -361,18 +368,24 @@ class Session:
         self._sent = self._queued
         self._record_frame(now, DATA)
 
-    def take_next(self, sequence: int, ack: int) -> bool:
-        """Take a DATA frame if it is the next one and nothing waits to be sent. Otherwise `handle_frame` must get it.
+    def take_packed(self, data: bytes, token: int) -> tuple[list[Any], int] | None:
+        """Return the message and the ack in a lone frame, if it is the next DATA and nothing waits to be sent.
 
-        The caller delivers the message, which may send others, and then calls `record_taken`.
+        The caller delivers the message, which may send others, and then calls `record_taken`. After None, the frame is
+        for `handle_frame`. `token` is what the peer's messages must carry.
         """
-        if sequence != self._received + 1 or ack > self._sent or self.backlog.messages:
-            return False
+        if len(data) <= _PACKED_SIZE or self.backlog.messages:
+            return None
+        version, type, number, sequence, ack, extra, envelope_size = _PACKED.unpack_from(data)
+        is_ours = version == VERSION and type == DATA and number == self.number and extra == token
+        if not is_ours or sequence != self._received + 1 or ack > self._sent:
+            return None
         self._received = sequence
-        return True
+        body_start = _PACKED_SIZE + envelope_size
+        return [data[_PACKED_SIZE:body_start], data[body_start:]], ack
 
     def record_taken(self, now: float, ack: int, frames: list[Any]) -> list[Effect]:
-        """Handle the acknowledgement in the frame that `take_next` has taken, and count its message."""
+        """Handle the acknowledgement in the frame that `take_packed` has taken, and count its message."""
         if self.route or ack > self._acked:  # See `handle_frame`.
             self.last_heard_at = now
         if ack > self._acked:

@@ -7,6 +7,7 @@ import errno
 import os
 import socket
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import zmq
@@ -24,6 +25,7 @@ from .pacing import TcpPath
 class TcpConnection:
     """A connection to `address`. `curve` has the CURVE socket options, and is empty in open mode.
 
+    `on_message(connection, frames)` receives each message as `framing.pack` has laid it out.
     `on_state(connection, reason, refused)` is called with an empty reason after the handshake, and with a reason when
     the connection fails. `refused` means that the host is up but nothing listens on the port.
     """
@@ -43,7 +45,7 @@ class TcpConnection:
         self._on_state = on_state
         self._on_drained = on_drained
         self._source = ""
-        self._dealer: Dealer | None = None
+        self.dealer: Dealer | None = None
         self._diagnosis: asyncio.Task[None] | None = None
 
     def connect(self, context: Context, source: str) -> None:
@@ -52,11 +54,11 @@ class TcpConnection:
         ipv6 = ":" in self.host
         prefix = "" if not source else f"[{source}]:0;" if ipv6 else f"{source}:0;"
         try:
-            self._dealer = Dealer(
+            self.dealer = Dealer(
                 context,
                 f"tcp://{prefix}{self.address}",
                 on_ready=lambda: self._on_state(self, "", False),
-                on_message=lambda frames: self._on_message(self, framing.unpack(frames, MAX_BODY_BYTES)),
+                on_message=partial(self._on_message, self),
                 on_drained=self._on_drained,
                 on_failure=self._on_failure,
                 max_frame=MAX_BODY_BYTES + framing.CURVE_OVERHEAD_BYTES,
@@ -69,13 +71,13 @@ class TcpConnection:
 
     def send(self, message: list[Any]) -> None:
         """Send a session message. It is dropped if the connection has failed."""
-        if self._dealer:
-            self._dealer.send(framing.pack(message, bool(self._curve)))
+        if self.dealer:
+            self.dealer.send(framing.pack(message, bool(self._curve)))
 
     @property
     def descriptor(self) -> Descriptor | None:
         """The kernel's view of the connection, while it is established."""
-        return self._dealer.descriptor if self._dealer else None
+        return self.dealer.descriptor if self.dealer else None
 
     def transferring(self) -> bool:
         """Whether a large message is making progress."""
@@ -95,8 +97,8 @@ class TcpConnection:
         """Close without calling `on_state`. Queued messages may still leave for a moment."""
         if self._diagnosis:
             self._diagnosis.cancel()
-        if self._dealer:
-            self._dealer.close()
+        if self.dealer:
+            self.dealer.close()
 
     def _on_failure(self, failure: Failure) -> None:
         if failure is Failure.CONNECT:

@@ -451,7 +451,7 @@ async def test_a_listening_socket_alone_does_not_show_that_the_peer_is_busy() ->
         try:
             side.send("a0")
             link = side.links.links[2]
-            await wait_until(lambda: link._connection._dealer.descriptor)
+            await wait_until(lambda: link._connection.dealer.descriptor)
             assert not link._path_works()
         finally:
             side.close()

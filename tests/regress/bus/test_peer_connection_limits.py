@@ -81,7 +81,7 @@ async def test_output_to_a_peer_that_does_not_read_is_bounded() -> None:
     _, number, attempt, *_ = parse_frame(opening, 1)
     await peer.send_multipart([route, encode_frame(ACCEPT, number, attempt)])
     await wait_until(lambda: links.is_up(2))
-    dealer = links.links[2]._connection._dealer
+    dealer = links.links[2]._connection.dealer
     for _ in range(18):
         links.send(2, Kind.REQUEST, [b"x", os.urandom(1_000_000)])
     for ack in range(1, 15):

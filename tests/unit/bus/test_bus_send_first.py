@@ -6,7 +6,8 @@ import pytest
 from covey.bus.codec import encode_envelope
 from covey.bus.counters import Counters
 from covey.bus.messages import Kind, NodeInfo
-from covey.bus.peers.session import DATA, Deliver, Session, Transmit, parse_frame
+from covey.bus.peers import framing
+from covey.bus.peers.session import Deliver, Session, Transmit, parse_frame
 from msgspec.structs import replace
 from support.bus.router import make_router, reply, request
 
@@ -38,7 +39,7 @@ class Line:
     def perform(self, side, effects):
         for effect in effects:
             if isinstance(effect, Transmit):
-                frames = effect.frames[len(self.sessions[side].route) :]
+                frames = framing.pack(effect.frames[len(self.sessions[side].route) :], encrypted=True)
                 self.in_transit[1 - side].append(frames)
                 self.log.append((side, "sent", [bytes(frame) for frame in frames]))
             else:
@@ -46,21 +47,23 @@ class Line:
 
     def send(self, now, side, frames):
         session = self.sessions[side]
-        if self.sends_first and (frame := session.next_frame(sum(map(len, frames)))):
+        if self.sends_first and (packed := session.pack_next(*frames)):
             self.shortcuts += 1
-            self.perform(side, [Transmit([*session.route, frame, *frames])])
+            self.perform(side, [Transmit([*session.route, packed])])
             session.record_sent(now, frames, "store")
         else:
             self.perform(side, session.send(now, Kind.REQUEST, frames, "store"))
 
     def receive(self, now, side, frames):
         session = self.sessions[side]
-        type, _, sequence, ack, extra = parse_frame(frames[0], len(frames))
-        if self.sends_first and type == DATA and session.take_next(sequence, ack):
+        if self.sends_first and len(frames) == 1 and (taken := session.take_packed(frames[0], 99)):
+            message, ack = taken
             self.shortcuts += 1
-            self.perform(side, [Deliver(side, frames[1:])])
-            self.perform(side, session.record_taken(now, ack, frames[1:]))
+            self.perform(side, [Deliver(side, message)])
+            self.perform(side, session.record_taken(now, ack, message))
         else:
+            frames = framing.unpack(frames, max(SIZES))
+            type, _, sequence, ack, extra = parse_frame(frames[0], len(frames))
             self.perform(side, session.handle_frame(now, type, sequence, ack, extra, frames[1:]))
 
     def step(self, now, chance):
