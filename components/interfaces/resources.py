@@ -213,10 +213,10 @@ class DeclaredChange(DeclaredResource, frozen=True):
     """Marks a released resource whose failed creation may still appear, within its class's `settle` time."""
     managed_since: Maybe[int] = UNSET
     """The version of the settings at which the node's record of a released resource begins."""
-    has_unused_copy: Maybe[bool] = UNSET
-    """Whether the controller has a copy from an earlier deletion that was never restored.
+    has_copy: Maybe[bool] = UNSET
+    """Whether the controller has a copy from an earlier deletion, which this change passes over or replaces.
 
-    A release has it from 0.8.0, unless the node cannot tell.
+    A release has it from 0.8.0, unless the controller cannot tell.
     """
     has_had_other_options: Maybe[bool] = UNSET
     """Whether the controller's options have changed since the node's record of a released resource began."""

@@ -43,6 +43,14 @@ class Restorable(ABC):
         Raise `ResourceStays` if that can never succeed.
         """
 
+    def has_removal_copy(self, resource: Resource) -> Awaitable[bool | None] | bool | None:
+        """Return whether the copy for `removal` holds a resource, even if it has been restored. Change nothing.
+
+        A plan asks before a deletion replaces that copy. By default this returns None, which means that the controller
+        cannot tell, and so each deletion is marked as irreversible.
+        """
+        return None
+
     @classmethod
     def can_restore(cls, class_name: str) -> bool:
         """Return whether `save` and `restore` support one of the controller's classes. By default, all are."""

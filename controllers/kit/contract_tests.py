@@ -19,6 +19,7 @@ from typing import Any
 
 from ...bus.virtual_clock import run_in_real_time
 from ...errors import CoveyError, OtherKey, PluginError, Timeout
+from ..api.abilities import Restorable
 from ..api.base import Controller, Node
 from ..runtime.binding import BoundController, bind
 from ..runtime.lifecycle import has_hooks
@@ -167,6 +168,7 @@ def _tests_for_class(cls: ClassDescription, is_definable: bool) -> Iterator[Cont
     if cls.is_restorable:
         yield ContractTest(f"{name}-save-restore", partial(_check_restore, cls=cls))
         yield ContractTest(f"{name}-restore-again", partial(_check_repeated_restore, cls=cls))
+        yield ContractTest(f"{name}-has-removal-copy", partial(_check_removal_copy, cls=cls))
     if cls.is_previewable:
         yield ContractTest(f"{name}-preview-changes-nothing", partial(_check_preview, cls=cls))
     for action in cls.actions:
@@ -401,6 +403,28 @@ async def _check_repeated_restore(contract: Contract, cls: ClassDescription) -> 
                 await _discover_until(harness, cls, key, operator.not_)
                 await require_restored(situation)
         assert_no_problems(contract.controller, harness.problems)
+
+
+async def _check_removal_copy(contract: Contract, cls: ClassDescription) -> None:
+    """The controller reports a copy for a removal from when it is saved, also after its restoration and a restart."""
+    if getattr(contract.controller, "has_removal_copy", None) is Restorable.has_removal_copy:
+        raise Skipped("has_removal_copy() is not implemented, so plans mark each deletion as irreversible")
+    key, values = _definition_or_skip(contract, cls)
+
+    async def require(harness: Harness, expected: bool, situation: str) -> None:
+        returned = await harness.has_removal_copy(cls.name, key)
+        assert returned is expected, f"has_removal_copy returned {returned} {situation}"
+
+    async with contract.open_harness() as harness, _dependencies(contract, harness, cls):
+        await _require_absent(harness, cls, key)
+        await harness.save(cls.name, key, "removal")
+        await require(harness, False, "although the resource did not exist when it was saved")
+        async with _defined(harness, cls, key, values):
+            await harness.save(cls.name, key, "removal")
+            await require(harness, True, "after save")
+            await harness.call("restore", cls=cls.name, key=key, point="removal")
+    async with contract.open_harness() as harness:
+        await require(harness, True, "after a restoration, a removal and a restart")
 
 
 async def _check_preview(contract: Contract, cls: ClassDescription) -> None:

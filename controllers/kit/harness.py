@@ -73,6 +73,13 @@ class Harness:
         [failure] = await self._service.save(_REQUEST, cls=cls, items=[AssignedResource(key, {})], point=point)
         assert not failure, f"save failed: {failure}"
 
+    async def has_removal_copy(self, cls: str, key: dict[str, Any]) -> bool | None:
+        """Return what a restorable controller says about one resource's copy, or None if it cannot tell."""
+        items = [AssignedResource(key, {})]
+        responses: list[bool | None] = await self._service.has_removal_copy(_REQUEST, cls=cls, items=items)
+        assert responses, "has_removal_copy did not return in time"
+        return responses[0]
+
     async def preview(self, cls: str, key: dict[str, Any], values: dict[str, Any], is_removal: bool) -> ReportedPreview:
         """Return all that a previewable controller can tell about one declaration."""
         items = [AssignedResource(key, values)]

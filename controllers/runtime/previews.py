@@ -1,4 +1,4 @@
-"""Call a controller's `preview` for many resources in one call of the executor.
+"""Call a controller's `preview` or `has_removal_copy` for many resources in one call of the executor.
 
 A plan asks about up to 2,000 resources, and handing each one to another thread would cost more than a typical preview.
 """
@@ -13,15 +13,14 @@ from functools import wraps
 from typing import Any
 
 from ...errors import Failed, Retry, Timeout
-from ..api.abilities import Proposal
 from ..api.base import Resource
 from .executor import Executor
 
 
 async def collect_previews(
-    executor: Executor, preview: Callable[..., Any], resources: Sequence[Resource], proposal: Proposal, deadline: float
+    executor: Executor, preview: Callable[..., Any], resources: Sequence[Resource], *arguments: object, deadline: float
 ) -> list[object]:
-    """Return what `preview` returns for each resource, or the Failed or Retry that it raises.
+    """Return what `preview` returns for each resource and the `arguments`, or the Failed or Retry that it raises.
 
     The list ends early after `deadline` seconds. Any other error is raised as by `Executor.call`.
     """
@@ -34,7 +33,7 @@ async def collect_previews(
             if is_abandoned.is_set():
                 return
             try:
-                outcomes.append(preview(resource, proposal))
+                outcomes.append(preview(resource, *arguments))
             except (Failed, Retry) as error:
                 outcomes.append(error)
 
@@ -44,7 +43,7 @@ async def collect_previews(
             if is_abandoned.is_set():
                 return
             try:
-                outcomes.append(await preview(resource, proposal))
+                outcomes.append(await preview(resource, *arguments))
             except (Failed, Retry) as error:
                 outcomes.append(error)
 

@@ -416,6 +416,15 @@ class ControllerService:
         return ReportedAttributes(redact_attributes(description, valid), _as_findings(violations))
 
     @verb(role=Role.COMPONENT)
+    async def has_removal_copy(self, request: Request, *, cls: str, items: list[AssignedResource]) -> list[bool | None]:
+        """Return for each item whether it has that copy, or null if unknown. The list ends early after a timeout."""
+        description = self._find_class(cls)
+        controller = self._require_restorable()
+        resources = [self._inventory.as_declared(description, item) for item in items]
+        outcomes = await self._ask_about_each(request, cls, controller.has_removal_copy, resources)
+        return [outcome if isinstance(outcome, bool) else None for outcome in outcomes]
+
+    @verb(role=Role.COMPONENT)
     async def preview(
         self,
         request: Request,
@@ -429,11 +438,9 @@ class ControllerService:
     ) -> list[ReportedPreview]:
         """Return what the controller expects of each of the `items`. The list ends early if the time runs out."""
         description = self._find_class(cls)
-        _, controller, executor = self._require_loaded()
+        controller = self._require_loaded()[1]
         if not isinstance(controller, Previewable):
             raise Unsupported(f"the controller {self.name} does not implement covey.Previewable")
-        clock = asyncio.get_running_loop().time
-        ends_at = clock() + _limit_timeout(CALL_TIMEOUT_SECONDS, request)
         proposal = Proposal(
             is_removal=is_removal,
             declared=[self._inventory.as_declared(description, item) for item in declared],
@@ -441,11 +448,7 @@ class ControllerService:
             wants_diffs=wants_diffs,
         )
         resources = [self._inventory.as_declared(description, item) for item in items]
-        try:
-            await self._prepare_call(cls, ends_at - clock())
-        except Timeout:
-            return []
-        outcomes = await collect_previews(executor, controller.preview, resources, proposal, ends_at - clock())
+        outcomes = await self._ask_about_each(request, cls, controller.preview, resources, proposal)
         return [self._report_preview(description, outcome) for outcome in outcomes]
 
     @verb(role=Role.COMPONENT)
@@ -591,6 +594,19 @@ class ControllerService:
         if not isinstance(controller, Restorable):
             raise Unsupported(f"the controller {self.name} does not implement covey.Restorable")
         return controller
+
+    async def _ask_about_each(
+        self, request: Request, cls: str, method: Callable[..., Any], resources: list[Resource], *arguments: object
+    ) -> list[object]:
+        """Return the outcomes of a method that changes nothing, for as many resources as the request has time for."""
+        executor = self._require_loaded()[2]
+        clock = asyncio.get_running_loop().time
+        ends_at = clock() + _limit_timeout(CALL_TIMEOUT_SECONDS, request)
+        try:
+            await self._prepare_call(cls, ends_at - clock())
+        except Timeout:
+            return []
+        return await collect_previews(executor, method, resources, *arguments, deadline=ends_at - clock())
 
     def _report_preview(self, description: ClassDescription, preview: object) -> ReportedPreview:
         """Validate what the controller's `preview` has returned or raised for one resource. Raises PluginError."""

@@ -5,12 +5,13 @@
 
 import asyncio
 import os
+import random
 from functools import partial
 
 import pytest
 from covey.components.declared.apply import removal_decisions, section
 from covey.components.declared.model.removal_table import Decision, Origin
-from covey.components.declared.node import planner, undo
+from covey.components.declared.node import planner, previews, undo
 from covey.components.declared.node.changes import PlannedChange
 from covey.components.declared.node.declared_class import DeclaredClass
 from covey.components.declared.node.entries import ExpectedResult
@@ -18,9 +19,10 @@ from covey.components.declared.node.record import Record
 from covey.components.declared.node.states import Change, Failure, GivenUp, Undefine
 from covey.components.resources.local.absences import Absences
 from covey.errors import ResourceStays
+from msgspec.structs import replace
 from support.declared.removals.cluster import connect_plans
 from support.declared.removals.host import FOUND, Clock, Host, connect_hosts
-from support.declared.removals.world import UNTIL_SETTLED, VARIANTS, RemovalWorld, generate
+from support.declared.removals.world import CHOICES, UNTIL_SETTLED, VARIANTS, RemovalWorld, generate
 from support.declared.world import play, shrink
 
 EPISODES = int(os.environ.get("COVEY_EPISODES", VARIANTS))
@@ -61,6 +63,19 @@ def test_each_promise_holds(block, world):
     for seed in range(block, EPISODES, BLOCKS):
         variant = seed % VARIANTS
         if play(variant, episode := generate(seed), world):
+            episode = shrink(variant, episode, world)
+            pytest.fail(f"play({variant}, {episode}, world) breaks {play(variant, episode, world)}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("block", range(BLOCKS))
+def test_no_copy_is_replaced_unmarked_after_a_journal_is_lost_or_reverted(block, world):
+    for seed in range(block, EPISODES, BLOCKS):
+        rng = random.Random(seed)
+        names = ["declare", *rng.choices(["declare", "drop", "use", "roll_back", "revert"], [4, 3, 1, 1, 2], k=9)]
+        episode = [(name, rng.randrange(PAGE, CHOICES, 3), UNTIL_SETTLED) for name in names]
+        variant = seed % VARIANTS
+        if play(variant, episode, world):
             episode = shrink(variant, episode, world)
             pytest.fail(f"play({variant}, {episode}, world) breaks {play(variant, episode, world)}")
 
@@ -198,6 +213,21 @@ def test_the_removal_of_a_resource_that_is_already_deleted_keeps_its_copy(world)
     assert play(2 + GUARDED + SECOND_HOST, episode, world) is None
 
 
+def test_a_deletion_that_a_reverted_host_repeats_keeps_its_copy(world, monkeypatch):
+    played = world(EMPTY_HOST + GUARDED)
+    (host,) = played.hosts
+    played.declare(PAGE)
+    played.finish()
+    journal = host.journal
+    with monkeypatch.context() as patch:
+        patch.setattr(played.cluster, "_drop_removals", returning(None))  # The removal stays pending.
+        played.roll_back_all(undefine=True)
+    host.restart(journal)
+    played.cluster.distribute()
+    played.finish()
+    assert asyncio.run(host.has_removal_copy("Page", [])) == [True]
+
+
 def test_a_rollback_removes_a_resource_whose_creation_is_in_flight(world):
     episode = [*steps("break_call", PAGE + SLOW), ("declare", PAGE, 3), *steps("roll_back", PAGE)]
     assert play(EMPTY_HOST, episode, world) is None
@@ -330,6 +360,14 @@ async def store_nothing(*_):
     pass
 
 
+async def deny_copies(_self, rows, _declared):
+    return [replace(row, has_copy=False) for row in rows]
+
+
+async def ask_nothing(*_):
+    return {}
+
+
 FAULTS = {
     "an empty listing is believed": (
         (Absences, "is_in_doubt", returning(False)),
@@ -351,9 +389,14 @@ FAULTS = {
         (FULL_HOST, steps("declare use roll_back", PAGE + NEW_CONTENT)),
         "marked",
     ),
-    "an unused copy is forgotten": (
-        (DeclaredClass, "has_unused_copy", returning(False)),
+    "a copy is denied": (
+        (previews.NodePreview, "_mark_replaced_copies", deny_copies),
         (EMPTY_HOST, steps("declare drop", PAGE) + steps("declare roll_back", PAGE + NEW_CONTENT)),
+        "marked",
+    ),
+    "a journal knows every copy": (
+        (previews.NodePreview, "_ask_for_copies", ask_nothing),
+        (EMPTY_HOST, steps("declare drop revert declare drop", PAGE)),
         "marked",
     ),
     "a typo is an order": (

@@ -294,11 +294,11 @@ class NodePreview:
     def _warn_about_unused_copies(self, node: str, rows: Sequence[DeclaredChange]) -> None:
         """Warn about each deleted resource whose data the user may expect back, although its copy is not used."""
         for row in rows:
-            if not row.has_unused_copy or row.name not in self._changed:
+            if not row.has_copy or row.name not in self._changed:
                 continue
             resource = f"{row.cls} {row.key}"
             if row.action == "define":
-                advice = "to get its data back, first declare it with the values that it had"
+                advice = "if the node still has a record of the copy, declaring the earlier values restores it"
                 self._warn(node, f"{resource} is created anew, although covey has a copy from its deletion; {advice}")
             elif row.action == "set" and self._file.is_rollback:
                 self._warn(node, f"{resource} keeps its present data: the copy from its deletion is not restored")
@@ -310,7 +310,7 @@ class NodePreview:
         warning, because covey restores that resource from a copy that it saved before the deletion.
         """
         for row in rows:
-            if row.action != "define" or row.name not in self._changed or row.has_unused_copy:
+            if row.action != "define" or row.name not in self._changed or row.has_copy:
                 continue
             # A file loses nothing, because covey deletes a file only if its declaration has the content.
             if row.note != RETURNS_FROM_COPY and not self._decisions.is_file(row.cls):
@@ -352,7 +352,7 @@ def _as_node_change(row: DeclaredChange, node: str, decisions: RemovalDecisions)
     A `release` row also gets the decision on what `--undefine` would do with its resource.
     """
     change = NodeChange(SECTION, row.name, [], row.cls, row.key, row.action, row.note, row.diffs, row.is_adopted)
-    if row.action == "define" and row.has_unused_copy:  # No later declaration can restore the copy or the original.
+    if row.action == "define" and row.has_copy:  # No later declaration can restore the copy or the original.
         return replace(change, is_irreversible=True)
     if row.action != "release":
         return change

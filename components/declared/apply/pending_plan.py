@@ -181,7 +181,7 @@ def _decide(item: Removal, reason: Reason, nodes_use_table: bool) -> Decision:
     can_restore = _is_reversible(item) if nodes_use_table else item.cls == FILE_CLASS
     decision = decide(reason, Origin.UNKNOWN, ability_of(item.cls, can_restore=can_restore))
     # The plan that has first confirmed the removal has shown whether it replaces a copy.
-    decision = mark_lost_copies(decision, is_file=item.cls == FILE_CLASS, has_unused_copy=False)
+    decision = mark_lost_copies(decision, is_file=item.cls == FILE_CLASS, has_copy=False)
     if reason is Reason.SLIP:
         return decision._replace(explanation="the selector of its replacement matches no node")
     if reason is Reason.DROPPED:

@@ -76,8 +76,8 @@ class RemovalDecisions:
             decision = decide_declined(row.stays, origin, ability)
         if decision.outcome == "delete" and not self.nodes_use_table:
             decision = decision._replace(is_irreversible=True)  # Up to 0.6.0, no rollback restored a deleted resource.
-        has_unused_copy = None if row.has_unused_copy is UNSET else row.has_unused_copy
-        return mark_lost_copies(decision, is_file=self.is_file(row.cls), has_unused_copy=has_unused_copy)
+        has_copy = None if row.has_copy is UNSET else row.has_copy
+        return mark_lost_copies(decision, is_file=self.is_file(row.cls), has_copy=has_copy)
 
     def list_allowed(self, confirmed: Sequence[PlacedResource], rows: Sequence[NodeChange]) -> list[PlacedResource]:
         """Return the confirmed removals, except those whose row says to leave the resource in place.

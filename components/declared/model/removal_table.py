@@ -116,17 +116,17 @@ def decide_declined(objection: str, origin: Origin, ability: Ability) -> Decisio
     return Decision("leave", objection)
 
 
-def mark_lost_copies(decision: Decision, *, is_file: bool, has_unused_copy: bool | None) -> Decision:
+def mark_lost_copies(decision: Decision, *, is_file: bool, has_copy: bool | None) -> Decision:
     """Adjust a decision's `is_irreversible` to the copies that the controller keeps.
 
     That of files keeps each content that it replaces. Any other has one copy for removals, which a deletion replaces.
-    `has_unused_copy` says whether that copy has the data of an earlier deletion, and is None if that is not known.
+    `has_copy` says whether that copy exists, and is None if that is not known.
     """
     if is_file:
         return decision._replace(is_irreversible=False)
-    if decision.outcome != "delete" or decision.is_irreversible or has_unused_copy is False:
+    if decision.outcome != "delete" or decision.is_irreversible or has_copy is False:
         return decision
-    loss = "this replaces the copy" if has_unused_copy else "its node cannot tell whether this replaces a copy"
+    loss = "this replaces the copy" if has_copy else "its node cannot tell whether this replaces a copy"
     explanation = "; ".join(filter(None, (decision.explanation, f"{loss} from an earlier deletion")))
     return Decision("delete", explanation, is_irreversible=True)
 

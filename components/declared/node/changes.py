@@ -210,10 +210,14 @@ class PlannedChange:
 
     @property
     def _removes_something(self) -> bool:
-        """Whether this is a removal that may alter the host. One of a missing resource only runs its actions."""
+        """Whether this removal may alter the host. If the resource is missing, only a restoration can."""
         if self.assessment.action != "undefine" or self._distrusts_record:
             return False
-        return self.assessment.state != "missing" or self._restores_original
+        if self.assessment.state != "missing":
+            return True
+        # With an outdated record, this very removal may have deleted it, and saving the absence would replace its copy.
+        is_deletion_done = self._declared.restores_deleted and self._removal_decision.outcome == "delete"
+        return self._restores_original and not is_deletion_done
 
     def begin(self, now: float, observation: Observation) -> None:
         """Record that the change is about to be made, and how to undo it. Sending the same secrets is no change."""

@@ -67,8 +67,6 @@ class DeclaredClass:
         """Whether something has happened since the last plan that may make a change due."""
         self.awaits_contents = False
         """Whether the contents of the due changes are being transferred to this node."""
-        self.has_forgotten_copies = False
-        """Whether the controller may have a copy of a deleted resource that has no record. The journal keeps this."""
         self.node_name = node_name
         self.backoff = backoff
         self.units: Units = {}
@@ -349,10 +347,6 @@ class DeclaredClass:
     def has_unused_copy(self, resource_id: str) -> bool:
         """Return whether the next removal would replace the only copy of deleted data. Files keep several copies."""
         return self.restores_deleted and self.records.get(resource_id, _NO_RECORD).has_unused_copy
-
-    def may_have_unknown_copy(self, resource_id: str) -> bool:
-        """Return whether the records cannot tell if the next removal would replace the only copy of deleted data."""
-        return self.restores_deleted and self.has_forgotten_copies and not self.has_unused_copy(resource_id)
 
     def note_copy_outdated(self, record: Record) -> None:
         """Note that a resource may have outlasted the copy for its removal. A file is saved only as it is deleted."""

@@ -56,24 +56,22 @@ RETRY_SECONDS = (0.1, 1.0)
 
 
 class _Header(msgspec.Struct):
-    """The part of a journal that can be read without knowing its format."""
+    """The part of a journal that all formats have."""
 
     format: int
-    has_forgotten_copies: bool = False
 
 
-class _File(msgspec.Struct, omit_defaults=True):
+class _File(msgspec.Struct):
     """A journal in the format of 0.6.0 or a later one. 0.4.0 and 0.5.0 wrote the formats 1 and 2."""
 
     format: Literal[3, 4, 5]
     records: Records
-    has_forgotten_copies: bool = False
 
 
-def encode_records(records: Records, *, has_forgotten_copies: bool = False) -> bytes:
+def encode_records(records: Records) -> bytes:
     """Return the content of a journal."""
     non_empty = {cls: by_id for cls, by_id in records.items() if by_id}
-    return msgspec.msgpack.encode(_File(FORMAT, non_empty, has_forgotten_copies))
+    return msgspec.msgpack.encode(_File(format=FORMAT, records=non_empty))
 
 
 def decode_records(data: bytes) -> Records:
@@ -110,10 +108,6 @@ class Journal(ABC):
     def __init__(self, place: str) -> None:
         """`place` says in messages where the journal is stored."""
         self.records: Records = {}
-        self.is_new = False
-        """Whether `load` has found no journal, and none has been written since."""
-        self.has_forgotten_copies = False
-        """Whether a controller may have a copy of a deleted resource that the records do not mention."""
         self._place = place
         self._saved = encode_records({})
         """The records as they were last read or written, so that unchanged ones are not written again."""
@@ -132,29 +126,16 @@ class Journal(ABC):
     async def load(self) -> None:
         """Read the records. If the journal is unreadable, log that and start without any."""
         try:
-            data = await self._read()
-            self.is_new = data is None
-            if data is not None:
+            if (data := await self._read()) is not None:
                 self.records.update(decode_records(data))
-                self.has_forgotten_copies = msgspec.msgpack.decode(data, type=_Header).has_forgotten_copies
         except (OSError, ValueError, KeyError, zlib.error, msgspec.MsgspecError) as error:
             log.warning("cannot read %s, so unfinished changes are neither finished nor undone: %s", self._place, error)
-            self.has_forgotten_copies = True
-        self._saved = self._encode()
-
-    @property
-    def may_have_copies(self) -> bool:
-        """Whether a controller may have a copy of a deleted resource, or would make one in a deletion."""
-        records = (record for by_id in self.records.values() for record in by_id.values())
-        return self.has_forgotten_copies or any(each.has_unused_copy or each.matched_digests for each in records)
-
-    def _encode(self) -> bytes:
-        return encode_records(self.records, has_forgotten_copies=self.has_forgotten_copies)
+        self._saved = encode_records(self.records)
 
     async def save(self) -> str:
         """Make the records durable. Return why that has failed, or ""."""
         async with self._lock:
-            data = self._encode()
+            data = encode_records(self.records)
             if data == self._saved:
                 return ""
             if reason := await self._write(data):
@@ -164,7 +145,6 @@ class Journal(ABC):
                 self._problem = problem
                 return problem
             self._saved = data
-            self.is_new = False
             self._problem = ""
             return ""
 

@@ -41,7 +41,6 @@ from ..rollouts.driver import RolloutDriver
 from ..rollouts.mirror import MAX_EXPLAINED, MAX_MESSAGE_LENGTH, DeclarationMirror
 from ..rollouts.stored import Applied
 from ..store.content_store import ContentStore
-from ..store.copy_holders import is_copy_holder, mark_copy_holder
 from ..store.removals import drop_removals
 from ..store.unit_record import UnitRecord
 from . import reports
@@ -128,8 +127,6 @@ class DeclaredResources:
         """The checks that are running, so that they can be cancelled."""
         self._removal_finished = asyncio.Event()
         """Wakes `_drop_finished_removals`."""
-        self._marked_name = ""
-        """The name under which this run has marked the node as a holder of copies."""
         self._secret_changed = asyncio.Event()
         """Wakes `_ask_for_turns`."""
         self._labels: dict[str, str] | None = None
@@ -158,18 +155,12 @@ class DeclaredResources:
     def _new_class(self) -> DeclaredClass:
         """Return a class without declarations."""
         backoff = self._surroundings.machine.settings.backoff
-        declared = DeclaredClass(self._context.local.node, self._node_name, backoff)
-        declared.has_forgotten_copies = self._journal.has_forgotten_copies
-        return declared
+        return DeclaredClass(self._context.local.node, self._node_name, backoff)
 
     async def run(self) -> None:
         """Apply the declarations until cancelled."""
         await self._context.need("registry.writes")
         await self._journal.load()
-        if self._journal.is_new:
-            report = partial(log.info, "cannot look for the traces of an earlier journal yet: %s")
-            has_had_copies = partial(is_copy_holder, self._context.bus, self._node_name)
-            self._journal.has_forgotten_copies = await RetryDelay(*RETRY_SECONDS).until_success(has_had_copies, report)
         for cls, records in self._journal.records.items():
             if any(record.change for record in records.values()):
                 self._surroundings.interrupted_at[cls] = now()
@@ -330,8 +321,6 @@ class DeclaredResources:
             self._backlog_basis = BacklogBasis(revision, self._mirror.service_owners, withheld)
         if self._mirror.held:  # The time of a turn must not run while nothing may be changed.
             assignment = assignment._replace(turn=None)
-            # A restored backup lacks the deletions since it was made. Only a node's own, surviving journal has them.
-            self._journal.has_forgotten_copies |= self._journal.is_new or bool(self._identity.controller)
         self.view.update(assignment.declarations | self._mirror.tombstones)
         if self._mirror.has_lost_removals:
             # A restore may have deleted the pending removals. Their loss must not bring removed resources back.
@@ -382,9 +371,8 @@ class DeclaredResources:
             for reconciler in self._reconcilers.values():
                 if reconciler.declared.needs_plan:
                     reconciler.wake.set()
-                self._journal.has_forgotten_copies |= reconciler.declared.has_forgotten_copies
             await self._journal.save()
-            if self._convergence.finished_removals() or self._needs_mark:
+            if self._convergence.finished_removals():
                 self._removal_finished.set()
             if self._convergence.awaiting_turn():
                 self._secret_changed.set()
@@ -433,20 +421,9 @@ class DeclaredResources:
             self._removal_finished.clear()
             await RetryDelay(*RETRY_SECONDS).until_success(self._store_finished_removals, report)
 
-    @property
-    def _needs_mark(self) -> bool:
-        """Whether this node has yet to be marked as a holder of copies. An actor keeps its journal in the registry."""
-        if self._identity.controller or self._marked_name == self._node_name:
-            return False
-        return self._journal.may_have_copies
-
     async def _store_finished_removals(self) -> None:
-        """Mark this node if needed, and take it out of the removals that it has finished. Raises CoveyError."""
+        """Take this node out of the stored removals that it has finished. Raises CoveyError."""
         finished = set(self._convergence.finished_removals())
-        if self._needs_mark:
-            name = self._node_name
-            await mark_copy_holder(self._context.bus, name)
-            self._marked_name = name
 
         def is_over(removal: Removal, node: int) -> bool:
             return node == self._identity.number and removal.tombstone_name in finished

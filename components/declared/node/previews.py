@@ -22,7 +22,7 @@ from ....controllers.schema.file_declarations import without_empty_bodies
 from ....controllers.schema.key_notation import key_text
 from ....controllers.schema.queries import AssignedResource
 from ....errors import CoveyError
-from ...interfaces.cluster_file import NOT_REMOVABLE
+from ...interfaces.cluster_file import NOT_REMOVABLE, PASSES_OVER_COPY, RETURNS_FROM_COPY
 from ...interfaces.resources import DeclaredChange
 from ...resources.change_roles import requires_admin
 from ..model.declaration import Declaration, interpret
@@ -47,6 +47,8 @@ DISCOVERY_POLL_SECONDS = 0.02
 DIFF_TIMEOUT_SECONDS = 10.0
 
 UNCHECKED_WARNING = "it could not be checked, because its controller did not respond in time"
+
+UNKNOWN_COPIES_WARNING = "its controller cannot tell whether creations of this class pass over copies of deleted data"
 
 
 class NodePreview:
@@ -133,6 +135,9 @@ class NodePreview:
         releases = [
             row for row in reports.preview_releases(old, new, observation, maintained) if row.name not in exempt
         ]
+        if new.restores_deleted:
+            changes = await self._mark_passed_copies(changes, new)
+            releases = await self._mark_replaced_copies(releases, old)
         changes = await self._with_warnings(changes, new, new, is_removal=False)
         releases = await self._with_warnings(releases, old, new, is_removal=True)
         if releases and observation.description:
@@ -208,6 +213,45 @@ class NodePreview:
         previews = await _ask(self._bus, new.description, items, declared, is_removal=is_removal)
         by_name = dict(zip(names, previews, strict=True))
         return [_with_preview(row, by_name.get(row.name, ReportedPreview())) for row in rows]
+
+    async def _mark_passed_copies(self, rows: list[DeclaredChange], declared: DeclaredClass) -> list[DeclaredChange]:
+        """Mark the creations that pass over a copy. If that is not known, only the first such row gets a warning."""
+        creations = [row for row in rows if row.action == "define" and row.note != RETURNS_FROM_COPY]
+        copies = await self._ask_for_copies(creations, declared)
+        first_unknown = next((name for name, has_copy in copies.items() if has_copy is None), None)
+        marked = []
+        for row in rows:
+            if row.action == "define" and copies.get(row.name):
+                marked.append(replace(row, has_copy=True, note=row.note or PASSES_OVER_COPY))
+            elif row.action == "define" and row.name == first_unknown:
+                marked.append(replace(row, warnings=[*(row.warnings or ()), UNKNOWN_COPIES_WARNING]))
+            else:
+                marked.append(row)
+        return marked
+
+    async def _mark_replaced_copies(self, rows: list[DeclaredChange], declared: DeclaredClass) -> list[DeclaredChange]:
+        """Note in each release whether a deletion would replace a copy. `has_copy` is unset if that is not known."""
+        copies = await self._ask_for_copies([row for row in rows if row.action == "release"], declared)
+        marks = {name: UNSET if has_copy is None else has_copy for name, has_copy in copies.items()}
+        return [replace(row, has_copy=marks[row.name]) if row.name in marks else row for row in rows]
+
+    async def _ask_for_copies(self, rows: list[DeclaredChange], declared: DeclaredClass) -> dict[str, bool | None]:
+        """Ask the controller for the copies that the rows do not show. Return its responses by name, None if unknown.
+
+        The node's records cannot show that there is no copy. They may have been lost or reverted while the copies have
+        survived, for example in a database.
+        """
+        description = declared.description
+        assert description is not None
+        entries = {row.name: declared.entries[row.name] for row in rows if not row.has_copy}
+        asked = {name: entry for name, entry in entries.items() if _may_be_previewed(entry, description)}
+        responses: list[bool | None] = []
+        if asked:
+            service = f"controller.{description.controller}"
+            controller = call_controller(self._bus, service=service, timeout=PREVIEW_TIMEOUT_SECONDS)
+            with suppress(CoveyError):
+                responses = await controller.has_removal_copy(cls=description.name, items=_as_items(asked.values()))
+        return dict.fromkeys(entries) | dict(zip(asked, responses, strict=False))  # The responses may end early.
 
     async def _fetch_ability(self, description: ClassDescription) -> Ability:
         """Find out whether a class can delete and restore its resources, and return that as an `Ability`."""

@@ -57,10 +57,6 @@ MAY_BE_DAMAGED = (
     "to get its saved copy back, let the removal finish before you declare it again"
 )
 
-MAY_PASS_OVER_COPY = (
-    "it is created empty; this node has lost records, so it cannot tell whether a copy from an earlier deletion exists"
-)
-
 
 # --- drift ---
 
@@ -241,9 +237,7 @@ def preview_changes(declared: DeclaredClass, observation: Observation) -> Iterat
         row = DeclaredChange(name, entry.declaration.cls, entry.key, action, note, diffs or UNSET)
         if returns_from_copy:
             row = replace(row, warnings=_doubts_about_copy(declared, record) or UNSET)
-        elif action == "define" and declared.may_have_unknown_copy(entry.id):
-            row = replace(row, warnings=[MAY_PASS_OVER_COPY])
-        yield replace(row, has_unused_copy=passes_over_copy or UNSET)
+        yield replace(row, has_copy=passes_over_copy or UNSET)
 
 
 def _doubts_about_copy(declared: DeclaredClass, record: Record) -> list[str]:
@@ -303,8 +297,7 @@ def preview_releases(
             row = _release_row(name, cls, identity.key, record)
             row = replace(row, has_had_other_options=after.has_had_other_options(record) or UNSET)
             row = replace(row, has_other_options=after.has_other_options(record) or UNSET)
-            if not after.may_have_unknown_copy(identity.id):
-                row = replace(row, has_unused_copy=after.has_unused_copy(identity.id))
+            row = replace(row, has_copy=after.has_unused_copy(identity.id))
             yield replace(row, is_unlisted=is_unlisted or UNSET)
         elif name not in after.entries and (key_change := after.record_of(entry).key_change):
             # Its resource exists under a key that no declaration has, so not even `--undefine` removes it.

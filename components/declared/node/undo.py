@@ -74,7 +74,6 @@ def review_records(now: float, declared: DeclaredClass, observation: Observation
             if not is_needed:
                 declared.release(resource_id)
             elif former_resources > MAX_FORMER_RESOURCES:
-                declared.has_forgotten_copies |= declared.has_unused_copy(resource_id)
                 del declared.records[resource_id]
         elif record.has_failed and observation.expects_controller:
             continue  # The undo waits for the controller, which is starting.

@@ -61,6 +61,9 @@ class Accounts(Buckets, covey.Restorable):
     async def save(self, resource, point):
         copies[resource.key["Name"], point] = dict(self.objects.get(resource.key["Name"], {}))
 
+    async def has_removal_copy(self, resource):
+        return bool(copies.get((resource.key["Name"], "removal")))
+
     async def restore(self, resource, point):
         if copy := copies[resource.key["Name"], point]:
             await self.define(resource, copy)

@@ -42,14 +42,14 @@ async def async_preview(resource: Resource, proposal: Proposal) -> Preview:
 @pytest.mark.parametrize("method", [preview, async_preview])
 async def test_a_deliberate_error_concerns_only_its_resource(executor: Executor, method: Callable[..., Any]) -> None:
     resources = notes("failed", "retry", "milk")
-    outcomes = await collect_previews(executor, method, resources, Proposal(), LONG_DEADLINE_SECONDS)
+    outcomes = await collect_previews(executor, method, resources, Proposal(), deadline=LONG_DEADLINE_SECONDS)
     assert [type(outcome) for outcome in outcomes] == [Failed, Retry, Preview]
 
 
 @pytest.mark.parametrize("method", [preview, async_preview])
 async def test_a_bug_is_reported_with_the_name_of_the_method(executor: Executor, method: Callable[..., Any]) -> None:
     with pytest.raises(PluginError, match=method.__name__):
-        await collect_previews(executor, method, notes("milk", "bug"), Proposal(), LONG_DEADLINE_SECONDS)
+        await collect_previews(executor, method, notes("milk", "bug"), Proposal(), deadline=LONG_DEADLINE_SECONDS)
 
 
 @pytest.mark.slow
@@ -64,7 +64,7 @@ async def test_a_timeout_keeps_the_earlier_previews_and_starts_no_more(executor:
         return preview(resource, proposal)
 
     resources = notes("milk", "hung", "bread")
-    outcomes = await collect_previews(executor, hanging_preview, resources, Proposal(), SHORT_DEADLINE_SECONDS)
+    outcomes = await collect_previews(executor, hanging_preview, resources, Proposal(), deadline=SHORT_DEADLINE_SECONDS)
     release.set()
     await executor.wait_for_abandoned_calls()
     assert outcomes == [Preview(warnings=["milk"])]

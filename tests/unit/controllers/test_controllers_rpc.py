@@ -302,6 +302,7 @@ def test_each_method_requires_its_role() -> None:
         "can_undefine": Role.COMPONENT,
         "save": Role.COMPONENT,
         "restore": Role.COMPONENT,
+        "has_removal_copy": Role.COMPONENT,
         "preview": Role.COMPONENT,
         "action": Role.COMPONENT,
     }

@@ -279,3 +279,13 @@ class ConsumingItsCopy(Shelf, covey.Restorable):
 def test_a_restoration_that_consumes_its_copy_fails_the_contract() -> None:
     (message,) = failed_contract_tests(ConsumingItsCopy, "Box-restore-again").values()
     assert "restore did not work a second time with the same copy" in message
+
+
+class ForgettingItsCopy(ConsumingItsCopy):
+    def has_removal_copy(self, resource: covey.Resource) -> bool:
+        return bool(self.copies.get("removal"))
+
+
+def test_a_controller_that_denies_a_restored_copy_fails_the_contract() -> None:
+    (message,) = failed_contract_tests(ForgettingItsCopy, "Box-has-removal-copy").values()
+    assert "has_removal_copy returned False after a restoration" in message

@@ -91,6 +91,11 @@ class Notes(Controller, Restorable, Previewable):
         self._path(resource).write_text(attributes["Text"])
         return attributes
 
+    def has_removal_copy(self, resource: Resource) -> bool:
+        """Tell a plan whether a deletion would replace the copy of an earlier note."""
+        copy = self._copy_path(resource, "removal")
+        return copy.exists() and copy.stat().st_size > 0
+
     def preview(self, resource: Resource, proposal: Proposal) -> Preview:
         """Warn before a removal destroys a text. Each note that exists is discovered, so an unlisted one does not."""
         path = self._path(resource)

@@ -58,7 +58,7 @@ def site(cluster, tmp_path):
 
 
 def test_a_plan_says_that_it_could_not_check_the_target_of_an_action(site, monkeypatch):
-    async def run_out_of_time(*arguments):
+    async def run_out_of_time(*_, deadline):
         return []
 
     action = {"class": "File", "key": str(site.root / "found"), "action": "Diff"}

@@ -1,5 +1,6 @@
 """A node does what the plan takes from the removal table, for a file, a restorable plugin and a cluster-scoped one."""
 
+import asyncio
 import base64
 import zlib
 
@@ -10,9 +11,11 @@ from covey.components.client.operations.removals import mark_undefined, resource
 from covey.components.declared.apply import cluster_check, removal_plan
 from covey.components.declared.apply.removal_decisions import RemovalDecisions
 from covey.components.declared.node import journal, undo
+from covey.components.declared.node.previews import UNKNOWN_COPIES_WARNING
 from covey.components.interfaces.cluster_file import PASSES_OVER_COPY, RETURNS_FROM_COPY, RolledBack
+from covey.controllers.api.abilities import Restorable
 from covey.controllers.builtin.file import File
-from covey.errors import CoveyError, Refused
+from covey.errors import CoveyError, Failed, Refused
 from covey.testing import clock, cluster
 from msgspec import convert, msgpack
 from support.capabilities import hide_feature
@@ -173,31 +176,66 @@ def test_a_plan_marks_passing_over_a_copy_and_replacing_it(site, is_released):
     assert column(deleted, "new", "is_irreversible")[1]
     assert column(deleted, "new", "removal_note")[1].endswith("this replaces the copy from an earlier deletion")
     assert column(declare("second"), "new", "note")[1] == RETURNS_FROM_COPY
-    assert column(site.apply({}), "new", "is_irreversible")[1] is None
+    assert column(site.apply({}), "new", "is_irreversible")[1], "the copy may have data that was deleted since"
 
 
-@pytest.mark.parametrize("loss", ["none", "deleted", "damaged", "too many"])
-def test_a_node_that_has_forgotten_a_copy_says_so(site, loss, monkeypatch):
+@pytest.mark.parametrize("loss", ["deleted", "renamed", "damaged", "reverted", "reverted to a used copy", "too many"])
+def test_a_plan_marks_a_copy_that_the_node_has_forgotten(site, loss, monkeypatch):
+    def declare():
+        return site.apply(site.entries("new", "first", ["Account"]))
+
     if loss == "too many":
         monkeypatch.setattr(undo, "MAX_FORMER_RESOURCES", 0)
-    site.apply(site.entries("new", "first", ["Account"]))
-    site.apply({})
+    declare()
+    if loss == "reverted to a used copy":
+        site.apply({})
+        declare()
     (path,) = site.node.state.rglob(journal.FILE_NAME)
-    if loss == "deleted":
+    older = path.read_bytes()
+    site.objects["Account"]["new"]["mail"] = "unread"
+    site.apply({})
+    if loss == "renamed":
+        site.node.call("dcm", "node_modify", number=1, name="other")
+    site.node.call("dcm", "node_offline")
+    site.node.clock.advance("3s")
+    if loss in ("deleted", "renamed"):
         path.unlink()
-    elif loss == "damaged":
-        path.write_bytes(b"\xc1")
-    for _ in range(2):  # The second start finds a journal, which must say what it lacks.
-        site.node.call("dcm", "node_offline")
-        site.node.clock.advance("3s")
-        site.node.call("dcm", "node_online")
-        site.node.clock.advance("6s")
+    elif loss != "too many":
+        path.write_bytes(b"\xc1" if loss == "damaged" else older)
+    site.node.call("dcm", "node_online")
+    site.node.clock.advance("6s")
 
-    created = site.apply(site.entries("new", "first", ["Account"]))
-    is_forgotten = loss != "none"
-    assert any("cannot tell whether a copy" in each for each in created["warnings"]) == is_forgotten
+    created = declare()
+    assert "mail" not in site.objects["Account"]["new"]
+    assert site.plugin.copies["new", "removal"]["mail"] == "unread"
     deleted = site.apply({})
-    assert bool(column(deleted, "new", "is_irreversible")[1]) == is_forgotten
+    assert column(deleted, "new", "is_irreversible")[1]
+    assert column(deleted, "new", "removal_note")[1].endswith("this replaces the copy from an earlier deletion")
+    assert column(created, "new", "note")[1] == PASSES_OVER_COPY
+
+
+async def fail(*_):
+    raise Failed("the store is down")
+
+
+async def crash(*_):
+    raise KeyError("bug")
+
+
+async def hang(*_):
+    await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("method", [Restorable.has_removal_copy, fail, crash, hang])
+def test_a_plan_says_so_if_a_controller_cannot_tell_whether_it_has_a_copy(site, method, monkeypatch):
+    monkeypatch.setattr(site.plugin.Accounts, "has_removal_copy", method)
+    created = site.apply(site.entries("one", classes=["Account"]) | site.entries("two", classes=["Account"]))
+    assert sum(UNKNOWN_COPIES_WARNING in each for each in created["warnings"]) == 1
+    deleted = site.apply({})
+    for name in ("one", "two"):
+        assert column(deleted, name, "is_irreversible")[1]
+        assert "cannot tell whether this replaces a copy" in column(deleted, name, "removal_note")[1]
+        assert site.contents(name)[1] is None
 
 
 def test_a_deleted_resource_returns_with_its_reported_drift(site):

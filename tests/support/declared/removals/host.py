@@ -160,9 +160,14 @@ class Host:
         self._plan_at = {}
         self.wake_at = math.inf
 
-    def restart(self):
+    @property
+    def journal(self):
+        return encode_records(self.convergence.workload.records)
+
+    def restart(self, journal=None):
+        """Start again with the present journal, or with an earlier one. The controllers keep their copies."""
         self.cancel_slow_calls()
-        self._start(decode_records(encode_records(self.convergence.workload.records)))
+        self._start(decode_records(journal or self.journal))
 
     def _new_class(self):
         return DeclaredClass(1, self.name, lambda failures: failures * 2)
@@ -320,6 +325,9 @@ class Host:
 
     async def can_undefine(self, cls):
         return True
+
+    async def has_removal_copy(self, cls, items):
+        return [self._copies.get((cls, "removal")) is not None]
 
     async def save(self, cls, items, point):
         if point == "removal" and (lost := self._deleted.pop(cls, None)):

@@ -90,6 +90,8 @@ class RemovalWorld:
         """By host and class, the resources that were there while undeclared, since covey has last deleted its own."""
         self._declared = defaultdict(list)
         """By class, the values that earlier versions have declared."""
+        self._journals = {host: [host.journal] for host in self.hosts}
+        """The journal with which each host has started, which is empty, and those with which it has settled."""
 
     def _create_hosts(self, clock, variant):
         first = {cls: FOUND if (variant >> bit) % 2 else None for bit, cls in enumerate(self._classes)}
@@ -214,6 +216,15 @@ class RemovalWorld:
 
     def restart(self, choice):
         self._hosts_of(choice)[0].restart()
+        self.cluster.distribute()
+
+    def revert(self, choice):
+        """Restart a host with an earlier journal. A wiped host, under any name, has the first one."""
+        host = self._hosts_of(choice)[0]
+        journals = self._journals[host]
+        host.restart(journals[choice // 3 % len(journals)])
+        host.uncertain_origins.update(host.resources)
+        self._before = None
         self.cluster.distribute()
 
     def power(self, _):
@@ -386,6 +397,7 @@ class RemovalWorld:
             return  # `finish` brings the lost host back, and checks then.
         for host in self.cluster.online:
             self._settled[host] = dict(host.resources)
+            self._journals[host].append(host.journal)
             for cls in host.resources:
                 self._marks.pop((host, cls), None)
                 self._restorations.discard((host, cls))

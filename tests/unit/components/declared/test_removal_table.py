@@ -48,8 +48,8 @@ def rollback(oldest):
         ("0.6", {"is_failed": True}, "restore leave leave"),
         ("0.6", {"origin": "unknown"}, "restore leave leave"),
         ("0.7", {"origin": "created"}, "delete delete! delete!"),
-        ("0.8", {"origin": "created", "has_unused_copy": False}, "delete delete delete!"),
-        ("0.8", {"origin": "created", "has_unused_copy": True}, "delete delete! delete!"),
+        ("0.8", {"origin": "created", "has_copy": False}, "delete delete delete!"),
+        ("0.8", {"origin": "created", "has_copy": True}, "delete delete! delete!"),
         ("0.7", {"origin": "unknown"}, "restore restore! leave"),
     ],
 )
