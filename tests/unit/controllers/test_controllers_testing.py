@@ -189,7 +189,7 @@ def test_example_tests_pass() -> None:
         env={**os.environ, "PYTHONPATH": sources, "PYTHONDONTWRITEBYTECODE": "1"},
     )
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "18 passed" in result.stdout
+    assert "19 passed" in result.stdout
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.name)

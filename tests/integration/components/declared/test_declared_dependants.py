@@ -56,6 +56,9 @@ class Repositories(covey.Controller, covey.Restorable):
     async def save(self, resource, point):
         pass
 
+    async def has_removal_copy(self, resource):
+        return False
+
     async def restore(self, resource, point):
         await self.define(resource, {})
         return {}
