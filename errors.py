@@ -7,6 +7,7 @@ may share its code with others, so it is also identified by name.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any, ClassVar, TypeVar
@@ -42,7 +43,7 @@ class CoveyError(Exception):
     code: str = "core.error"
     exit_code: ClassVar[int] = 1
     may_have_run: bool = True
-    """False only if the handler of the failed call certainly did not start, so that the call can be repeated."""
+    """False only if the failed call can be repeated: its handler did not start, or the registry has declined it."""
     is_transient: bool = False
     """Whether trying again later can help. It says nothing about whether the handler ran."""
     failed_call: str = ""
@@ -54,6 +55,7 @@ class CoveyError(Exception):
     """
     message: str = ""  # These defaults are for a subclass whose `__init__` does not call this one.
     hint: str = ""
+    _is_declined = False
 
     def __init__(self, message: str, hint: str = "", **details: object) -> None:
         super().__init__(message)
@@ -91,6 +93,22 @@ def not_run(error: _Error) -> _Error:
     """Mark and return the error of a request that no handler has seen, and that none will see."""
     error.may_have_run = False
     return error
+
+
+def declined(error: _Error) -> _Error:
+    """Return a copy of an error, with which a handler promises its caller that the request has had no effect.
+
+    `may_have_run` cannot say this, because in a handler it is about the handler's own calls. The promise is not sent
+    on by a caller that is itself a handler. It is made on a copy, because several requests may share the original.
+    """
+    copied = copy.copy(error)
+    copied._is_declined = True
+    return copied
+
+
+def is_declined(error: CoveyError) -> bool:
+    """Whether the error is a result of `declined` in this process."""
+    return error._is_declined
 
 
 class NotImplementedYet(CoveyError):

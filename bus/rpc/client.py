@@ -365,20 +365,22 @@ class Client:
         `about` is appended to the topic, to label the message in taps.
         """
         destination = self._destination(service, node)
-        if (self._outgoing or self.waits_for_ready) and not skips_middleware.get():
-            message = self._describe_request("send", f"{service}.{verb}", destination, arguments, keywords)
-            send = partial(Client.send, self, service, verb, arguments, node=node, about=about, cause=cause, **keywords)
-            return await send_wrapped(self, self._outgoing, message, send, DEFAULT_TIMEOUT_SECONDS)
-        topic = f"{service}.{verb}.{about}" if about else f"{service}.{verb}"
-        try:
-            item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
-            cause = cause or current_cause.get()
-            self._outbox.add(
-                REQUEST, destination, topic, item, 0, cause, "", self.binding.cluster_id, 0.0, current_headers.get()
-            )
-        except CoveyError as error:
-            _mark_unsent(error, topic)
-            raise
+        if not self._outgoing or skips_middleware.get():
+            topic = f"{service}.{verb}.{about}" if about else f"{service}.{verb}"
+            try:
+                item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
+                cause = cause or current_cause.get()
+                self._outbox.add(
+                    REQUEST, destination, topic, item, 0, cause, "", self.binding.cluster_id, 0.0, current_headers.get()
+                )
+                return
+            except CoveyError as error:
+                _mark_unsent(error, topic)
+                if not self._waits_after(error):
+                    raise
+        message = self._describe_request("send", f"{service}.{verb}", destination, arguments, keywords)
+        send = partial(Client.send, self, service, verb, arguments, node=node, about=about, cause=cause, **keywords)
+        await send_wrapped(self, self._outgoing, message, send, DEFAULT_TIMEOUT_SECONDS)
 
     async def publish(self, topic: str, body: Any, *, cause: str = "") -> None:
         """Publish an event on this node.
@@ -387,12 +389,10 @@ class Client:
         acknowledged: a rejection is logged and counted. Raises Overloaded if the broker is not reading. A publisher in
         a tight loop should yield to the event loop regularly.
         """
-        headers = explicit_headers.get()
-        if (self._outgoing or self.waits_for_ready) and not skips_middleware.get():
-            message = Message("event", topic, dict(headers), body)
-            publish = partial(Client.publish, self, topic, body, cause=cause)
-            await send_wrapped(self, self._outgoing, message, publish, DEFAULT_TIMEOUT_SECONDS)
+        if self._outgoing and not skips_middleware.get():
+            await self._publish_wrapped(topic, body, cause)
             return
+        headers = explicit_headers.get()
         cause = cause or current_cause.get()
         batch = self._outbox.event_batches.get(topic)
         if batch is not None and batch.is_plain and headers is batch.headers and not cause and quota is None:
@@ -412,7 +412,18 @@ class Client:
             self._outbox.add(EVENT, "", topic, self._encode(topic, body), 0, cause, headers=headers)
         except CoveyError as error:
             _mark_unsent(error, topic)
-            raise
+            if not self._waits_after(error):
+                raise
+            await self._publish_wrapped(topic, body, cause)
+
+    async def _publish_wrapped(self, topic: str, body: Any, cause: str) -> None:
+        message = Message("event", topic, dict(explicit_headers.get()), body)
+        publish = partial(Client.publish, self, topic, body, cause=cause)
+        await send_wrapped(self, self._outgoing, message, publish, DEFAULT_TIMEOUT_SECONDS)
+
+    def _waits_after(self, error: CoveyError) -> bool:
+        """Whether to wait after a first attempt to send or publish. That attempt takes the plain, faster path."""
+        return self.waits_for_ready and error.is_transient and not skips_middleware.get()
 
     def subscribe(self, topic: str, *, node: int | str | None = None) -> Subscription:
         """Return an async iterator over the events of a topic, or of all topics that match `prefix.*`.

@@ -197,6 +197,7 @@ class RegistryService:
             with contextlib.suppress(CoveyError):  # If this fails, the lease expires by itself.
                 await self._engine.execute(messages.RevokeLease("", lease, caller), request)
 
+        # If the write is declined, the put can be repeated: the lease has no key, and expires by itself.
         try:
             response = await self.txn(request, compare=compare, then=(Operation("put", put.key, put.value, lease),))
         except QuotaExceeded:

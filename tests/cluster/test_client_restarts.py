@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -91,3 +92,25 @@ def test_only_calls_in_flight_fail_and_none_runs_twice(tmp_path: Path, destinati
     handled = list(map(int, records.read_text().split()))
     assert len(handled) == len(set(handled))
     assert set(caller.succeeded) <= set(handled)
+
+
+@pytest.mark.parametrize("options", [{}, {"ttl": 600}], ids=["plain", "ttl"])
+def test_registry_operations_wait_while_the_only_server_restarts(options: dict[str, int]) -> None:
+    """One client is on the server's node, and the other's node forwards its requests."""
+    with testing.running_cluster(2) as nodes, ExitStack() as stack:
+        threads = stack.enter_context(ThreadPoolExecutor(4))
+        buses = [stack.enter_context(covey.connect_sync(node.state, wait_for_ready=True)) for node in nodes]
+        nodes[1].stop()
+        block_until(lambda: not buses[1].call("registry", "status")["primary"])
+        with pytest.raises(covey.NoQuorum) as caught:
+            buses[1].registry.put("/app/refused", 1, timeout=3, **options)
+        assert not caught.value.may_have_run
+
+        reads = [threads.submit(bus.registry.get, "/app/refused", timeout=60) for bus in buses]
+        writes = [
+            threads.submit(bus.registry.put, f"/app/{index}", 1, if_revision=0, timeout=60, **options)
+            for index, bus in enumerate(buses)
+        ]
+        nodes[1].start()
+        assert [write.exception() for write in writes] == [None, None]  # A second run would raise CompareFailed.
+        assert [type(read.exception()) for read in reads] == [covey.KeyNotFound] * 2

@@ -154,6 +154,18 @@ async def test_a_callers_error_does_not_fail_the_servers_span(
     assert not client.status.is_ok
 
 
+@pytest.mark.parametrize("result", [2**70, "\udc80", object()], ids=["integer", "surrogate", "object"])
+async def test_an_unsendable_result_fails_the_servers_span(
+    bus: covey.Connection, spans: InMemorySpanExporter, result: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with bus.serve("failing", {"get": lambda: result}):
+        with pytest.raises(covey.CoveyError) as caught:
+            await bus.call("failing", "get")
+    server, _ = spans.get_finished_spans()
+    assert (server.status.is_ok, server.attributes.get("error.type")) == (False, caught.value.code)
+    assert caplog.text.count("the result cannot be sent") == 1
+
+
 async def test_a_handlers_own_bad_call_fails_its_span(bus: covey.Connection, spans: InMemorySpanExporter) -> None:
     async def misuse() -> None:
         await bus.call("traced", "echo", unknown=1)
@@ -510,7 +522,9 @@ def test_closing_exports_the_last_spans(shared: Cluster, setup: str) -> None:
 
 
 @both_providers
-def test_a_hanging_collector_delays_only_the_first_close(shared: Cluster, setup: str) -> None:
+def test_a_hanging_collector_delays_only_the_first_close_which_warns(
+    shared: Cluster, setup: str, capfd: pytest.CaptureFixture[str]
+) -> None:
     code = """
         import threading
         for _ in range(5):
@@ -526,6 +540,7 @@ def test_a_hanging_collector_delays_only_the_first_close(shared: Cluster, setup:
             run_program(shared, setup + code, collector, OTEL_EXPORTER_OTLP_TIMEOUT="600")
         finally:
             released.set()
+    assert capfd.readouterr().err.count("the last spans were not exported within 1 s") == 1
 
 
 def test_a_connection_can_be_closed_by_an_exit_hook(shared: Cluster, capfd: pytest.CaptureFixture[str]) -> None:

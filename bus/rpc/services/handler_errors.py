@@ -26,6 +26,7 @@ from ....errors import (
 )
 from ...messages import Envelope
 from ...transport.priorities import without_user_label
+from .service import Verb
 
 log = logging.getLogger(__name__)
 
@@ -85,14 +86,18 @@ def _upstream_error(envelope: Envelope, error: CoveyError) -> UpstreamError:
 
 
 def report_unsendable(envelope: Envelope, error: Exception) -> CoveyError:
-    """Log that a result cannot be encoded, and return the error that replaces it."""
+    """Log that a result cannot be encoded, and return the error that replaces it.
+
+    Its class can be one that usually blames the caller, such as UsageError. A detail tells middleware otherwise.
+    """
     summary = f"'{without_user_label(envelope.topic)}' ran, but the result cannot be sent"
     log.error("%s: %s", summary, error)
     if isinstance(error, TooLarge):
-        return TooLarge(f"{summary}: {error.message}", "request less data, or make the method return it in parts")
+        hint = "request less data, or make the method return it in parts"
+        return TooLarge(f"{summary}: {error.message}", hint, unsendable_result=True)
     if isinstance(error, CoveyError):
-        return from_wire(error.code, f"{summary}: {error.message}", error.hint)
-    return CoveyError(f"{summary}: {error}")
+        return from_wire(error.code, f"{summary}: {error.message}", error.hint, {"unsendable_result": True})
+    return CoveyError(f"{summary}: {error}", unsendable_result=True)
 
 
 def split_results(envelope: Envelope, result: Any, count: int) -> list[Any]:
@@ -123,6 +128,23 @@ def report_error(envelope: Envelope, error: BaseException, is_component: bool) -
     level = logging.DEBUG if is_answer or is_logged or is_component else logging.WARNING
     log.log(level, "%s failed: %s", envelope.topic, error)
     return error
+
+
+def report_returned(envelope: Envelope, verb: Verb, result: Any, is_component: bool) -> None:
+    """Log the errors that a handler has returned. They reach the caller as if it had raised them."""
+    for each in result if verb.handles_batches and type(result) is list else (result,):
+        if isinstance(each, CoveyError):
+            report_error(envelope, each, is_component)
+
+
+def report_returned_when_done(envelope: Envelope, verb: Verb, future: asyncio.Future[Any]) -> None:
+    """Like `report_returned`, for a program's handler that has returned a future."""
+
+    def on_done(_: object) -> None:
+        if not future.cancelled() and future.exception() is None:
+            report_returned(envelope, verb, future.result(), is_component=False)
+
+    future.add_done_callback(on_done)
 
 
 def report_if_expired(envelope: Envelope, cancellation: asyncio.CancelledError) -> None:

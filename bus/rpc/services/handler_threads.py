@@ -55,10 +55,10 @@ class HandlerThreads:
             future.add_done_callback(partial(self._log_late_failure, context))
             raise
         except Exception:
-            adopt_context(
-                context
-            )  # The task logs the failure, which must show the variables that the function has set.
+            # The task logs the failure, which must show the variables that the function has set.
+            adopt_context(context)
             raise
+        adopt_context(context)  # The result can be a failure too: a CoveyError, or something that cannot be sent.
         return await result if inspect.isawaitable(result) else result
 
     def _log_late_failure(self, context: contextvars.Context, future: Future[Any]) -> None:

@@ -25,6 +25,7 @@ from ....errors import (
     ServiceDied,
     Timeout,
     TooLarge,
+    is_declined,
 )
 from ... import codec
 from ...messages import Envelope, Kind, Role
@@ -42,6 +43,8 @@ from .handler_errors import (
     report_error,
     report_failure,
     report_if_expired,
+    report_returned,
+    report_returned_when_done,
     report_unsendable,
     result_or_error,
     split_results,
@@ -278,7 +281,7 @@ class RequestDispatcher:
         except CoveyError as error:
             self._refuse(envelope, position, error)
             return
-        wrapped = WrappedHandler(verb, wrapping, envelope)
+        wrapped = WrappedHandler(verb, wrapping, envelope, self._is_component)
         wrapping.handler_context().run(self._run_handler, envelope, position, verb, make_request, arguments, wrapped)
 
     def _run_handler(
@@ -310,18 +313,22 @@ class RequestDispatcher:
             self._respond(envelope, position, report_failure(envelope, error))
             raise
         else:
-            if type(result) in _PLAIN_TYPES:
+            if type(result) in _PLAIN_TYPES and not verb.handles_batches:
                 self._respond(envelope, position, result)
             elif isinstance(result, asyncio.Future):
                 # This handler has already begun its work. From now on, `dispatch` checks the limit before calling it.
                 verb.is_async = True
+                if not self._is_component:  # A component's errors are not worth a callback for each request.
+                    report_returned_when_done(envelope, verb, result)
                 self._respond_when_done(next(self._numbers), envelope, position, verb, result)
             elif type(result) is not CoroutineType and not isinstance(result, Awaitable):
+                if wrapped is None:
+                    report_returned(envelope, verb, result, self._is_component)
                 self._respond(envelope, position, result)
             else:
                 verb.is_async = True
                 number = next(self._numbers)
-                task = self._loop.create_task(self._await_handler(number, envelope, result))
+                task = self._loop.create_task(self._await_handler(number, envelope, wrapped or verb, result))
                 if wrapped:
                     task.add_done_callback(wrapped.on_task_done)
                 if not self._is_component:
@@ -330,7 +337,9 @@ class RequestDispatcher:
                     )
                 self._respond_when_done(number, envelope, position, verb, task, result)
 
-    async def _await_handler(self, number: int, envelope: Envelope, awaitable: Awaitable[Any]) -> Any:
+    async def _await_handler(
+        self, number: int, envelope: Envelope, handler: Verb | WrappedHandler, awaitable: Awaitable[Any]
+    ) -> Any:
         """Respond with a handler's result or error, one loop iteration before `_on_done`, which handles other ends.
 
         Failures are logged here, because only the handler's own task has the context variables that it has set.
@@ -343,6 +352,9 @@ class RequestDispatcher:
             raise
         except Exception as error:
             result = report_error(envelope, error, self._is_component)
+        else:
+            if isinstance(handler, Verb):  # A WrappedHandler logs the result itself.
+                report_returned(envelope, handler, result, self._is_component)
         finally:
             self._record_progress()
         if running := self._stop_tracking(number):
@@ -452,7 +464,8 @@ class RequestDispatcher:
             return
         try:
             if isinstance(result, CoveyError):
-                kind, item = ERROR, codec.encode_error(error_for_caller(envelope, result, self.relays_errors))
+                failure = error_for_caller(envelope, result, self.relays_errors)
+                kind, item = ERROR, codec.encode_error(failure, may_have_run=not is_declined(failure))
             elif envelope.ids and envelope.ids[position]:
                 kind, item = REPLY, codec.encode_item(result)
             else:

@@ -15,7 +15,7 @@ from ...messages import Envelope
 from ..contexts import adopt_context
 from ..header_context import FrozenHeaders
 from ..middleware import Wrapping
-from .handler_errors import report_unsendable, split_results
+from .handler_errors import report_returned, report_unsendable, split_results
 from .service import Request, Verb
 
 
@@ -28,7 +28,8 @@ class NotStarted(msgspec.Struct, frozen=True):
 class WrappedHandler:
     """Runs the method `verb` for one request. `wrapping` is its middleware, on which the caller has called `enter`."""
 
-    def __init__(self, verb: Verb, wrapping: Wrapping, envelope: Envelope) -> None:
+    def __init__(self, verb: Verb, wrapping: Wrapping, envelope: Envelope, is_component: bool) -> None:
+        self._is_component = is_component
         self._envelope = envelope
         self._verb = verb
         self._wrapping = wrapping
@@ -98,6 +99,7 @@ class WrappedHandler:
 
     def _prepare_response(self, result: Any) -> Any:
         """Return this request's error or encoded result. After the middleware, it would be too late to fail."""
+        report_returned(self._envelope, self._verb, result, self._is_component)
         if self._verb.handles_batches:
             [result] = split_results(self._envelope, result, 1)
         if isinstance(result, CoveyError) or self._wrapping.message.kind == "send":

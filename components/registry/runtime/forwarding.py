@@ -38,11 +38,13 @@ from ....errors import (
     NotPrimary,
     NoVerb,
     Overloaded,
+    ReadOnly,
     Refused,
     RequestExpired,
     ServiceDied,
     Timeout,
     Unreachable,
+    declined,
 )
 from ...interfaces.hold import Hold
 from ...interfaces.registry import RegistryStatus, RollbackResult, TransferResult, call_registry, failures_tolerated_now
@@ -88,7 +90,16 @@ RETRYABLE_ERRORS = (*PRIMARY_MOVED_ERRORS, Busy)
 """Errors that are retried."""
 
 UNKNOWN_OUTCOME_ERRORS = (ServiceDied, ConnectionLost, Unreachable)
-"""Errors after which a write may have been applied."""
+"""Errors after which a write may have been applied, unless their `may_have_run` is false."""
+
+
+def _decline_if_unapplied(request: RegistryRequest[Any], result: Any) -> Any:
+    """Return the primary's result, as a declined error if it proves that this attempt has changed nothing.
+
+    A primary raises ReadOnly before it proposes a write. Its subclass DiskFull can also come later.
+    """
+    is_unapplied = type(result) is ReadOnly or (isinstance(result, NoQuorum) and not request.changes_state)
+    return declined(result) if is_unapplied else result
 
 
 class RequestRouter:
@@ -286,11 +297,10 @@ class RequestRouter:
     ) -> None:
         if isinstance(results, CoveyError):
             results = [results] * len(transactions)
-        retry_positions = [
-            position
-            for position, result in enumerate(results)
-            if isinstance(result, Exception) and isinstance(result, RETRYABLE_ERRORS)
-        ]
+        failed_positions = [position for position, result in enumerate(results) if isinstance(result, Exception)]
+        for position in failed_positions:
+            results[position] = _decline_if_unapplied(transactions[position], results[position])
+        retry_positions = [position for position in failed_positions if isinstance(results[position], RETRYABLE_ERRORS)]
         if not retry_positions or future.done():
             settle(future, results)
             return
@@ -315,8 +325,11 @@ class RequestRouter:
     def _on_local_result(
         self, future: asyncio.Future[Any], request: Any, rpc: Request, started_at: float, result: Any
     ) -> None:
-        if not isinstance(result, Exception) or not isinstance(result, RETRYABLE_ERRORS) or future.done():
+        if not isinstance(result, Exception) or future.done():
             settle(future, result)
+            return
+        if not isinstance(result, RETRYABLE_ERRORS):
+            settle(future, _decline_if_unapplied(request, result))
             return
         call = ForwardedCall(self._bus, self._cluster_id, request, rpc, started_at)
         task = self._background.start(self._retry_request(future, call, result), "retry a request")
@@ -354,6 +367,10 @@ class RequestRouter:
             except RETRYABLE_ERRORS as error:
                 if result := await self._handle_failed_attempt(call, primary, error):
                     return result
+            except (ReadOnly, NoQuorum) as error:
+                if call.may_have_changed_state:
+                    raise
+                raise _decline_if_unapplied(call.request, error) from None
             except RequestExpired as error:
                 # Otherwise each write would be sent twice for as long as this node's replica lags.
                 self.discovery.commit_index = max(self.discovery.commit_index, error.details.get("index", 0))
@@ -363,7 +380,7 @@ class RequestRouter:
                     # This attempt had the primary's own index, so a flood of writes has filled the deduplication
                     # window while it waited. Further attempts would add to the flood.
                     message = "the write was not applied, because too many others were ahead of it"
-                    raise Overloaded(message, "try again in a moment") from None
+                    raise declined(Overloaded(message, "try again in a moment")) from None
                 # No attempt can have been applied, so the request expired only because this node's commit index was
                 # outdated. Retry once with a new id.
                 has_expired_before = True
@@ -380,7 +397,7 @@ class RequestRouter:
                 raise error
             await self._back_off(call, primary, error)
             return None
-        if isinstance(error, UNKNOWN_OUTCOME_ERRORS) or error.details.get("in_doubt"):
+        if (isinstance(error, UNKNOWN_OUTCOME_ERRORS) and error.may_have_run) or error.details.get("in_doubt"):
             call.unknown_outcome = error
         await self._back_off(call, primary, error)
         moved = call.unknown_outcome is not None and self.leading.primary not in (0, primary)
@@ -393,7 +410,8 @@ class RequestRouter:
         is_prompt = not isinstance(call.request, messages.Watch)
         is_user_call = is_prompt and call.is_user_data
         if is_user_call and self._user_calls >= MAX_CONCURRENT_REQUESTS and not call.was_rejected:
-            raise Overloaded(f"{self._user_calls} requests of this node wait for the primary", "reduce concurrency")
+            message = f"{self._user_calls} requests of this node wait for the primary"
+            raise declined(Overloaded(message, "reduce concurrency"))
         self._user_calls += is_user_call
         self._prompt_calls += is_prompt
         if is_prompt and self._slow_call_timer is None:
@@ -466,7 +484,8 @@ class RequestRouter:
             raise Timeout(
                 f"'{call.request.method}' got no response: {reason}", "it may have been applied; check before retrying"
             )
-        raise self._no_primary_error()
+        error = self._no_primary_error()
+        raise error if call.may_have_changed_state else declined(error)
 
     @property
     def _is_unrecoverable(self) -> bool:
@@ -491,10 +510,11 @@ class RequestRouter:
         if result is not None:
             return result
         local_error = local_result.exception() if local_result is not None else None
-        raise local_error or NoQuorum(
+        error = local_error or NoQuorum(
             f"no registry server is reachable and this node has no replica; tried: {self._format_servers()}",
             "stale reads need a replica; retry on a registry server",
         )
+        raise _decline_if_unapplied(request, error)
 
     async def _report_status(self, request: messages.Status, rpc: Request) -> RegistryStatus:
         """Return the registry's status with the nodes' names and the failures that it still tolerates."""

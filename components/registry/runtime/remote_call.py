@@ -85,6 +85,13 @@ class ForwardedCall:
         """Seconds until the deadline."""
         return self._deadline - self._now()
 
+    @property
+    def may_have_changed_state(self) -> bool:
+        """Whether an attempt that was retried may have had an effect."""
+        if isinstance(self.request, messages.ChangeServers | messages.TransferLeadership):
+            return self.was_rejected  # These take several steps, and the primary may have changed between two.
+        return self.request.changes_state and self.unknown_outcome is not None
+
     async def send_to(self, node: int, max_seconds: float = float("inf")) -> Any:
         """Send the request to a node and wait at most `max_seconds`, within the deadline."""
         arguments = msgspec.structs.asdict(self.request)

@@ -30,7 +30,7 @@ def error_attributes(error: BaseException, message: covey.Message, kind: SpanKin
 
 
 def _is_callers_error(error: covey.CoveyError) -> bool:
-    if isinstance(error, _SERVER_ERRORS):
+    if isinstance(error, _SERVER_ERRORS) or error.details.get("unsendable_result"):
         return False
     if error.failed_call and isinstance(error, _REJECTIONS):
         return False

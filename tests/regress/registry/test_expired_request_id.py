@@ -1,4 +1,4 @@
-"""A write that expires because its node's commit index is outdated is sent again only if no attempt was applied."""
+"""A write that has expired is sent again, and one that has failed is declined, only if no attempt was applied."""
 
 from __future__ import annotations
 
@@ -11,7 +11,19 @@ from covey.bus.rpc.services.service import Request
 from covey.components.registry import messages
 from covey.components.registry.messages import Leading
 from covey.components.registry.runtime.forwarding import RequestRouter
-from covey.errors import CoveyError, NotPrimary, Overloaded, RequestExpired, ServiceDied
+from covey.errors import (
+    CoveyError,
+    DiskFull,
+    NotPrimary,
+    Overloaded,
+    ReadOnly,
+    RequestExpired,
+    ServiceDied,
+    Timeout,
+    Unreachable,
+    is_declined,
+    not_run,
+)
 
 
 class FakeBus:
@@ -64,3 +76,22 @@ async def test_a_write_that_expires_twice_is_reported_as_not_applied() -> None:
 async def test_a_second_expiry_stays_in_doubt_if_the_new_id_may_have_been_applied() -> None:
     with pytest.raises(RequestExpired):
         await write_after_failure(RequestExpired("long ago", index=50), ServiceDied("node 1 died"))
+
+
+@pytest.mark.parametrize(
+    ("failures", "expected"),
+    [
+        ([ReadOnly("closed")], True),
+        ([NotPrimary("moved"), ReadOnly("closed")], True),
+        ([not_run(Unreachable("not sent")), ReadOnly("closed")], True),
+        ([Unreachable("sent"), ReadOnly("closed")], False),
+        ([ServiceDied("died"), NotPrimary("moved"), ReadOnly("closed")], False),
+        ([NotPrimary("moved", in_doubt=True), ReadOnly("closed")], False),
+        ([DiskFull("full")], False),
+        ([Timeout("silent")], False),
+    ],
+)
+async def test_a_write_is_declined_only_if_every_attempt_was(failures: list[CoveyError], expected: bool) -> None:
+    with pytest.raises(type(failures[-1])) as caught:
+        await write_after_failure(*failures)
+    assert is_declined(caught.value) == expected

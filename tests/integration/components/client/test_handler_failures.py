@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
 import covey
+import msgspec
 import pytest
 from support.bus.local_broker import local
 from support.waiting import block_until, wait_until
@@ -16,6 +17,10 @@ from support.waiting import block_until, wait_until
 __all__ = ["local"]  # a fixture
 
 order = ContextVar("order", default=None)
+
+
+class NoArguments(msgspec.Struct):
+    pass
 
 
 class Passing(covey.Middleware):
@@ -69,6 +74,48 @@ async def test_an_exception_is_logged_once(local, logged, middleware, form, erro
     else:
         local.bus.middleware = middleware
         async with local.bus.serve("shop", {"order": fail if form == "plain" else fail_later}):
+            with suppress(covey.CoveyError):
+                await getattr(local.bus, operation)("shop", "order")
+            await wait_until(lambda: logged)
+    assert logged == [(level, 17)]
+
+
+@pytest.mark.parametrize("middleware", [[], [Passing()]])
+@pytest.mark.parametrize("form", ["plain", "coroutine", "future", "batch", "thread"])
+@pytest.mark.parametrize(
+    ("result", "operation", "level"),
+    [(covey.Refused("no"), "call", "DEBUG"), (covey.Refused("no"), "send", "WARNING"), (2**70, "call", "ERROR")],
+)
+async def test_a_returned_error_or_an_unsendable_result_is_logged_once(
+    local, logged, middleware, form, result, operation, level
+):
+    def plain():
+        order.set(17)
+        return result
+
+    async def coroutine():
+        return plain()
+
+    def future():
+        order.set(17)
+        return asyncio.create_task(coroutine())
+
+    @covey.verb(together=NoArguments)
+    def batch(requests):
+        return [plain()]
+
+    def blocking_program():
+        with covey.connect_sync(local.folder, middleware=middleware) as bus, bus.serve("shop", {"order": plain}):
+            with suppress(covey.CoveyError):
+                getattr(bus, operation)("shop", "order")
+            block_until(lambda: logged)
+
+    if form == "thread":
+        await asyncio.to_thread(blocking_program)
+    else:
+        handlers = {"plain": plain, "coroutine": coroutine, "future": future, "batch": batch}
+        local.bus.middleware = middleware
+        async with local.bus.serve("shop", {"order": handlers[form]}):
             with suppress(covey.CoveyError):
                 await getattr(local.bus, operation)("shop", "order")
             await wait_until(lambda: logged)

@@ -11,6 +11,7 @@ from covey.bus.messages import NodeInfo
 from covey.bus.rpc.header_context import housekeeping
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
+from covey.errors import declined
 from support.bus.local_broker import break_connection, hold_reconnect, local
 from support.waiting import wait_until
 
@@ -94,6 +95,21 @@ async def test_neither_a_call_that_ran_nor_a_lasting_error_is_repeated(bus):
         with pytest.raises(covey.NoVerb):
             await bus.call("shop", "other", timeout=None)
     assert runs == [1]
+
+
+async def test_a_handler_does_not_pass_on_that_its_own_call_was_declined(bus):
+    def write():
+        raise declined(covey.NoQuorum("no"))
+
+    async def order():
+        runs.append(1)
+        await bus.call("store", "write", timeout=0.2)
+
+    runs = []
+    async with bus.serve("store", {"write": write}), bus.serve("shop", {"order": order}):
+        with pytest.raises(covey.NoQuorum) as caught:
+            await bus.call("shop", "order")
+    assert (caught.value.may_have_run, runs) == (True, [1])
 
 
 async def test_closing_ends_the_wait(local, bus):
