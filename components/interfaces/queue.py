@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from ...bus.rpc.typed.interface import Interface
-from ...bus.rpc.typed.results import Result, one_of
+from ...bus.rpc.typed.results import Maybe, Result, one_of
 from .health import Finding
 
 SERVICE = "covey-queue"
@@ -82,10 +82,11 @@ class Assignment(Claim, frozen=True):
 
 
 class JobError(Result, frozen=True):
-    """Why an attempt failed."""
+    """Why an attempt failed. `classes` names a custom error's class and its bases, nearest first."""
 
     code: str
     message: str
+    classes: Maybe[tuple[str, ...]] = msgspec.UNSET
 
 
 class Outcome(Claim, frozen=True, omit_defaults=True):

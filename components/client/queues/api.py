@@ -54,7 +54,7 @@ class Job:
         if job.state == "done":
             message = f"the job {self.id} of '{self.queue}' is done, but its result was dropped: {job.error.message}"
             raise ResultDropped(message, "the job has run, so adding it again would repeat its effects")
-        cause = from_wire(job.error.code, job.error.message)
+        cause = from_wire(job.error.code, job.error.message, class_names=job.error.classes or ())
         message = f"the job {self.id} of '{self.queue}' failed in attempt {job.attempt}: {cause.message}"
         raise JobFailed(message, "`covey queue retry` runs it again", code=job.error.code) from cause
 

@@ -74,7 +74,8 @@ def _describe(error: BaseException) -> JobError:
     except Exception:
         text = "(no text)"
     if isinstance(error, CoveyError):
-        return JobError(_printable(str(error.code)), _printable(text))
+        classes = tuple(map(_printable, error.class_names))
+        return JobError(_printable(str(error.code)), _printable(text), classes or msgspec.UNSET)
     frames = traceback.extract_tb(error.__traceback__, limit=-1)
     location = f" ({frames[0].name}, line {frames[0].lineno})" if frames else ""
     return JobError(InternalError.code, _printable(f"{type(error).__name__}: {text}{location}"))

@@ -218,7 +218,9 @@ class QueueMachine:
 
     def _fail(self, key: JobKey, record: Record, error: JobError, delay: float | None, is_final: bool = False) -> None:
         code = error.code[:SHORT_ERROR_CHARACTERS]
-        record = replace(record, error=JobError(code, error.message[:MAX_ERROR_CHARACTERS]))
+        record = replace(record, error=replace(error, code=code, message=error.message[:MAX_ERROR_CHARACTERS]))
+        if len(" ".join(error.classes or ())) > MAX_ERROR_CHARACTERS:
+            record = replace(record, error=JobError(code, error.message[:MAX_ERROR_CHARACTERS]))
         if not self._has_room(key, record):
             record = replace(record, error=JobError(code, error.message[:SHORT_ERROR_CHARACTERS]))
         if is_final or record.attempt >= record.attempts:

@@ -162,6 +162,31 @@ async def test_no_result_or_error_stops_the_worker(node, queue, caplog):
         assert [await job.result(60) for job in large_jobs] == [cases[-1]] * 5
 
 
+@pytest.mark.parametrize("is_known", [True, False])
+@on_node
+async def test_a_failed_jobs_cause_has_the_nearest_class_that_its_reader_knows(node, queue, monkeypatch, is_known):
+    monkeypatch.setattr(covey.errors, "by_code", dict(covey.errors.by_code))
+    monkeypatch.setattr(covey.errors, "_by_name", dict(covey.errors._by_name))
+
+    class StockError(covey.Refused):
+        pass
+
+    class OutOfStock(StockError):
+        code = "stock.out"
+
+    async def handle(body):
+        raise OutOfStock("none left")
+
+    del covey.errors.by_code["stock.out"], covey.errors._by_name[OutOfStock.class_names[0]]
+    if not is_known:
+        del covey.errors._by_name[StockError.class_names[0]]
+    async with queue.work(handle):
+        with pytest.raises(covey.JobFailed) as caught:
+            await (await queue.put(None, attempts=1)).result(60)
+    cause = caught.value.__cause__
+    assert (type(cause), cause.code) == (StockError if is_known else covey.Refused, "stock.out")
+
+
 @pytest.mark.parametrize("after", [8, timedelta(seconds=8)])
 @on_node
 async def test_retry_sets_the_delay(node, queue, after):
