@@ -35,6 +35,7 @@ from .replicas import Replicas
 from .rollouts import Rollouts
 from .services import Services
 from .short_pauses import ShortPauses
+from .waiting import Waiting
 
 AREAS = (
     Faults,
@@ -63,6 +64,7 @@ AREAS = (
     Keys,
     Events,
     Calls,
+    Waiting,
     Headers,
     HungWorkers,
     Floods,
