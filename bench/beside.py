@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 
 import psutil
-from lib.bus_systems import Worker, measure_events, start_covey, start_worker
+from lib.bus_systems import measure_events, start_covey, start_worker
 from lib.costs import CostMeter
 from lib.registry_covey import start_cluster
 from lib.rounds import name_list_parser, ratios_to
@@ -29,6 +29,11 @@ MAIN_FIGURE = {
     "in_handler": "p50",
     "pipelined": "rate",
     "events": "rate",
+    "caller": "p50",
+    "service": "p50",
+    "send": "rate",
+    "publish": "rate",
+    "subscribe": "rate",
     "put": "p50",
     "puts": "rate",
 }
@@ -43,11 +48,8 @@ Measurements = dict[str, Callable[..., Result]]
 def start_bus(stack: ExitStack, python: str, nodes: int = 1, async_handler: bool = False) -> Measurements:
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="covey-bench-")))
     system = start_covey(stack, directory, uvloop=False, nodes=nodes, async_handler=async_handler, python=python)
-    start_worker(stack, system.module, "service", system.options_for("service"))
-
-    def start_caller(**options: object) -> Worker:
-        return start_worker(stack, system.module, "client", system.options_for("client") | options)
-
+    system.start(stack, "service")
+    start_caller = partial(system.start, stack, "client")
     client = start_caller()
     rows: Measurements = {row: partial(client.request, do=row, in_flight=200) for row in ("round_trip", "pipelined")}
     if not async_handler:
@@ -55,6 +57,23 @@ def start_bus(stack: ExitStack, python: str, nodes: int = 1, async_handler: bool
         rows["in_handler"] = partial(start_caller(in_handler=True).request, do="round_trip")
         rows["events"] = partial(measure_events, system)
     return rows
+
+
+def start_blocking(stack: ExitStack, python: str) -> Measurements:
+    """In each row, one side uses the blocking client and the other asyncio. `round_trip` has asyncio on both."""
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="covey-bench-")))
+    system = start_covey(stack, directory, uvloop=False, python=python)
+    system.start(stack, "service")
+    system.with_blocking("service").start(stack, "service", name="blocking")
+    caller = system.with_blocking("client").start(stack, "client")
+    return {
+        "round_trip": partial(system.start(stack, "client").request, do="round_trip"),
+        "caller": partial(caller.request, do="round_trip"),
+        "service": partial(system.start(stack, "client", name="blocking").request, do="round_trip"),
+        "send": partial(caller.request, do="send"),
+        "publish": partial(measure_events, system.with_blocking("publisher")),
+        "subscribe": partial(measure_events, system.with_blocking("subscriber")),
+    }
 
 
 def start_registry(stack: ExitStack, python: str) -> Measurements:
@@ -68,6 +87,7 @@ def start_registry(stack: ExitStack, python: str) -> Measurements:
 PARTS: dict[str, Callable[[ExitStack, str], Measurements]] = {
     "bus": start_bus,
     "async": partial(start_bus, async_handler=True),
+    "blocking": start_blocking,
     "links": partial(start_bus, nodes=2),
     "registry": start_registry,
 }

@@ -49,7 +49,7 @@ ROW_TITLES = {
     "taps": "requests per second with a tap, relative to no tap",
 }
 MAIN_FIGURE = {"round_trip": "p50", "pipelined": "rate", "events": "rate"}
-BASELINES = ("limit", "bare", "nats", "nats-2-tls", "redis", "mosquitto")
+BASELINES = ("limit", "bare", "nats", "nats-2-tls", "redis", "redis-blocking", "mosquitto")
 
 Results = dict[str, dict[str, list[dict[str, float]]]]
 
@@ -116,7 +116,7 @@ def format_report(report: dict[str, Any], options: argparse.Namespace) -> str:
         figures = ("p50", "p99") if row == "round_trip" else ("rate",)
         lines.append(
             f"  {'':<26}{''.join(f'{figure:>11}' for figure in figures)}{'spread':>20}{COST_HEADER}"
-            + "".join(f"{'/ ' + name:>13}" for name in baselines)
+            + "".join(f"{'/ ' + name:>17}" for name in baselines)
         )
         for name, values in result["systems"].items():
             figure_range = values[figures[0]]
@@ -124,7 +124,7 @@ def format_report(report: dict[str, Any], options: argparse.Namespace) -> str:
             line += f"{figure_range['min']:>11,.0f}-{figure_range['max']:<8,.0f}" + format_costs(values)
             for baseline in baselines:
                 ratio = result["ratios"][baseline].get(name)
-                line += f"{ratio['median']:>13.2f}" if ratio else f"{'':>13}"
+                line += f"{ratio['median']:>17.2f}" if ratio else f"{'':>17}"
             if values.get("lost", {}).get("max"):
                 line += f"  lost {values['lost']['max']:.0f}"
             lines.append(line)

@@ -1,6 +1,6 @@
 """Print the headline figures: the bus on one and two nodes against NATS, the registry against etcd, and node memory.
 
-Runs bus.py, registry.py and dcm.py, and prints one table.
+The blocking client is compared with that of redis-py. Runs bus.py, registry.py and dcm.py, and prints one table.
 """
 
 from __future__ import annotations
@@ -34,6 +34,10 @@ BUS_COMPARISONS = (
     Comparison("pipelined, async handler / NATS", "pipelined", "covey-async", "rate"),
     Comparison("events / NATS", "events", "covey", "rate"),
 )
+BLOCKING_COMPARISONS = (
+    Comparison("blocking: round trip / redis-py", "round_trip", "covey-blocking", "p50"),
+    Comparison("blocking: events / redis-py", "events", "covey-blocking", "rate"),
+)
 LINK_COMPARISONS = (
     Comparison("two nodes: round trip / NATS", "round_trip", "covey-2-curve", "p50"),
     Comparison("two nodes: pipelined / NATS", "pipelined", "covey-2-curve", "rate"),
@@ -44,7 +48,7 @@ REGISTRY_COMPARISONS = (
     Comparison("puts per second / etcd", "puts", "covey", "rate"),
 )
 
-PARTS = ("bus", "links", "registry", "memory")
+PARTS = ("bus", "blocking", "links", "registry", "memory")
 LINE_FORMAT = "{:<34}{:>13}{:>13}{:>21}  {}"
 
 
@@ -83,6 +87,9 @@ def main() -> None:
             "bus.py", *common, "--systems=covey,covey-async,nats", "--only=round_trip,pipelined,events"
         )
         lines += ratio_lines(result, BUS_COMPARISONS, "nats")
+    if "blocking" in options.only:
+        result = run_benchmark("bus.py", *common, "--systems=covey-blocking,redis-blocking", "--only=round_trip,events")
+        lines += ratio_lines(result, BLOCKING_COMPARISONS, "redis-blocking")
     if "links" in options.only:
         result = run_benchmark(
             "bus.py", *common, "--systems=covey-2-curve,nats-2-tls", "--only=round_trip,pipelined,events"

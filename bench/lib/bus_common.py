@@ -35,6 +35,9 @@ WINDOW_EVENTS = 10_000
 dropped.
 """
 
+WINDOW_SENDS = 1000
+"""How many one-way requests a client sends before it waits for the service."""
+
 BURST_EVENTS = 100
 """A publisher yields to its event loop and checks the window after this many events."""
 
@@ -235,4 +238,42 @@ async def run_publisher(path: str, publish: Callable[[range], Awaitable[None]]) 
             await publish(range(sent + 1, sent + BURST_EVENTS + 1))
             sent += BURST_EVENTS
             await shared.wait_for_window(sent)
+        respond(published=sent)
+
+
+def run_client_sync(request: Callable[[], object], send: Callable[[], object] | None = None) -> None:
+    """The blocking form of `run_client`. It measures round trips, or the rate of one-way requests with `send`."""
+
+    async def blocking_request() -> None:
+        request()
+
+    for command in read_commands_sync():
+        if command["do"] == "round_trip":
+            respond(**asyncio.run(measure_round_trips(blocking_request, command["seconds"])))
+        else:
+            assert send
+            respond(**measure_sends(send, request, command["seconds"]))
+
+
+def measure_sends(send: Callable[[], object], request: Callable[[], object], seconds: float) -> dict[str, float]:
+    """Measure the rate of one-way requests. A call after each window shows that the service has handled them."""
+    sent, start_time = 0, clock()
+    while clock() - start_time < seconds:
+        for _ in range(WINDOW_SENDS):
+            send()
+        request()
+        sent += WINDOW_SENDS
+    return {"rate": sent / (clock() - start_time), "total": sent}
+
+
+def run_publisher_sync(path: str, publish: Callable[[int], object]) -> None:
+    """The blocking form of `run_publisher`. It calls `publish(number)` for each event."""
+    for _ in read_commands_sync():
+        shared = SharedProgress(path)
+        sent = 0
+        while not shared.stopped:
+            for number in range(sent + 1, sent + BURST_EVENTS + 1):
+                publish(number)
+            sent += BURST_EVENTS
+            shared.wait_for_window_sync(sent)
         respond(published=sent)

@@ -30,6 +30,9 @@ BENCH = Path(__file__).resolve().parents[1]
 COMPARED_ROWS = ("round_trip", "pipelined", "events")
 """Rows that compare systems."""
 
+BLOCKING_ROWS = ("round_trip", "events")
+ROLES = ("service", "client", "subscriber", "publisher")
+
 RESPONSE_TIMEOUT_SECONDS = 60.0
 
 
@@ -109,6 +112,17 @@ class RunningSystem(NamedTuple):
     options_for: Callable[[str], dict[str, Any]]
     killed_roles: frozenset[str] = frozenset()
     """Roles that do not read their input, and so must be killed."""
+    blocking_roles: frozenset[str] = frozenset()
+    """Roles that use the blocking client. Their module's name ends in `_blocking`."""
+
+    def start(self, stack: ExitStack, role: str, **options: object) -> Worker:
+        """Start the worker for a role."""
+        module = f"{self.module}_blocking" if role in self.blocking_roles else self.module
+        return start_worker(stack, module, role, self.options_for(role) | options, kill=role in self.killed_roles)
+
+    def with_blocking(self, *roles: str) -> RunningSystem:
+        """Return the same system, with the blocking client in these roles."""
+        return self._replace(blocking_roles=frozenset(roles))
 
 
 def start_covey(
@@ -212,6 +226,14 @@ def start_redis(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSyste
     return RunningSystem("workers.bus_redis", lambda role: options)
 
 
+def start_covey_blocking(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
+    return start_covey(stack, directory, uvloop).with_blocking(*ROLES)
+
+
+def start_redis_blocking(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
+    return start_redis(stack, directory, uvloop).with_blocking(*ROLES)._replace(killed_roles=frozenset({"service"}))
+
+
 def start_mosquitto(stack: ExitStack, directory: Path, uvloop: bool) -> RunningSystem:
     port = free_port()
     config = directory / "mosquitto.conf"
@@ -250,6 +272,7 @@ SYSTEMS = {
     "covey-async": System(
         "covey, async handler", partial(start_covey, async_handler=True), lambda: "", ("round_trip", "pipelined")
     ),
+    "covey-blocking": System("covey, blocking", start_covey_blocking, lambda: "", BLOCKING_ROWS),
     "covey-2": System("covey, two nodes", partial(start_covey, nodes=2, mode="open"), lambda: ""),
     "covey-2-curve": System("covey, two nodes, CURVE", partial(start_covey, nodes=2), lambda: ""),
     "limit": System("libzmq in C", start_libzmq, lambda: ""),
@@ -257,6 +280,9 @@ SYSTEMS = {
     "nats": System("NATS, nats-py", start_nats, _requirement_check("nats-server", "nats")),
     "nats-2-tls": System("NATS, two servers, TLS", start_nats_pair, _requirement_check("nats-server", "nats")),
     "redis": System("Redis, redis-py", start_redis, _requirement_check("redis-server", "redis")),
+    "redis-blocking": System(
+        "Redis, blocking redis-py", start_redis_blocking, _requirement_check("redis-server", "redis"), BLOCKING_ROWS
+    ),
     "mosquitto": System("Mosquitto, paho", start_mosquitto, _requirement_check("mosquitto", "paho")),
 }
 
@@ -318,10 +344,8 @@ def measure_requests(
 ) -> dict[str, dict[str, float]]:
     """Measure the request rows once."""
     with ExitStack() as stack:
-        start_worker(
-            stack, system.module, "service", system.options_for("service"), kill="service" in system.killed_roles
-        )
-        client = start_worker(stack, system.module, "client", system.options_for("client"))
+        system.start(stack, "service")
+        client = system.start(stack, "client")
         results = {}
         for row in rows:
             meter = start_cost_meter()
@@ -337,8 +361,8 @@ def measure_events(system: RunningSystem, seconds: float) -> dict[str, float]:
         shared = Path(system.options_for("subscriber")["shared"])
         shared.unlink(missing_ok=True)  # An earlier measurement has set its stop flag.
         SharedProgress(shared)
-        subscriber = start_worker(stack, system.module, "subscriber", system.options_for("subscriber"))
-        publisher = start_worker(stack, system.module, "publisher", system.options_for("publisher"))
+        subscriber = system.start(stack, "subscriber")
+        publisher = system.start(stack, "publisher")
         meter = start_cost_meter()
         subscriber.send(seconds=seconds)
         publisher.send()

@@ -49,18 +49,19 @@ async def service(options: dict[str, Any]) -> None:
 async def client(options: dict[str, Any]) -> None:
     async with connect(options["state"]) as bus:
         node = options.get("node")
-        await bus.wait_for_service("echo", node=node)
+        name = options.get("name", "echo")
+        await bus.wait_for_service(name, node=node)
 
         async def request() -> None:
-            await bus.call("echo", "echo", node=node, text=PAYLOAD)
+            await bus.call(name, "echo", node=node, text=PAYLOAD)
 
         values = header_values(options.get("header", "same"))
 
         async def request_with_header() -> None:
             with covey.headers({"context": next(values)}):
-                await bus.call("echo", "echo", node=node, text=PAYLOAD)
+                await bus.call(name, "echo", node=node, text=PAYLOAD)
 
-        assert await bus.call("echo", "echo", node=node, text=PAYLOAD) == PAYLOAD
+        assert await bus.call(name, "echo", node=node, text=PAYLOAD) == PAYLOAD
         measure = partial(run_client, request_with_header if "header" in options else request)
         if not options.get("in_handler"):
             await measure()

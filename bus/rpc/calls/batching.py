@@ -12,6 +12,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Iterable
+
+import msgspec
 
 from ....errors import Overloaded, TooLarge, UsageError
 from ... import codec
@@ -42,6 +45,18 @@ IDLE_AFTER_SINGLES = 4
 """Consecutive batches of one item that show that the load has ended. Fewer also occur under load."""
 
 REQUEST, EVENT = Kind.REQUEST, Kind.EVENT  # Looking up an enum member costs as much as a function call.
+
+
+class OneWay(msgspec.Struct, gc=False):
+    """An event or a one-way request whose sender has been told that it is accepted."""
+
+    kind: Kind
+    destination: str
+    topic: str
+    item: bytes
+    cause: str
+    cluster: str
+    headers: dict[str, str]
 
 
 class Batch:
@@ -185,6 +200,8 @@ class Outbox:
 
     def __init__(self, connection: IpcConnection | Pipe, sequences: dict[str, tuple[int, int]]) -> None:
         self.connection = connection
+        self.was_full = False
+        """Whether the connection was full when that was last checked. Any thread may read this."""
         self._sequences = sequences
         self._loop = asyncio.get_running_loop()
         self._request_batches: dict[str, Batch] = {}
@@ -212,11 +229,15 @@ class Outbox:
         cluster: str = "",
         timeout: float = 0.0,
         headers: dict[str, str] = NO_HEADERS,
+        is_accepted: bool = False,
     ) -> None:
-        """Add an item; `number` is 0 if no reply is wanted. Raises TooLarge, UsageError, Overloaded."""
+        """Add an item; `number` is 0 if no reply is wanted.
+
+        Raises TooLarge, UsageError or Overloaded, unless the item `is_accepted` already.
+        """
         if self._is_idle and kind is not EVENT:
             self._is_idle = False
-            if kind is REQUEST:
+            if kind is REQUEST and not is_accepted:
                 self._validate(destination, topic, cluster)
                 if cause or request_id:
                     _checked_text_size(topic, cause, request_id)
@@ -262,13 +283,34 @@ class Outbox:
                 if number:
                     batch.ids.append(number)
                 return
-        batch, text_size = self._find_batch(batch, destination, variant, len(item), cause, request_id, headers)
+        batch, text_size = self._find_batch(
+            batch, destination, variant, len(item), cause, request_id, headers, is_accepted
+        )
         if batch is None:
             batch = self._open_batch(batches, destination, variant)
         batch.text_size += text_size
         batch.add(variant, item, number, cause, request_id, headers)
         if batch.size >= MAX_BATCH_BYTES:
             self._send_full_batch(batch)
+
+    def check(self, message: OneWay) -> None:
+        """Raise TooLarge or UsageError if a message's names do not fit into an envelope. Any thread may call this."""
+        self._validate_names(message.destination, message.topic, message.cluster)
+        if message.cause:
+            _checked_text_size(message.topic, message.cause)
+
+    def send_in_order(self, messages: Iterable[OneWay]) -> None:
+        """Send checked messages now, even if the connection is full. Only neighbours share a batch."""
+        destination = None
+        for each in messages:
+            if each.destination != destination:
+                self.flush()
+                destination = each.destination
+            self.add(
+                each.kind, destination, each.topic, each.item, 0, each.cause, "", each.cluster, 0.0, each.headers, True
+            )
+        self.flush()
+        self.was_full = self.connection.full
 
     def _find_batch(
         self,
@@ -279,6 +321,7 @@ class Outbox:
         cause: str,
         request_id: str,
         headers: dict[str, str],
+        is_accepted: bool,
     ) -> tuple[Batch | None, int]:
         """Return the open batch if the item fits into it, and the envelope bytes that the item adds.
 
@@ -290,7 +333,7 @@ class Outbox:
         if cause or request_id:
             text_size = _max_encoded_size(cause) if is_response else _checked_text_size(topic, cause, request_id)
         if batch is None or (variant != batch.variant and variant not in batch.variants):
-            if not is_response:
+            if not (is_response or is_accepted):
                 self._validate(destination, topic, cluster)
             variant_size = _variant_overhead(batch, variant) if batch else 0
         headers_size = len(codec.encode(headers)) if headers else 1
@@ -363,8 +406,12 @@ class Outbox:
         self._send(batch)
 
     def _validate(self, destination: str, topic: str, cluster: str) -> None:
-        if self.connection.full and not is_urgent(topic):
+        self.was_full = self.connection.full
+        if self.was_full and not is_urgent(topic):
             raise Overloaded("the broker is not keeping up with this client", "send more slowly")
+        self._validate_names(destination, topic, cluster)
+
+    def _validate_names(self, destination: str, topic: str, cluster: str) -> None:
         names = destination, topic, cluster
         if names not in self._validated_names:
             _checked_text_size(topic, *names)

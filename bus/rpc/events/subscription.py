@@ -52,6 +52,9 @@ MAX_QUEUED_EVENTS = 10_000
 MAX_QUEUED_BYTES = 16 * 1024 * 1024
 """Maximum queued bytes per subscription. A single message always fits."""
 
+READ_AHEAD_EVENTS, READ_AHEAD_BYTES = 500, 256 * 1024
+"""The amounts after which `_take_arrived` decodes no further message."""
+
 MAX_SOURCES = 20_000
 """Sequence numbers tracked per subscription. The next gap of an evicted source and topic goes undetected."""
 
@@ -262,6 +265,18 @@ class Subscription:
                 return await anext(self)
         except TimeoutError:
             raise Timeout(f"no event within {timeout:g} s") from None
+
+    def _take_arrived(self) -> list[Event]:
+        """Return some of the next events without waiting. With middleware there are none: it sees each when read."""
+        events = list(self._events)
+        bytes_to_leave = self._queued_bytes - READ_AHEAD_BYTES
+        while self._queue and not self.middleware:
+            has_enough = len(events) >= READ_AHEAD_EVENTS or self._queued_bytes <= bytes_to_leave
+            if has_enough or self._queue[0].envelope.compressed:  # The size of a compressed message says little.
+                break
+            self._decode_next_message()
+            events += self._events
+        return events
 
     def _add_peer(self, node: int) -> None:
         """Cover one more node."""

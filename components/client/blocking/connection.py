@@ -10,6 +10,7 @@ import asyncio
 import atexit
 import logging
 import os
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import CancelledError
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 
 from ....bus.messages import NodeInfo
+from ....bus.rpc.calls.batching import OneWay
 from ....bus.rpc.client import DEFAULT_TIMEOUT_SECONDS
 from ....bus.rpc.header_context import housekeeping
 from ....bus.rpc.middleware import Middleware
@@ -34,6 +36,7 @@ from .locks import SyncLease, SyncLock
 from .loop_thread import LoopThread
 from .methods import Forwarded, SyncForm, SyncPart, make_blocking, make_iterating
 from .queues import SyncQueue
+from .send_queue import SendQueue
 
 if TYPE_CHECKING:
     from .operations import SyncCluster, SyncNodes
@@ -79,25 +82,34 @@ class _Process:
     """What the blocking connections of this process share."""
 
     def __init__(self) -> None:
-        self.reset()
+        # A child of `multiprocessing` may import this module only after its fork.
+        multiprocessing = sys.modules.get("multiprocessing")
+        self.reset(is_forked=bool(multiprocessing and multiprocessing.parent_process()))
 
-    def reset(self) -> None:
+    def reset(self, is_forked: bool = True) -> None:
         """Start afresh in a forked child, where another thread may have held the lock."""
         self.reconnect_lock = threading.RLock()
-        self.open_connections: dict[Connection, LoopThread] = {}
+        self.open_connections: dict[Connection, tuple[LoopThread, SendQueue]] = {}
         self.is_exiting = False
+        self.is_forked = is_forked
+
+    def deliver_before_fork(self) -> None:
+        """Deliver what may still be queued, because the parent of a daemon ends with `os._exit`."""
+        for bus, (loop, queue) in list(self.open_connections.items()):
+            if queue.is_in_use and not loop.is_current:
+                _deliver(loop, bus)
 
     def deliver_before_exit(self) -> None:
         """Deliver what is buffered. The connections stay open, because later exit hooks may use them."""
         self.is_exiting = True
-        for bus, loop in list(self.open_connections.items()):
+        for bus, (loop, _) in list(self.open_connections.items()):
             _deliver(loop, bus)
             if bus.closed:  # It was dropped, and is delivering its last messages by itself.
                 loop.join(EXIT_TIMEOUT_SECONDS)
 
 
 _process = _Process()
-os.register_at_fork(after_in_child=_process.reset)
+os.register_at_fork(before=_process.deliver_before_fork, after_in_child=_process.reset)
 atexit.register(_process.deliver_before_exit)
 
 
@@ -109,19 +121,26 @@ def _deliver(loop: LoopThread, bus: Connection) -> None:
     except TimeoutError:
         log.warning("messages may be lost: the broker did not read them within %g s", EXIT_TIMEOUT_SECONDS)
     except (CoveyError, CancelledError) as error:
-        log.debug("cannot reach the broker before exiting: %s", error)
+        log.debug("cannot reach the broker to deliver the last messages: %s", error)
 
 
-def _delivering_at_exit(method: Callable[Concatenate[SyncForm, P], None]) -> Callable[Concatenate[SyncForm, P], None]:
-    """Make a method that only sends wait for the broker, if an exit hook calls it after `deliver_before_exit`."""
+def _make_sending(
+    method: Callable[Concatenate[Connection, P], Awaitable[None]], prepare: Callable[Concatenate[Connection, P], OneWay]
+) -> Callable[Concatenate[SyncConnection, P], None]:
+    """Return the blocking form of a method that only sends. `prepare` makes its message for the `SendQueue`."""
 
     @wraps(method)
-    def delivering(self: SyncForm, /, *arguments: P.args, **keywords: P.kwargs) -> None:
-        method(self, *arguments, **keywords)
-        if _process.is_exiting:
-            _deliver(*self._resolve())
+    def sending(self: SyncConnection, /, *arguments: P.args, **keywords: P.kwargs) -> None:
+        loop, bus = self._current()
+        queue = self._session.queue
+        if not _process.is_forked and queue.admits_next():
+            queue.put(prepare(bus, *arguments, **keywords))
+        else:
+            loop.run(getattr(bus, method.__name__), *arguments, **keywords)
+        if _process.is_exiting:  # An exit hook is sending after `deliver_before_exit`.
+            _deliver(loop, bus)
 
-    return delivering
+    return sending
 
 
 class _Session:
@@ -129,6 +148,8 @@ class _Session:
 
     def __init__(self, loop: LoopThread, bus: Connection) -> None:
         self.opened = loop, bus
+        self.queue = _process.open_connections[bus][1]
+        """That of the process that connected. A forked child queues nothing."""
         self.is_closed = False
 
     def current(self) -> tuple[LoopThread, Connection]:
@@ -165,8 +186,8 @@ class SyncConnection(SyncForm, BlockingCaller):
     call = make_blocking(Connection.call)
     call_as = make_blocking(Connection.call_as)
     call_all = make_blocking(Connection.call_all)
-    send = _delivering_at_exit(make_blocking(Connection.send))
-    publish = _delivering_at_exit(make_blocking(Connection.publish))
+    send = _make_sending(Connection.send, Connection.prepare_send)
+    publish = _make_sending(Connection.publish, Connection.prepare_publish)
     flush = make_blocking(Connection.flush)
     wait_for_service = make_blocking(Connection.wait_for_service)
     lock_holder = make_blocking(Connection.lock_holder)
@@ -284,6 +305,7 @@ class SyncConnection(SyncForm, BlockingCaller):
     def close(self) -> None:
         """Disconnect, ending all calls, services and subscriptions. A forked child ends only its own."""
         loop, bus = self._session.opened
+        self._session.queue.close()
         with suppress(ConnectionLost):
             loop.run(bus.close)
         self._session.is_closed = True
@@ -300,7 +322,7 @@ def _open(bus: Connection) -> tuple[LoopThread, Connection]:
     except BaseException:
         loop.close()
         raise
-    _process.open_connections[bus] = loop
+    _process.open_connections[bus] = loop, SendQueue(loop, bus)
     return loop.make_handle(partial(_close_dropped, loop, bus)), bus
 
 

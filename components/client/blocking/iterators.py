@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from functools import partial
@@ -23,19 +24,46 @@ class _SyncEvents(SyncIterator[T], SyncForm):
         return self._loop, self._events
 
 
+async def _fetch_several(subscription: Subscription, following: deque[Event]) -> Event:
+    """Return the next event, and add those that have arrived after it to `following`."""
+    event = await anext(subscription)
+    following.extend(subscription._take_arrived())
+    return event
+
+
 class SyncSubscription(_SyncEvents[Event]):
     """The blocking form of `covey.Subscription`. As a context manager, it unsubscribes on exit."""
 
     _events: Subscription
 
-    backlog = Forwarded[int]()
     missed = Forwarded[int]()
     missed_is_exact = Forwarded[bool]()
     ready = make_blocking(Subscription.ready)
 
+    def __init__(self, loop: LoopThread, events: Subscription) -> None:
+        super().__init__(loop, events)
+        # Asking the loop costs far more than an event, so each fetch also brings those that follow its own.
+        self._following: deque[Event] = deque()
+        self._fetch = partial(_fetch_several, events, self._following)
+
     def __enter__(self) -> Self:
         self._loop.run(self._events.__aenter__)
         return self
+
+    @property
+    def backlog(self) -> int:
+        """The number of events that have arrived and wait to be read."""
+        return self._events.backlog + len(self._following)
+
+    def get(self, timeout: float | None = None) -> Event:
+        """Return the next event; raises Timeout after `timeout` seconds, and StopIteration at the end.
+
+        In a handler, it also raises Timeout when that handler's caller gives up.
+        """
+        self._loop.check_process()
+        if self._following and self._pending is None and not self._loop.is_closed:
+            return self._following.popleft()
+        return super().get(timeout)
 
     def close(self) -> None:
         """Unsubscribe and end the iteration."""

@@ -1,6 +1,6 @@
 """The background thread of a blocking connection, and the blocking form of an async iterator.
 
-The calling thread only waits for futures, so Ctrl-C interrupts it. The thread is a daemon, so it does not keep the
+The calling thread only waits for locks and futures, so Ctrl-C interrupts it. The thread is a daemon, so it does not keep the
 program from exiting. It does not exist in a forked child or late in the interpreter's shutdown, where waiting for it
 would never end.
 
@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, contextmanager, suppress
 from functools import partial
@@ -52,6 +52,33 @@ def _cancel_task_of(coroutine: Coroutine[Any, Any, Any]) -> None:
             task.cancel()
 
 
+class _Job:
+    """A function that a thread waits for. A concurrent Future would take several times as long to hand over."""
+
+    def __init__(self, function: Callable[[], Any]) -> None:
+        self._function = function
+        self._task: asyncio.Task[Any] | None = None
+        self._unfinished = threading.Lock()
+        self._unfinished.acquire()
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(resolve(self._function))
+        self._task.add_done_callback(lambda _: self._unfinished.release())
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def wait(self) -> None:
+        self._unfinished.acquire()
+
+    def result(self) -> Any:
+        assert self._task is not None
+        if self._task.cancelled():
+            raise ConnectionLost(CLOSED_MESSAGE)
+        return self._task.result()
+
+
 class LoopThread:
     """An event loop that runs functions and coroutine functions for other threads."""
 
@@ -78,6 +105,16 @@ class LoopThread:
         """Whether this process is a forked child of the one that has the thread."""
         return self._pid != os.getpid()
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether the loop has been told to stop."""
+        return self._closed.is_set()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the calling thread is the loop's."""
+        return threading.get_ident() == self._thread.ident
+
     def check_process(self) -> None:
         """Raise ConnectionLost if the thread cannot run in this process."""
         if self.is_inherited:
@@ -85,16 +122,27 @@ class LoopThread:
         if sys.is_finalizing():
             raise not_run(ConnectionLost("the interpreter is shutting down"))
 
-    def submit(self, function: Callable[[], Any]) -> Future[Any]:
-        """Start a function on the loop; raises ConnectionLost."""
+    def check_usable(self) -> None:
+        """Raise ConnectionLost or UsageError if the loop would never run a function for the calling thread."""
         self.check_process()
-        if threading.current_thread() is self._thread:
+        if self.is_closed:
+            raise not_run(ConnectionLost(CLOSED_MESSAGE))
+        if self.is_current:
             hint = "make the handler a plain function, or give the middleware or callback another connection"
             message = "a callback, middleware or an async handler cannot use the blocking connection"
             raise not_run(UsageError(message, hint))
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Schedule a callback, unless the loop has ended or is the parent's."""
+        if not self.is_inherited:
+            with suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(callback)
+
+    def submit(self, function: Callable[[], Any]) -> Future[Any]:
+        """Start a function on the loop; raises ConnectionLost."""
+        self.check_process()  # A forked child may have inherited the lock while it was held.
         with self._lock:
-            if self._closed.is_set():
-                raise not_run(ConnectionLost(CLOSED_MESSAGE))
+            self.check_usable()
             coroutine = resolve(function)
             try:
                 return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
@@ -104,13 +152,17 @@ class LoopThread:
 
     def run(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Run a function on the loop and return its result."""
-        future = self.submit(with_thread_deadline(partial(function, *arguments, **keywords)))
+        job = _Job(with_thread_deadline(partial(function, *arguments, **keywords)))
+        self.check_process()
         try:
-            return future.result()
-        except CancelledError:
-            raise ConnectionLost(CLOSED_MESSAGE) from None
-        finally:
-            future.cancel()  # This matters only after Ctrl-C.
+            with self._lock:
+                self.check_usable()
+                self._loop.call_soon_threadsafe(job.start)
+            job.wait()
+        except BaseException:  # A signal handler may have raised, as for Ctrl-C.
+            self.call_soon(job.cancel)
+            raise
+        return job.result()
 
     def wait(self, future: Future[Any], timeout: float | None) -> BaseException | None:
         """Like `future.exception`, but in a blocking handler, raise Timeout once its caller gives up."""
@@ -167,9 +219,8 @@ class LoopThread:
         def start() -> None:
             self._finalizing = self._loop.create_task(resolve(function))
 
-        if not (self.is_inherited or self._closed.is_set()):
-            with suppress(RuntimeError):  # The loop has just been closed.
-                self._loop.call_soon_threadsafe(start)
+        if not self.is_closed:
+            self.call_soon(start)
 
 
 class ClosableIterator(Protocol[T_co]):
@@ -191,6 +242,7 @@ class SyncIterator(Generic[T]):
     def __init__(self, loop: LoopThread, events: ClosableIterator[T]) -> None:
         self._loop = loop
         self._events = events
+        self._fetch: Callable[[], Awaitable[T]] = events.__anext__
         self._pending: Future[T] | None = None
 
     def __del__(self) -> None:
@@ -222,7 +274,7 @@ class SyncIterator(Generic[T]):
         """
         self._loop.check_process()
         try:
-            future = self._pending = self._pending or self._loop.submit(self._events.__anext__)
+            future = self._pending = self._pending or self._loop.submit(self._fetch)
             error = self._wait(future, timeout)
         except TimeoutError:
             raise Timeout(f"no event within {timeout:g} s") from None
