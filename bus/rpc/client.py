@@ -66,7 +66,7 @@ from ..transport.ipc import IpcConnection
 from ..transport.priorities import USER_LABEL, is_for_user, without_user_label
 from ..transport.trust import RateLimit
 from .binding import ClusterBinding
-from .calls.batching import OneWay, Outbox
+from .calls.batching import Outbox
 from .calls.pending_calls import PendingCalls
 from .events.subscription import Subscription, Subscriptions, wildcard_hint
 from .header_context import clear_headers, current_headers, explicit_headers, housekeeping, skips_middleware
@@ -545,58 +545,6 @@ class Client:
             if not self._closed:
                 self._send_hello()
 
-    # --- messages that other threads prepare ----------------------------------------------------------------
-
-    @property
-    def accepts_prepared(self) -> bool:
-        """Whether `send` and `publish` would now do no more than encode a message and add it to the outbox."""
-        is_refusing = self._disconnected or self._closed or self.binding.is_suspended or self._outbox.was_full
-        return not (is_refusing or self._outgoing) and quota is None
-
-    def prepare_send(
-        self,
-        service: str,
-        verb: str,
-        arguments: Mapping[str, Any] | BaseModel | None = None,
-        /,
-        *,
-        node: int | str | None = None,
-        about: str = "",
-        cause: str = "",
-        **keywords: Any,
-    ) -> OneWay:
-        """Return the message of `send`, or raise its error. Any thread may call this."""
-        topic = f"{service}.{verb}.{about}" if about else f"{service}.{verb}"
-        try:
-            item = _encode_body(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
-            destination = self._destination(service, node)
-            cause = cause or current_cause.get()
-            message = OneWay(REQUEST, destination, topic, item, cause, self.binding.cluster_id, current_headers.get())
-            self._outbox.check(message)
-        except CoveyError as error:
-            _mark_unsent(error, topic)
-            raise
-        return message
-
-    def prepare_publish(self, topic: str, body: Any, *, cause: str = "") -> OneWay:
-        """Return the message of `publish`, or raise its error. Any thread may call this."""
-        try:
-            item = _encode_body(topic, body)
-            message = OneWay(EVENT, "", topic, item, cause or current_cause.get(), "", explicit_headers.get())
-            self._outbox.check(message)
-        except CoveyError as error:
-            _mark_unsent(error, topic)
-            raise
-        return message
-
-    def send_prepared(self, messages: Iterable[OneWay]) -> bool:
-        """Send prepared messages in order. Return False if they are lost, because the connection has ended."""
-        if self._closed:
-            return False
-        # Lost events still take their sequence numbers, from which subscribers learn of the loss.
-        self._outbox.send_in_order(messages)
-        return not self._disconnected
-
     # --- sending --------------------------------------------------------------------------------------------
 
     def _destination(self, service: str, node: int | str | None) -> str:
@@ -629,7 +577,7 @@ class Client:
         if quota is not None and not self._is_component and not quota.allow(time.monotonic(), ""):
             message = f"rate limit exceeded: more than {quota.rate:g} messages a second"
             raise Overloaded(message, "send only changes, or combine messages")
-        return _encode_body(topic, value)
+        return encode_body(topic, value)
 
     def _send_control(self, topic: str, body: bytes) -> None:
         if self._closed or self._disconnected:
@@ -874,7 +822,8 @@ class Client:
         self._calls.fail_all("the broker disconnected")
 
 
-def _encode_body(topic: str, value: Any) -> bytes:
+def encode_body(topic: str, value: Any) -> bytes:
+    """Return the bytes of a body; raises TooLarge, UsageError."""
     try:
         return encode_item(value)
     except TypeError as error:

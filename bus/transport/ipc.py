@@ -87,6 +87,11 @@ class IpcConnection:
         self._connect()
 
     @property
+    def is_behind(self) -> bool:
+        """Whether the broker reads more slowly than this client sends. Any thread may ask."""
+        return self._sent_bytes - self._confirmed_bytes > 3 * SYNC_BYTES
+
+    @property
     def full(self) -> bool:
         """Whether the broker is so far behind that nothing more should be sent."""
         if self._sent_bytes - self._confirmed_bytes <= MAX_UNCONFIRMED_BYTES or not (self._dealer and self.channel):

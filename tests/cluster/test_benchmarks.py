@@ -64,6 +64,13 @@ def test_bus_benchmark_measures_covey_and_the_baselines(run: Bench, forked: None
 
 
 @pytest.mark.cluster
+def test_bus_benchmark_measures_the_blocking_client(run: Bench) -> None:
+    rows = run("bus.py", *SMALL, "--systems", "covey-blocking", "--only", "round_trip,events")["rows"]
+    assert rows["round_trip"]["systems"]["covey-blocking"]["p50"]["median"] > 0
+    assert rows["events"]["systems"]["covey-blocking"]["rate"]["median"] > 0
+
+
+@pytest.mark.cluster
 def test_idle_writes_benchmark_reports_each_node(run: Bench) -> None:
     assert set(run("idle_writes.py", "--settle", "0", "--seconds", "0.2")) == {"n1", "n2", "n3"}
 
@@ -76,9 +83,9 @@ def test_headers_benchmark_measures_each_kind_of_header(run: Bench) -> None:
 
 @pytest.mark.cluster
 def test_other_brokers_are_measured_or_reported_as_missing(run: Bench) -> None:
-    report = run("bus.py", *SMALL, "--only", "events", "--systems", "nats,redis,mosquitto")
+    report = run("bus.py", *SMALL, "--only", "events", "--systems", "nats,redis,redis-blocking,mosquitto")
     measured = report["rows"]["events"]["systems"]
-    assert len(measured) + len(report["not_measured"]) == 3
+    assert len(measured) + len(report["not_measured"]) == 4
     assert all("is not installed" in reason for reason in report["not_measured"].values()), report["not_measured"]
 
 

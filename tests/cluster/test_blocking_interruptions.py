@@ -2,11 +2,11 @@
 
 import asyncio
 import threading
-from concurrent.futures import Future
 from contextlib import closing, contextmanager
 
 import covey
 import pytest
+from covey.components.client.blocking.jobs import Job
 from covey.components.client.blocking.loop_thread import LoopThread
 
 pytestmark = pytest.mark.cluster
@@ -17,8 +17,8 @@ def interrupted_after(owner, name, wait=lambda: True):
     """Make this thread's next call of a function take effect, and then raise as Ctrl-C does."""
     original, caller = getattr(owner, name), threading.current_thread()
 
-    def interrupt(*arguments):
-        result = original(*arguments)
+    def interrupt(*arguments, **keywords):
+        result = original(*arguments, **keywords)
         if threading.current_thread() is not caller:
             return result
         patch.undo()
@@ -45,13 +45,13 @@ def test_a_worker_that_is_interrupted_on_entry_gives_its_job_back(bus):
 
     job = bus.queue("mail").put(attempts=1)
     worker = bus.queue("mail").work(handle, drain=0)
-    with interrupted_after(Future, "result", lambda: started.wait(60)) as _kept, worker:
+    with interrupted_after(Job, "wait", lambda: started.wait(60)) as _kept, worker:
         pass
     assert bus.call("covey-queue", "job", queue="mail", id=job.id)["state"] == "ready"
 
 
 def test_a_service_that_is_interrupted_on_entry_frees_its_name(bus):
-    with interrupted_after(Future, "result") as _kept, bus.serve("shop", {}):
+    with interrupted_after(Job, "wait") as _kept, bus.serve("shop", {}):
         pass
     with bus.serve("shop", {"price": lambda: 3}):
         assert bus.call("shop", "price") == 3
@@ -59,19 +59,20 @@ def test_a_service_that_is_interrupted_on_entry_frees_its_name(bus):
 
 def test_a_member_that_is_interrupted_on_entry_leaves_its_group(bus):
     group = bus.group("team")
-    with interrupted_after(Future, "result"), group:
+    with interrupted_after(Job, "wait"), group:
         pass
     assert not any(each["members"] for each in bus.call("groups", "ls") if each["name"] == "team")
 
 
 def test_a_lock_that_is_interrupted_on_entry_is_released(bus):
     lock = bus.lock("report")
-    with interrupted_after(Future, "result", lambda: lock.held), lock:
+    with interrupted_after(Job, "wait", lambda: lock.held), lock:
         pass
     assert bus.lock_holder("report") is None
 
 
-def test_a_function_is_cancelled_if_its_caller_is_interrupted_while_submitting_it():
+@pytest.mark.parametrize("method", ["run", "run_call", "submit"])
+def test_a_function_is_cancelled_if_its_caller_is_interrupted_while_submitting_it(method):
     started, ended = threading.Event(), threading.Event()
     never = asyncio.Event()
 
@@ -83,6 +84,6 @@ def test_a_function_is_cancelled_if_its_caller_is_interrupted_while_submitting_i
             ended.set()
 
     with closing(LoopThread()) as loop:
-        with interrupted_after(asyncio, "run_coroutine_threadsafe", lambda: started.wait(60)):
-            loop.run(wait)
+        with interrupted_after(loop._loop, "call_soon_threadsafe", lambda: started.wait(60)):
+            getattr(loop, method)(wait)
         assert ended.wait(20)

@@ -200,8 +200,6 @@ class Outbox:
 
     def __init__(self, connection: IpcConnection | Pipe, sequences: dict[str, tuple[int, int]]) -> None:
         self.connection = connection
-        self.was_full = False
-        """Whether the connection was full when that was last checked. Any thread may read this."""
         self._sequences = sequences
         self._loop = asyncio.get_running_loop()
         self._request_batches: dict[str, Batch] = {}
@@ -298,6 +296,10 @@ class Outbox:
         self._validate_names(message.destination, message.topic, message.cluster)
         if message.cause:
             _checked_text_size(message.topic, message.cause)
+        try:
+            codec.encode((message.destination, message.topic, message.cause))
+        except TypeError:
+            raise UsageError("a name or a cause must be a str, not an instance of a subclass") from None
 
     def send_in_order(self, messages: Iterable[OneWay]) -> None:
         """Send checked messages now, even if the connection is full. Only neighbours share a batch."""
@@ -310,7 +312,6 @@ class Outbox:
                 each.kind, destination, each.topic, each.item, 0, each.cause, "", each.cluster, 0.0, each.headers, True
             )
         self.flush()
-        self.was_full = self.connection.full
 
     def _find_batch(
         self,
@@ -406,8 +407,7 @@ class Outbox:
         self._send(batch)
 
     def _validate(self, destination: str, topic: str, cluster: str) -> None:
-        self.was_full = self.connection.full
-        if self.was_full and not is_urgent(topic):
+        if self.connection.full and not is_urgent(topic):
             raise Overloaded("the broker is not keeping up with this client", "send more slowly")
         self._validate_names(destination, topic, cluster)
 

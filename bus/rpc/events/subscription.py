@@ -53,7 +53,7 @@ MAX_QUEUED_BYTES = 16 * 1024 * 1024
 """Maximum queued bytes per subscription. A single message always fits."""
 
 READ_AHEAD_EVENTS, READ_AHEAD_BYTES = 500, 256 * 1024
-"""The amounts after which `_take_arrived` decodes no further message."""
+"""The amounts after which `take_arrived` decodes no further message."""
 
 MAX_SOURCES = 20_000
 """Sequence numbers tracked per subscription. The next gap of an evicted source and topic goes undetected."""
@@ -266,18 +266,6 @@ class Subscription:
         except TimeoutError:
             raise Timeout(f"no event within {timeout:g} s") from None
 
-    def _take_arrived(self) -> list[Event]:
-        """Return some of the next events without waiting. With middleware there are none: it sees each when read."""
-        events = list(self._events)
-        bytes_to_leave = self._queued_bytes - READ_AHEAD_BYTES
-        while self._queue and not self.middleware:
-            has_enough = len(events) >= READ_AHEAD_EVENTS or self._queued_bytes <= bytes_to_leave
-            if has_enough or self._queue[0].envelope.compressed:  # The size of a compressed message says little.
-                break
-            self._decode_next_message()
-            events += self._events
-        return events
-
     def _add_peer(self, node: int) -> None:
         """Cover one more node."""
         assert self.peers is not None
@@ -485,6 +473,19 @@ class Subscription:
                 for index, body in enumerate(bodies)
             ]
         )
+
+
+def take_arrived(subscription: Subscription) -> list[Event]:
+    """Return some of the next events without waiting. With middleware there are none: it sees each as it is read."""
+    events = list(subscription._events)
+    bytes_to_leave = subscription._queued_bytes - READ_AHEAD_BYTES
+    while subscription._queue and not subscription.middleware:
+        has_enough = len(events) >= READ_AHEAD_EVENTS or subscription._queued_bytes <= bytes_to_leave
+        if has_enough or subscription._queue[0].envelope.compressed:  # A small compressed message may decode to a lot.
+            break
+        subscription._decode_next_message()
+        events += subscription._events
+    return events
 
 
 def _add_bounded(counts: dict[tuple[str, str], int], key: tuple[str, str], count: int) -> None:

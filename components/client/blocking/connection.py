@@ -12,7 +12,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import CancelledError
 from contextlib import closing, contextmanager, suppress
 from functools import partial, wraps
@@ -24,10 +24,11 @@ from ....bus.rpc.calls.batching import OneWay
 from ....bus.rpc.client import DEFAULT_TIMEOUT_SECONDS
 from ....bus.rpc.header_context import housekeeping
 from ....bus.rpc.middleware import Middleware
+from ....bus.rpc.one_way import prepare_publish, prepare_send
 from ....bus.rpc.services.handler_threads import HandlerThreads
 from ....bus.rpc.services.service import Offloaded, Service, Sharing, check_concurrency
 from ....bus.rpc.typed.interface import BlockingCaller
-from ....errors import ConnectionLost, CoveyError
+from ....errors import ConnectionLost, CoveyError, Overloaded
 from ..connection import Connection, check_hosted_node, make_connection
 from ..registry.api import Registry
 from ..resources import Resources
@@ -84,14 +85,14 @@ class _Process:
     def __init__(self) -> None:
         # A child of `multiprocessing` may import this module only after its fork.
         multiprocessing = sys.modules.get("multiprocessing")
-        self.reset(is_forked=bool(multiprocessing and multiprocessing.parent_process()))
+        self.reset(is_child=bool(multiprocessing and multiprocessing.parent_process()))
 
-    def reset(self, is_forked: bool = True) -> None:
+    def reset(self, is_child: bool = True) -> None:
         """Start afresh in a forked child, where another thread may have held the lock."""
         self.reconnect_lock = threading.RLock()
         self.open_connections: dict[Connection, tuple[LoopThread, SendQueue]] = {}
         self.is_exiting = False
-        self.is_forked = is_forked
+        self.is_child = is_child
 
     def deliver_before_fork(self) -> None:
         """Deliver what may still be queued, because the parent of a daemon ends with `os._exit`."""
@@ -120,8 +121,25 @@ def _deliver(loop: LoopThread, bus: Connection) -> None:
             loop.submit(partial(bus.call, "bus", "ping", timeout=None)).result(EXIT_TIMEOUT_SECONDS)
     except TimeoutError:
         log.warning("messages may be lost: the broker did not read them within %g s", EXIT_TIMEOUT_SECONDS)
+    except Overloaded as error:
+        log.warning("messages may be lost: %s", error)
     except (CoveyError, CancelledError) as error:
         log.debug("cannot reach the broker to deliver the last messages: %s", error)
+
+
+def _make_calling(
+    method: Callable[Concatenate[Connection, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[SyncConnection, P], T]:
+    """Return the blocking form of a method that makes one call."""
+
+    @wraps(method)
+    def calling(self: SyncConnection, /, *arguments: P.args, **keywords: P.kwargs) -> T:
+        loop, bus = self._current()
+        call = partial(getattr(bus, method.__name__), *arguments, **keywords)
+        result: T = loop.run(call) if bus.middleware or bus.waits_for_ready else loop.run_call(call)
+        return result
+
+    return calling
 
 
 def _make_sending(
@@ -133,7 +151,7 @@ def _make_sending(
     def sending(self: SyncConnection, /, *arguments: P.args, **keywords: P.kwargs) -> None:
         loop, bus = self._current()
         queue = self._session.queue
-        if not _process.is_forked and queue.admits_next():
+        if queue.admits_next():
             queue.put(prepare(bus, *arguments, **keywords))
         else:
             loop.run(getattr(bus, method.__name__), *arguments, **keywords)
@@ -146,10 +164,9 @@ def _make_sending(
 class _Session:
     """What a connection shares with its `registry` and `resources`. A reference cycle would delay its closing."""
 
-    def __init__(self, loop: LoopThread, bus: Connection) -> None:
+    def __init__(self, loop: LoopThread, bus: Connection, queue: SendQueue) -> None:
         self.opened = loop, bus
-        self.queue = _process.open_connections[bus][1]
-        """That of the process that connected. A forked child queues nothing."""
+        self.queue = queue
         self.is_closed = False
 
     def current(self) -> tuple[LoopThread, Connection]:
@@ -168,7 +185,8 @@ class _Session:
                         old.waits_for_ready,
                         connect_timeout=DEFAULT_TIMEOUT_SECONDS,
                     )
-                    self.opened = _open(new)
+                    loop, self.queue = _open(new)
+                    self.opened = loop, new
         return self.opened
 
 
@@ -183,23 +201,24 @@ class SyncConnection(SyncForm, BlockingCaller):
     node = Forwarded[NodeInfo]()
     closed = Forwarded[bool]()
     state_directory = Forwarded[Path]()
-    call = make_blocking(Connection.call)
-    call_as = make_blocking(Connection.call_as)
+    call = _make_calling(Connection.call)
+    call_as = _make_calling(Connection.call_as)
     call_all = make_blocking(Connection.call_all)
-    send = _make_sending(Connection.send, Connection.prepare_send)
-    publish = _make_sending(Connection.publish, Connection.prepare_publish)
+    send = _make_sending(Connection.send, prepare_send)
+    publish = _make_sending(Connection.publish, prepare_publish)
     flush = make_blocking(Connection.flush)
     wait_for_service = make_blocking(Connection.wait_for_service)
     lock_holder = make_blocking(Connection.lock_holder)
     locks = make_blocking(Connection.locks)
 
-    def __init__(self, loop: LoopThread, bus: Connection) -> None:
-        self._session = _Session(loop, bus)
+    def __init__(self, loop: LoopThread, bus: Connection, queue: SendQueue) -> None:
+        self._session = _Session(loop, bus, queue)
         self._current = self._session.current
         self.registry = SyncRegistry(self._current, lambda bus: bus.registry)
         self.resources = SyncResources(self._current, lambda bus: bus.resources)
 
     def __enter__(self) -> Self:
+        self._session.queue.is_enabled = True  # The end of the block delivers the queue, even in a child process.
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -313,7 +332,7 @@ class SyncConnection(SyncForm, BlockingCaller):
         loop.close()
 
 
-def _open(bus: Connection) -> tuple[LoopThread, Connection]:
+def _open(bus: Connection) -> tuple[LoopThread, SendQueue]:
     """Start a thread, and open a client on it. The client stays open while the returned loop is referred to."""
     check_hosted_node(bus, None)
     loop = LoopThread()
@@ -322,8 +341,9 @@ def _open(bus: Connection) -> tuple[LoopThread, Connection]:
     except BaseException:
         loop.close()
         raise
-    _process.open_connections[bus] = loop, SendQueue(loop, bus)
-    return loop.make_handle(partial(_close_dropped, loop, bus)), bus
+    queue = SendQueue(loop, bus, is_enabled=not _process.is_child)
+    _process.open_connections[bus] = loop, queue
+    return loop.make_handle(partial(_close_dropped, loop, bus)), queue
 
 
 async def _close_dropped(loop: LoopThread, bus: Connection) -> None:
@@ -350,4 +370,6 @@ def connect_sync(
 
     The connection stays open until `close`, the end of its `with` block, or until it is garbage-collected.
     """
-    return SyncConnection(*_open(make_connection(state, name, read_only, cluster, middleware, wait_for_ready)))
+    bus = make_connection(state, name, read_only, cluster, middleware, wait_for_ready)
+    loop, queue = _open(bus)
+    return SyncConnection(loop, bus, queue)

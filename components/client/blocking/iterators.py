@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, Self, TypeVar
 
-from ....bus.rpc.events.subscription import Event, Subscription
+from ....bus.rpc.events.subscription import Event, Subscription, take_arrived
 from ....bus.rpc.services.handler_threads import HandlerThreads
 from ....errors import ConnectionLost
 from ...interfaces.groups import GroupMember
@@ -27,7 +27,7 @@ class _SyncEvents(SyncIterator[T], SyncForm):
 async def _fetch_several(subscription: Subscription, following: deque[Event]) -> Event:
     """Return the next event, and add those that have arrived after it to `following`."""
     event = await anext(subscription)
-    following.extend(subscription._take_arrived())
+    following.extend(take_arrived(subscription))
     return event
 
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import inspect
 import logging
 import math
 import os
@@ -29,6 +28,7 @@ from typing import Any, Generic, Protocol, Self, TypeVar
 from ....bus.rpc.client import inherited_error
 from ....bus.rpc.services.execution import thread_execution, with_thread_deadline
 from ....errors import ConnectionLost, Timeout, UsageError, not_run
+from .jobs import CallJob, Job, TaskJob, resolve
 
 log = logging.getLogger(__name__)
 
@@ -40,43 +40,10 @@ LOOP_TURN_SECONDS = 0.1
 """The most that a busy event loop may add to the timeout of `SyncIterator.get`."""
 
 
-async def resolve(function: Callable[[], Any]) -> Any:
-    """Call a function, and await its result if it is awaitable."""
-    result = function()
-    return await result if inspect.isawaitable(result) else result
-
-
 def _cancel_task_of(coroutine: Coroutine[Any, Any, Any]) -> None:
     for task in asyncio.all_tasks():
         if task.get_coro() is coroutine:
             task.cancel()
-
-
-class _Job:
-    """A function that a thread waits for. A concurrent Future would take several times as long to hand over."""
-
-    def __init__(self, function: Callable[[], Any]) -> None:
-        self._function = function
-        self._task: asyncio.Task[Any] | None = None
-        self._unfinished = threading.Lock()
-        self._unfinished.acquire()
-
-    def start(self) -> None:
-        self._task = asyncio.create_task(resolve(self._function))
-        self._task.add_done_callback(lambda _: self._unfinished.release())
-
-    def cancel(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-
-    def wait(self) -> None:
-        self._unfinished.acquire()
-
-    def result(self) -> Any:
-        assert self._task is not None
-        if self._task.cancelled():
-            raise ConnectionLost(CLOSED_MESSAGE)
-        return self._task.result()
 
 
 class LoopThread:
@@ -88,6 +55,7 @@ class LoopThread:
         self._lock = threading.RLock()
         self._closed = threading.Event()
         self._pid = os.getpid()
+        self._running: set[Job] = set()
         self._finalizing: asyncio.Task[None] | None = None
         self._thread = threading.Thread(target=self._main, name="covey-bus", daemon=True)
         self._thread.start()
@@ -99,6 +67,8 @@ class LoopThread:
                     runner.get_loop().run_until_complete(self._stopped)
                 except (SystemExit, KeyboardInterrupt) as error:  # The task that raised it has failed with it.
                     log.warning("%r cannot end the program from the connection's thread", error)
+            for job in self._running:  # The runner cancels only tasks.
+                job.cancel()
 
     @property
     def is_inherited(self) -> bool:
@@ -152,17 +122,27 @@ class LoopThread:
 
     def run(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Run a function on the loop and return its result."""
-        job = _Job(with_thread_deadline(partial(function, *arguments, **keywords)))
-        self.check_process()
+        function = with_thread_deadline(partial(function, *arguments, **keywords))
+        return self._run_job(TaskJob(function, self._running))
+
+    def run_call(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Like `run`, but faster, for a call that has neither middleware nor `wait_for_ready`."""
+        is_in_handler = thread_execution.get() is not None
+        result: T = self.run(call) if is_in_handler else self._run_job(CallJob(call, self._running))
+        return result
+
+    def _run_job(self, job: Job) -> Any:
+        self.check_process()  # A forked child may have inherited the lock while it was held.
         try:
             with self._lock:
                 self.check_usable()
                 self._loop.call_soon_threadsafe(job.start)
-            job.wait()
-        except BaseException:  # A signal handler may have raised, as for Ctrl-C.
-            self.call_soon(job.cancel)
+            return job.wait()
+        except asyncio.CancelledError:
+            raise ConnectionLost(CLOSED_MESSAGE) from None
+        except BaseException:
+            self.call_soon(job.cancel)  # This matters only if a signal handler has raised, as for Ctrl-C.
             raise
-        return job.result()
 
     def wait(self, future: Future[Any], timeout: float | None) -> BaseException | None:
         """Like `future.exception`, but in a blocking handler, raise Timeout once its caller gives up."""

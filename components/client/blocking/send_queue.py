@@ -2,10 +2,12 @@
 
 That wait costs many times as much as the message. So in a *burst*, the calling thread checks and encodes a message, and
 queues it for the loop, which sends all queued ones together. A message that the client might refuse is not queued: it
-takes the *waiting path* of every other operation, which raises the error or waits for the node.
+takes the *waiting path* of every other operation, which raises the error or waits for the node. That path also slows
+down a burst that the broker cannot keep up with, long before the client would raise Overloaded.
 
 Only exit hooks deliver the queue, and `os._exit`, `exec` and signals skip them. So occasional messages take the waiting
-path too, as do all those of a forked child, which usually ends with `os._exit`.
+path too. So do all those of a child process, which usually ends with `os._exit`, unless a `with` block will close its
+connection.
 
 The loop runs its callbacks in order, and one that empties the queue is scheduled before `put` returns. Nothing that the
 thread does later can therefore overtake its messages. There is no lock, because a signal handler may raise, or use the
@@ -20,6 +22,7 @@ from collections import deque
 from contextlib import suppress
 
 from ....bus.rpc.calls.batching import OneWay
+from ....bus.rpc.one_way import can_prepare, send_prepared
 from ....errors import ConnectionLost
 from ..connection import Connection
 from .loop_thread import CLOSED_MESSAGE, LoopThread
@@ -36,7 +39,8 @@ MAX_QUEUED_MESSAGES, MAX_QUEUED_ITEM_BYTES = 500, 16 * 1024
 class SendQueue:
     """The messages that threads have left for a connection's loop."""
 
-    def __init__(self, loop: LoopThread, bus: Connection) -> None:
+    def __init__(self, loop: LoopThread, bus: Connection, *, is_enabled: bool) -> None:
+        self.is_enabled = is_enabled
         self._loop = loop
         self._bus = bus
         self._messages: deque[OneWay] = deque()
@@ -58,10 +62,10 @@ class SendQueue:
         now = time.monotonic()
         self._streak = self._streak + 1 if now - self._last_message_at < BURST_GAP_SECONDS else 0
         self._last_message_at = now
-        if self._is_closed or self._streak < BURST_MESSAGES:
+        if self._is_closed or not self.is_enabled or self._streak < BURST_MESSAGES:
             return False
         self._loop.check_usable()
-        return self._bus.accepts_prepared
+        return can_prepare(self._bus)
 
     def put(self, message: OneWay) -> None:
         """Queue a message that `admits_next` has admitted; raises ConnectionLost."""
@@ -84,5 +88,5 @@ class SendQueue:
     def _send_queued(self) -> None:
         self._turns += 1
         messages = [self._messages.popleft() for _ in range(len(self._messages))]
-        if messages and not self._bus.send_prepared(messages):
+        if messages and not send_prepared(self._bus, messages):
             log.warning("%d messages are lost: the connection to the broker has ended", len(messages))

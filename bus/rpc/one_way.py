@@ -1,0 +1,77 @@
+"""`send` and `publish` in two steps: any thread prepares a message, and the client's loop sends it later.
+
+Every error is raised by the first step, so that the second loses a message only with the connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from ...errors import CoveyError
+from ..transport.ipc import IpcConnection
+from . import client
+from .calls.batching import OneWay
+from .client import EVENT, REQUEST, Client, _mark_unsent, _merge_arguments, encode_body
+from .header_context import current_headers, explicit_headers
+from .services.service import current_cause
+
+if TYPE_CHECKING:
+    from pydantic import BaseModel
+
+
+def can_prepare(bus: Client) -> bool:
+    """Return whether `send` and `publish` would now only encode a message and pass it to a broker that keeps up."""
+    if bus._disconnected or bus._closed or bus.binding.is_suspended:
+        return False
+    if bus._outgoing or client.quota is not None:
+        return False
+    connection = bus._outbox.connection
+    return isinstance(connection, IpcConnection) and not connection.is_behind
+
+
+def prepare_send(
+    bus: Client,
+    service: str,
+    verb: str,
+    arguments: Mapping[str, Any] | BaseModel | None = None,
+    /,
+    *,
+    node: int | str | None = None,
+    about: str = "",
+    cause: str = "",
+    **keywords: Any,
+) -> OneWay:
+    """Return the message of `Client.send`, or raise its error."""
+    topic = f"{service}.{verb}.{about}" if about else f"{service}.{verb}"
+    try:
+        item = encode_body(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
+        destination = bus._destination(service, node)
+        cause = cause or current_cause.get()
+        message = OneWay(REQUEST, destination, topic, item, cause, bus.binding.cluster_id, current_headers.get())
+        bus._outbox.check(message)
+    except CoveyError as error:
+        _mark_unsent(error, topic)
+        raise
+    return message
+
+
+def prepare_publish(bus: Client, topic: str, body: Any, *, cause: str = "") -> OneWay:
+    """Return the message of `Client.publish`, or raise its error."""
+    try:
+        item = encode_body(topic, body)
+        message = OneWay(EVENT, "", topic, item, cause or current_cause.get(), "", explicit_headers.get())
+        bus._outbox.check(message)
+    except CoveyError as error:
+        _mark_unsent(error, topic)
+        raise
+    return message
+
+
+def send_prepared(bus: Client, messages: Iterable[OneWay]) -> bool:
+    """Send messages in order, on the client's loop. Return False if they are lost because the connection has ended."""
+    if bus.closed:
+        return False
+    # Lost events still take their sequence numbers, from which subscribers learn of the loss.
+    bus._outbox.send_in_order(messages)
+    return not bus._disconnected
