@@ -17,6 +17,8 @@ from typing import Any
 import covey
 import pytest
 from covey import testing
+from covey.bus import codec
+from covey.bus.messages import Kind
 from covey.bus.rpc.services.service import current_cause
 from covey.components.client.blocking import send_queue
 from covey.components.client.blocking.send_queue import BURST_MESSAGES, MAX_QUEUED_ITEM_BYTES, MAX_QUEUED_MESSAGES
@@ -135,7 +137,7 @@ def test_events_precede_a_later_put(bus: covey.SyncConnection, topic: str) -> No
         with held(bus):
             for number in range(100):
                 bus.publish(topic, number)
-        bus.registry.put("/bursts/done", "yes")
+        bus.registry.put("/app/done", "yes")
         assert events.backlog == 100
 
 
@@ -280,7 +282,7 @@ def test_a_stopped_broker_causes_overloaded_and_no_loss(
 
     with peer.serve("notes", {"note": note}):
         accepted = 0
-        with stopped(daemon), pytest.raises(covey.Overloaded):  # noqa: PT012
+        with stopped(daemon), pytest.raises(covey.Overloaded):
             while accepted < 4000:
                 bus.send("notes", "note", number=accepted, padding=bytes(10_000))
                 accepted += 1
@@ -295,7 +297,7 @@ def test_queued_messages_are_sent_although_the_connection_has_filled_up(
 
     def fill() -> None:
         while not outbox.connection.full:
-            outbox.add(covey.bus.messages.Kind.EVENT, "", "filler", covey.bus.codec.encode(bytes(4_000_000)))
+            outbox.add(Kind.EVENT, "", "filler", codec.encode(bytes(4_000_000)))
 
     with peer.subscribe(topic) as events:
         with stopped(daemon):
@@ -343,7 +345,11 @@ def connect():
 ENDINGS = {
     "exit": "bus = connect(); burst(bus)",
     "dropped": "burst(connect())",
-    "late exit hook": "atexit.register(lambda: burst(bus, range(1200, 1234))); bus = connect(); burst(bus, range(1200))",
+    "late exit hook": """
+atexit.register(lambda: burst(bus, range(1200, 1234)))
+bus = connect()
+burst(bus, range(1200))
+""",
     "close": "bus = connect(); burst(bus); bus.close(); os._exit(0)",
     "parent of a daemon": "bus = connect(); burst(bus); os.fork(); os._exit(0)",
     "parent, then child": """
@@ -472,9 +478,11 @@ def test_a_subscription_counts_the_events_that_it_has_read_ahead(bus: covey.Sync
     for number in range(2000):
         bus.publish(topic, number)
     bus.call("bus", "ping")
-    assert bodies(events, 700) == list(range(700))
-    assert events.backlog == 1300
-    assert 0 < len(events._following) < 700
+    read_ahead = []
+    for number in range(750):
+        assert (events.get(PATIENCE).body, events.backlog) == (number, 1999 - number)
+        read_ahead.append(len(events._following))
+    assert 0 < max(read_ahead) < 700
     bus.close()
     assert list(events) == []
 

@@ -94,6 +94,10 @@ class _Process:
         self.is_exiting = False
         self.is_child = is_child
 
+    def queue_of(self, bus: Connection) -> SendQueue:
+        """Return the queue of an open connection."""
+        return self.open_connections[bus][1]
+
     def deliver_before_fork(self) -> None:
         """Deliver what may still be queued, because the parent of a daemon ends with `os._exit`."""
         for bus, (loop, queue) in list(self.open_connections.items()):
@@ -164,9 +168,9 @@ def _make_sending(
 class _Session:
     """What a connection shares with its `registry` and `resources`. A reference cycle would delay its closing."""
 
-    def __init__(self, loop: LoopThread, bus: Connection, queue: SendQueue) -> None:
+    def __init__(self, loop: LoopThread, bus: Connection) -> None:
         self.opened = loop, bus
-        self.queue = queue
+        self.queue = _process.queue_of(bus)
         self.is_closed = False
 
     def current(self) -> tuple[LoopThread, Connection]:
@@ -185,8 +189,9 @@ class _Session:
                         old.waits_for_ready,
                         connect_timeout=DEFAULT_TIMEOUT_SECONDS,
                     )
-                    loop, self.queue = _open(new)
-                    self.opened = loop, new
+                    opened = _open(new)
+                    self.queue = _process.queue_of(new)  # Other threads use it as soon as they see `opened`.
+                    self.opened = opened
         return self.opened
 
 
@@ -211,8 +216,8 @@ class SyncConnection(SyncForm, BlockingCaller):
     lock_holder = make_blocking(Connection.lock_holder)
     locks = make_blocking(Connection.locks)
 
-    def __init__(self, loop: LoopThread, bus: Connection, queue: SendQueue) -> None:
-        self._session = _Session(loop, bus, queue)
+    def __init__(self, loop: LoopThread, bus: Connection) -> None:
+        self._session = _Session(loop, bus)
         self._current = self._session.current
         self.registry = SyncRegistry(self._current, lambda bus: bus.registry)
         self.resources = SyncResources(self._current, lambda bus: bus.resources)
@@ -332,7 +337,7 @@ class SyncConnection(SyncForm, BlockingCaller):
         loop.close()
 
 
-def _open(bus: Connection) -> tuple[LoopThread, SendQueue]:
+def _open(bus: Connection) -> tuple[LoopThread, Connection]:
     """Start a thread, and open a client on it. The client stays open while the returned loop is referred to."""
     check_hosted_node(bus, None)
     loop = LoopThread()
@@ -341,9 +346,8 @@ def _open(bus: Connection) -> tuple[LoopThread, SendQueue]:
     except BaseException:
         loop.close()
         raise
-    queue = SendQueue(loop, bus, is_enabled=not _process.is_child)
-    _process.open_connections[bus] = loop, queue
-    return loop.make_handle(partial(_close_dropped, loop, bus)), queue
+    _process.open_connections[bus] = loop, SendQueue(loop, bus, is_enabled=not _process.is_child)
+    return loop.make_handle(partial(_close_dropped, loop, bus)), bus
 
 
 async def _close_dropped(loop: LoopThread, bus: Connection) -> None:
@@ -370,6 +374,4 @@ def connect_sync(
 
     The connection stays open until `close`, the end of its `with` block, or until it is garbage-collected.
     """
-    bus = make_connection(state, name, read_only, cluster, middleware, wait_for_ready)
-    loop, queue = _open(bus)
-    return SyncConnection(loop, bus, queue)
+    return SyncConnection(*_open(make_connection(state, name, read_only, cluster, middleware, wait_for_ready)))

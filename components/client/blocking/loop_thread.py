@@ -1,8 +1,8 @@
 """The background thread of a blocking connection, and the blocking form of an async iterator.
 
-The calling thread only waits for locks and futures, so Ctrl-C interrupts it. The thread is a daemon, so it does not keep the
-program from exiting. It does not exist in a forked child or late in the interpreter's shutdown, where waiting for it
-would never end.
+The calling thread only waits for locks and futures, so Ctrl-C interrupts it. The thread is a daemon, so it does not
+keep the program from exiting. It does not exist in a forked child or late in the interpreter's shutdown, where waiting
+for it would never end.
 
 A signal handler may raise in the calling thread at any moment, even after the loop has done what that thread waits for.
 So only the loop knows whether a context was entered, and records it in an `AsyncExitStack`.
@@ -104,9 +104,13 @@ class LoopThread:
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Schedule a callback, unless the loop has ended or is the parent's."""
-        if not self.is_inherited:
-            with suppress(RuntimeError):  # The loop is closed.
-                self._loop.call_soon_threadsafe(callback)
+        if self.is_inherited:
+            return
+        try:
+            self._loop.call_soon_threadsafe(callback)
+        except RuntimeError:
+            if not self._loop.is_closed():  # A signal handler has raised.
+                raise
 
     def submit(self, function: Callable[[], Any]) -> Future[Any]:
         """Start a function on the loop; raises ConnectionLost."""
