@@ -54,7 +54,8 @@ def client(options: dict[str, Any]) -> None:
 
 
 def subscriber(options: dict[str, Any]) -> None:
-    messages = subscribe(redis.Redis.from_url(options["server"]), TOPIC)
+    connection = redis.Redis.from_url(options["server"])  # It disconnects once nothing refers to it.
+    messages = subscribe(connection, TOPIC)
     for command in read_commands_sync():
         meter = Meter(SharedProgress(options["shared"]), command["seconds"])
         for message in messages:
