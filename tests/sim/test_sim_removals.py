@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 from covey.components.declared.apply import removal_decisions, section
 from covey.components.declared.model.removal_table import Decision, Origin
-from covey.components.declared.node import planner, previews, undo
+from covey.components.declared.node import planner, previews, sender, undo
 from covey.components.declared.node.changes import PlannedChange
 from covey.components.declared.node.declared_class import DeclaredClass
 from covey.components.declared.node.entries import ExpectedResult
@@ -72,7 +72,8 @@ def test_each_promise_holds(block, world):
 def test_no_copy_is_replaced_unmarked_after_a_journal_is_lost_or_reverted(block, world):
     for seed in range(block, EPISODES, BLOCKS):
         rng = random.Random(seed)
-        names = ["declare", *rng.choices(["declare", "drop", "use", "roll_back", "revert"], [4, 3, 1, 1, 2], k=9)]
+        weights = {"declare": 4, "drop": 3, "use": 1, "roll_back": 1, "revert": 2, "revert_in_deletion": 1}
+        names = ["declare", *rng.choices(list(weights), list(weights.values()), k=9)]
         episode = [(name, rng.randrange(PAGE, CHOICES, 3), UNTIL_SETTLED) for name in names]
         variant = seed % VARIANTS
         if play(variant, episode, world):
@@ -218,7 +219,7 @@ def test_a_deletion_that_a_reverted_host_repeats_keeps_its_copy(world, monkeypat
     (host,) = played.hosts
     played.declare(PAGE)
     played.finish()
-    journal = host.journal
+    journal = host.saved_journal
     with monkeypatch.context() as patch:
         patch.setattr(played.cluster, "_drop_removals", returning(None))  # The removal stays pending.
         played.roll_back_all(undefine=True)
@@ -226,6 +227,12 @@ def test_a_deletion_that_a_reverted_host_repeats_keeps_its_copy(world, monkeypat
     played.cluster.distribute()
     played.finish()
     assert asyncio.run(host.has_removal_copy("Page", [])) == [True]
+
+
+@pytest.mark.parametrize("variant", [EMPTY_HOST, FULL_HOST, GUARDED])
+@pytest.mark.parametrize("journal", [0, 3], ids=["wiped", "reverted"])
+def test_a_forgotten_attempt_at_a_deletion_keeps_its_copy(variant, journal, world):
+    assert play(variant, steps("declare revert_in_deletion", PAGE + journal), world) is None
 
 
 def test_a_rollback_removes_a_resource_whose_creation_is_in_flight(world):
@@ -392,11 +399,16 @@ FAULTS = {
     "a copy is denied": (
         (previews.NodePreview, "_mark_replaced_copies", deny_copies),
         (EMPTY_HOST, steps("declare drop", PAGE) + steps("declare roll_back", PAGE + NEW_CONTENT)),
-        "marked",
+        "reported",  # The node finds the copy, and leaves the resource.
     ),
     "a journal knows every copy": (
         (previews.NodePreview, "_ask_for_copies", ask_nothing),
         (EMPTY_HOST, steps("declare drop revert declare drop", PAGE)),
+        "reported",  # The node finds the copy, and leaves the resource.
+    ),
+    "a journal knows every attempt": (
+        (sender.ChangeSender, "_look_for_forgotten_attempt", store_nothing),
+        (EMPTY_HOST, steps("declare revert_in_deletion", PAGE + NEW_CONTENT)),
         "marked",
     ),
     "a typo is an order": (

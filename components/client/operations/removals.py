@@ -121,7 +121,7 @@ def removal_question(planned: Applied) -> str:
         sentences.append(f"Undefine {_name_resources(_resources_of(deleted))}?")
     # A plan from 0.6.0 or older lacks `removal` and `is_irreversible`, so assume that data is lost.
     if any(row.is_irreversible or not row.removal for row in deleted):
-        sentences.append("This destroys their data.")
+        sentences.append("This may destroy data for good.")
     if adopted := list(dict.fromkeys(f"{row.cls} {row.key}" for row in deleted if row.is_adopted)):
         sentences.append(f"covey is not known to have created {format_some(adopted, MAX_NAMED_RESOURCES)}.")
     return " ".join(sentences)

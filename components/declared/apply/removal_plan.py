@@ -118,6 +118,7 @@ async def plan_removals(
     if may_add:
         settings = (await read_stored(bus, CONTROLLERS_PREFIX)).revisions
         added = planner.list_new(ended_absences, online, settings)
+        added = planner.note_nodes_without_copy(added, rows)
     if added:
         await _require_support(bus, [*kept.items, *added])
         await _require_order_support(bus, added)
@@ -282,6 +283,18 @@ class _RemovalPlanner:
                 self._plan.warnings.append(f"{node} is offline, and {verb} {format_some(subjects)} when it returns")
         first = self._find_making_way(added.values(), growing_classes)
         return [msgspec.structs.replace(each, makes_way=each.name in first) for each in added.values()]
+
+    def note_nodes_without_copy(self, removals: Sequence[Removal], rows: Sequence[NodeChange]) -> list[Removal]:
+        """Return the removals with their `nodes_without_copy`, which are the same for all those of one declaration."""
+        numbers = {name: number for number, name in self._node_names.items()}
+        nodes: dict[str, set[int]] = {}
+        for row in rows:
+            if row.removal == "delete" and not row.is_irreversible:
+                nodes.setdefault(row.name, set()).update(numbers[node] for node in row.nodes if node in numbers)
+        return [
+            msgspec.structs.replace(each, nodes_without_copy=tuple(sorted(nodes.get(each.name, ()))))
+            for each in removals
+        ]
 
     def _find_making_way(self, removals: Collection[Removal], growing_classes: Collection[str]) -> set[str]:
         """Return the names of the removals that must be carried out before new resources are created.

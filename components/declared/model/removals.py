@@ -56,6 +56,8 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """Whether a node without a record of the resource leaves it. Up to 0.6.0, not every managed resource had one."""
     last_undeclared: int | None = None
     """For a rollback, the last earlier version without the resource. Up to 0.6.0, that was not recorded."""
+    nodes_without_copy: tuple[int, ...] = ()
+    """The nodes on which the plan has shown the deletion as reversible, so that no earlier deletion had left a copy."""
 
     def is_taken_back(self, version: int, owner: str | None, unfinished: Collection[str]) -> bool:
         """Return whether a rollback to the settings of `version`, for one `owner` or all, cancels this removal.

@@ -20,6 +20,7 @@ from ....errors import BadAttribute, CoveyError, OtherKey
 from ...resources.messages import ChangeRequest
 from ..model.declaration import Secrets, resolve
 from ..model.removal_table import (
+    FORGOTTEN_ATTEMPT,
     MISSED_RELEASE,
     OTHER_OPTIONS,
     Decision,
@@ -57,6 +58,8 @@ class PlannedChange:
         self._removal_result: ExpectedResult | None = None
         self.has_kept_edits = False
         """Set once the resource has returned from its copy, and was left as it is."""
+        self.has_forgotten_attempt = False
+        """Set if the controller has a copy from an attempt at this removal that the record does not mention."""
 
     @property
     def key(self) -> dict[str, Any]:
@@ -181,6 +184,8 @@ class PlannedChange:
         tombstone = self.entry.declaration.tombstone
         assert tombstone is not None
         record = self._declared.record_of(self.entry)
+        if self.has_forgotten_attempt:
+            return FORGOTTEN_ATTEMPT
         if has_missed_release(record.managed_since, tombstone.last_undeclared):
             # This node has missed a version of the settings that did not declare the resource. Its record may therefore
             # have the wrong origin, so the decision is to leave the resource.
@@ -196,6 +201,7 @@ class PlannedChange:
     def _distrusts_record(self) -> bool:
         """Whether this is a removal that must leave the resource, because the record may not be about it."""
         return self.entry.declaration.tombstone is not None and self._removal_decision in (
+            FORGOTTEN_ATTEMPT,
             MISSED_RELEASE,
             OTHER_OPTIONS,
         )

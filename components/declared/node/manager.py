@@ -116,7 +116,16 @@ class DeclaredResources:
         """Wakes `_follow_up`."""
         units = UnitRecord(bus, variants)
         self._surroundings = Surroundings(
-            bus, machine, runner, self._mirror, self._journal, units, contents, self._progressed, identity.controller
+            identity.number,
+            bus,
+            machine,
+            runner,
+            self._mirror,
+            self._journal,
+            units,
+            contents,
+            self._progressed,
+            identity.controller,
         )
         self._convergence = Convergence(self._journal.records, self._new_class, self._surroundings.observe)
         self._workload = self._convergence.workload

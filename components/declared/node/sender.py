@@ -73,6 +73,8 @@ class ChangeSender:
         unavailable.
         """
         changes = [change for change in changes if not await self._refuse_before_saving(change, observation)]
+        if any("removal" in change.save_points() for change in changes):
+            await self._surroundings.journal.save()  # After a crash, `saves_for` shows that the copy is a known one.
         for point in get_args(SavePoint):
             needing = [change for change in changes if point in change.save_points()]
             for start in range(0, len(needing), SAVE_BATCH_SIZE):
@@ -90,10 +92,32 @@ class ChangeSender:
         try:
             await self._require_same_settings(change, observation)
             self._refuse_if_used_by_failover(change)
+            await self._look_for_forgotten_attempt(change, observation)
         except Refused as error:
             self.finish(change, observation, error)
             return True
         return False
+
+    async def _look_for_forgotten_attempt(self, change: PlannedChange, observation: Observation) -> None:
+        """Note whether a removal was tried before the journal was lost or reverted. Raises Refused if that is unknown.
+
+        If the plan has seen no copy, one that exists now is from such an attempt, and must not be replaced.
+        """
+        removal = self._surroundings.mirror.removals.get(change.name)
+        if removal is None or self._surroundings.number not in removal.nodes_without_copy:
+            return
+        if not self._declared.restores_deleted or self._declared.record_of(change.entry).saves_for == removal.token:
+            return
+        assert observation.description is not None
+        service = f"controller.{observation.description.controller}"
+        controller = call_controller(self._surroundings.bus, service=service, timeout=CALL_TIMEOUT_SECONDS)
+        responses = await controller.has_removal_copy(cls=self._cls, items=[AssignedResource(change.key, change.key)])
+        if responses == [True]:
+            change.has_forgotten_attempt = True
+        elif responses == [False]:
+            self._declared.keep_record(change.entry).saves_for = removal.token
+        else:
+            raise Refused("its controller cannot tell whether an earlier attempt has saved a copy")
 
     async def _save_batch(
         self, batch: list[PlannedChange], point: SavePoint, observation: Observation

@@ -40,6 +40,8 @@ def now() -> float:
 class Surroundings:
     """What the tasks of a node share."""
 
+    number: int
+    """The number of the node or actor."""
     bus: Client
     machine: ResourcesMachine
     runner: EffectRunner

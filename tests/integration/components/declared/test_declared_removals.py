@@ -214,6 +214,32 @@ def test_a_plan_marks_a_copy_that_the_node_has_forgotten(site, loss, monkeypatch
     assert column(created, "new", "note")[1] == PASSES_OVER_COPY
 
 
+@pytest.mark.parametrize("loss", ["deleted", "reverted"])
+def test_a_node_keeps_the_copy_from_an_attempt_that_it_has_forgotten(site, loss, monkeypatch):
+    async def damage(*_):
+        site.objects["Account"]["new"].pop("mail", None)
+        raise Failed("failed halfway")
+
+    site.apply(site.entries("new", "first", ["Account"]))
+    (path,) = site.node.state.rglob(journal.FILE_NAME)
+    older = path.read_bytes()
+    site.objects["Account"]["new"]["mail"] = "unread"
+    with monkeypatch.context() as patch:
+        patch.setattr(site.plugin.Accounts, "undefine", damage)
+        assert not column(site.apply({}), "new", "is_irreversible")[1]
+        site.node.call("dcm", "node_offline")
+        site.node.clock.advance("3s")
+    if loss == "deleted":
+        path.unlink()
+    else:
+        path.write_bytes(older)
+    site.node.call("dcm", "node_online")
+    site.node.clock.advance("30s")
+    assert site.plugin.copies["new", "removal"]["mail"] == "unread"
+    assert "mail" not in site.objects["Account"]["new"]
+    assert "no record of an earlier attempt" in str(site.node.call("resources", "rollout_status"))
+
+
 async def fail(*_):
     raise Failed("the store is down")
 

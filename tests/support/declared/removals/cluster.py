@@ -174,6 +174,7 @@ class Cluster:
         token = self.version if LEFTOVERS_KEY in self._registry else None
         unmatched = list_unmatched(self._rollout.wanted.values(), [host.labels for host in self._nodes])
         for host in self.online:
+            host.mirror.removals = {item.tombstone_name: item for item in self._removals.items}
             assignment = self._rollout.assignment(host.node)
             host.assign(assignment._replace(finishing_token=token, unmatched=unmatched, settings_version=self.version))
 

@@ -3,6 +3,7 @@
 import asyncio
 import math
 from enum import Enum
+from functools import partial
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -108,8 +109,8 @@ class Host:
     """
 
     check_change = None
+    journal = SimpleNamespace(save=partial(asyncio.sleep, 0, ""))
     progressed = SimpleNamespace(set=lambda: None)
-    mirror = SimpleNamespace(failover_items={})
 
     def __init__(self, number, name, labels, clock, resources, on_change):
         self.number = number
@@ -123,6 +124,8 @@ class Host:
         self.uncertain_origins = set()
         """The classes whose resources count as adopted, because of a failed `define` or of other options."""
         self.bus = self.runner = self
+        self.mirror = SimpleNamespace(failover_items={}, removals={})
+        self.damages_next_deletion = False
         self._clock = clock
         self._on_change = on_change
         self._copies = {}
@@ -161,13 +164,13 @@ class Host:
         self.wake_at = math.inf
 
     @property
-    def journal(self):
+    def saved_journal(self):
         return encode_records(self.convergence.workload.records)
 
     def restart(self, journal=None):
         """Start again with the present journal, or with an earlier one. The controllers keep their copies."""
         self.cancel_slow_calls()
-        self._start(decode_records(journal or self.journal))
+        self._start(decode_records(journal or self.saved_journal))
 
     def _new_class(self):
         return DeclaredClass(1, self.name, lambda failures: failures * 2)
@@ -343,6 +346,12 @@ class Host:
         cls = request.cls
         if cls in self._late_calls:
             raise Retry("an earlier call is still running")
+        if request.what == "undefine" and self.damages_next_deletion:
+            self.damages_next_deletion = False
+            self.has_had_fault = True
+            self._deleted[cls] = self.resources[cls]
+            self.resources[cls] = self.resources[cls]._replace(data=PARTIAL)
+            raise Failed("failed halfway")
         fault = self._faults[cls].pop(0) if self._faults.get(cls) else None
         if fault is Fault.SLOW:
             await self._be_slow(cls)

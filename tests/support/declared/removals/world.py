@@ -33,6 +33,7 @@ from support.declared.world import Broken
 UNTIL_SETTLED = 100
 VARIANTS = 128
 CHOICES = 72
+PAGE_WITH_UNDEFINE = 1
 TYPO = {"role": "Web"}
 RESTORABLE = ("File", "Page")
 OTHER = {"web": "db", "db": "web"}
@@ -90,7 +91,7 @@ class RemovalWorld:
         """By host and class, the resources that were there while undeclared, since covey has last deleted its own."""
         self._declared = defaultdict(list)
         """By class, the values that earlier versions have declared."""
-        self._journals = {host: [host.journal] for host in self.hosts}
+        self._journals = {host: [host.saved_journal] for host in self.hosts}
         """The journal with which each host has started, which is empty, and those with which it has settled."""
 
     def _create_hosts(self, clock, variant):
@@ -226,6 +227,22 @@ class RemovalWorld:
         host.uncertain_origins.update(host.resources)
         self._before = None
         self.cluster.distribute()
+
+    def revert_in_deletion(self, choice):
+        """Delete a page, and revert its host just after the first attempt has damaged it."""
+        host = self._hosts_of(choice)[0]
+        host.damages_next_deletion = True
+        self.drop(PAGE_WITH_UNDEFINE)
+        for _ in range(UNTIL_SETTLED):
+            if not host.damages_next_deletion or self.run(1):
+                break
+        if not host.damages_next_deletion:
+            self.revert(choice)
+            self._doomed.discard((host, "Page"))
+            self.run(UNTIL_SETTLED)
+            if host.resources["Page"]:  # The operator removes the remains.
+                host.write("Page", None)
+        host.damages_next_deletion = False
 
     def power(self, _):
         """Switch the second host off or on. If its loss has halted a rollout, the operator retries on its return."""
@@ -397,7 +414,7 @@ class RemovalWorld:
             return  # `finish` brings the lost host back, and checks then.
         for host in self.cluster.online:
             self._settled[host] = dict(host.resources)
-            self._journals[host].append(host.journal)
+            self._journals[host].append(host.saved_journal)
             for cls in host.resources:
                 self._marks.pop((host, cls), None)
                 self._restorations.discard((host, cls))
