@@ -231,8 +231,10 @@ class RemovalWorld:
     def revert_in_deletion(self, choice):
         """Delete a page, and revert its host just after the first attempt has damaged it."""
         host = self._hosts_of(choice)[0]
-        host.damages_next_deletion = True
         self.drop(PAGE_WITH_UNDEFINE)
+        if (host, "Page") in self._irreversible:
+            return  # The node cannot tell the attempt's copy from the earlier one, and the plan has promised neither.
+        host.damages_next_deletion = True
         for _ in range(UNTIL_SETTLED):
             if not host.damages_next_deletion or self.run(1):
                 break
