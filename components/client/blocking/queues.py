@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from datetime import timedelta
 
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS
-from ....errors import ConnectionLost
 from ...interfaces.queue import DEFAULT_ATTEMPTS
 from ..queues.api import Job, Queue
-from .loop_thread import LoopThread
 from .methods import CurrentConnection, SyncPart, make_blocking
+from .working import working
 
 
 class SyncJob(SyncPart):
@@ -56,32 +54,13 @@ class SyncQueue(SyncPart):
         return SyncJob(self._current, self.name, id)
 
     def work(
-        self, handler: Callable[..., object], *, concurrency: int = 1, drain: float = DEFAULT_DRAIN_SECONDS
+        self,
+        handler: Callable[..., object],
+        *,
+        concurrency: int = 1,
+        drain: float = DEFAULT_DRAIN_SECONDS,
+        isolate: bool = False,
     ) -> AbstractContextManager[None]:
         """Run jobs in the background for the duration of the context."""
         loop, queue = self._resolve()
-        return _working(loop, queue.work(handler, concurrency=concurrency, drain=drain))
-
-
-@contextmanager
-def _working(loop: LoopThread, worker: AbstractAsyncContextManager[None]) -> Iterator[None]:
-    """Run an async worker on the loop's thread for the duration of the block. Then let its running jobs finish."""
-    stack = AsyncExitStack()
-    draining = asyncio.Lock()
-
-    async def drain() -> None:
-        async with draining:
-            await stack.aclose()
-
-    try:
-        loop.run(stack.enter_async_context, worker)  # A job may already run when a signal interrupts this wait.
-        yield
-    finally:
-        try:
-            with suppress(ConnectionLost):
-                loop.run(drain)
-        finally:
-            # Ctrl-C ends the wait above while `drain` is still returning the unfinished jobs to the queue. Acquiring
-            # its lock waits for that cleanup, which the general helper `loop.entered` would not do.
-            with suppress(ConnectionLost):
-                loop.run(draining.acquire)
+        return working(loop, queue.work(handler, concurrency=concurrency, drain=drain, isolate=isolate))

@@ -24,8 +24,10 @@ from ....errors import CoveyError, JobFailed, JobNotFound, NoService, ResultDrop
 from ...interfaces.queue import DEFAULT_ATTEMPTS, MAX_WAIT_SECONDS, JobDetails, NewJob, QueueName, call_queue
 from ..queue_start import are_queues_unused, start_queues
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage
+from .handler import JobHandler
 from .producer import Producer
-from .worker import working
+from .worker import Worker
+from .working import working
 
 T = TypeVar("T")
 
@@ -141,7 +143,12 @@ class Queue:
         return Job(self._bus, self.name, id)
 
     def work(
-        self, handler: Callable[..., object], *, concurrency: int = 1, drain: float = DEFAULT_DRAIN_SECONDS
+        self,
+        handler: Callable[..., object],
+        *,
+        concurrency: int = 1,
+        drain: float = DEFAULT_DRAIN_SECONDS,
+        isolate: bool = False,
     ) -> AbstractAsyncContextManager[None]:
         """Run up to `concurrency` jobs at once for the duration of the context; raises Denied, Refused.
 
@@ -152,4 +159,9 @@ class Queue:
         check_concurrency(concurrency)
         if not (isinstance(drain, int | float) and drain >= 0):
             raise UsageError(f"drain must be a number of seconds, not {drain!r}")
-        return working(self._bus, self.name, handler, concurrency or 1, drain)
+        slots = concurrency or 1
+
+        def make_worker() -> Worker:
+            return Worker(self._bus, self.name, JobHandler(self._bus, handler, slots, isolate=isolate), slots)
+
+        return working(make_worker, drain)

@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 import inspect
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -15,8 +15,9 @@ import msgspec
 from ....bus import models
 from ....bus.annotations import evaluate_annotation, explaining_unresolved
 from ....bus.codec import DECODE_ERRORS, encode_item
+from ....bus.rpc.client import Client
 from ....bus.rpc.header_context import NO_HEADERS, context_without_headers, current_headers
-from ....bus.rpc.middleware import Message, Middleware, Wrapping, select_middleware
+from ....bus.rpc.middleware import Message, Wrapping, select_middleware
 from ....bus.rpc.services.execution import Execution, executions
 from ....bus.rpc.services.handler_threads import HandlerThreads
 from ....bus.rpc.services.service import annotated_function, unbound_parameters
@@ -41,14 +42,14 @@ class JobHandler:
     A plain function runs on a thread on either kind of connection, because the event loop must keep renewing the lease.
     """
 
-    def __init__(self, function: Callable[..., object], concurrency: int, middleware: Sequence[Middleware]) -> None:
+    def __init__(self, bus: Client, function: Callable[..., object], concurrency: int, *, isolate: bool) -> None:
         body_name, self._takes_job = _read_signature(function)
         annotated = annotated_function(function)
         with explaining_unresolved("a job's body"):
             self._decoder = msgspec.msgpack.Decoder(evaluate_annotation(annotated, body_name), dec_hook=models.decode)
         self._function = function
         self._threads = None if inspect.iscoroutinefunction(annotated) else HandlerThreads("job", concurrency)
-        self.middleware = select_middleware(middleware, "incoming")
+        self.middleware = select_middleware(bus.middleware, "incoming")
         self.context = context_without_headers()
         """The context variables of the code that began to work. Each job runs in a copy of them."""
 

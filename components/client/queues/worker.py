@@ -18,8 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, closing
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import msgspec
@@ -28,7 +27,6 @@ from ....bus.codec import encode_item
 from ....bus.lease_clock import lease_clock
 from ....bus.rpc.client import Client
 from ....bus.rpc.header_context import FrozenHeaders, housekeeping
-from ....bus.rpc.services.exit_signal import draining_before_exit
 from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from ....bus.rpc.timing.wakeups import Signal
 from ....errors import CoveyError, Denied, Timeout
@@ -71,20 +69,6 @@ MAX_OUTCOME_BYTES = 128 * 1024
 
 BACKOFF_SECONDS = (1.0, 60.0)
 """The first and the longest time for which a worker backs off."""
-
-
-@asynccontextmanager
-async def working(
-    bus: Client, queue: str, function: Callable[..., object], concurrency: int, drain: float
-) -> AsyncIterator[None]:
-    """Run a worker for the duration of the context. At its end, running jobs have `drain` seconds to finish."""
-    with closing(Worker(bus, queue, JobHandler(function, concurrency, bus.middleware), concurrency)) as worker:
-        await worker.start()
-        with draining_before_exit(partial(worker.drain, drain)):  # Also drain if a SIGTERM handler calls `sys.exit`.
-            try:
-                yield
-            finally:
-                await worker.drain(drain)
 
 
 def _guaranteed_seconds(assignment: Assignment) -> float:

@@ -1,0 +1,34 @@
+"""The blocking form of the block in which a worker runs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
+
+from ....errors import ConnectionLost
+from .loop_thread import LoopThread
+
+
+@contextmanager
+def working(loop: LoopThread, worker: AbstractAsyncContextManager[None]) -> Iterator[None]:
+    """Run an async worker on the loop's thread for the duration of the block. Then let its running jobs finish."""
+    stack = AsyncExitStack()
+    draining = asyncio.Lock()
+
+    async def drain() -> None:
+        async with draining:
+            await stack.aclose()
+
+    try:
+        loop.run(stack.enter_async_context, worker)  # A job may already run when a signal interrupts this wait.
+        yield
+    finally:
+        try:
+            with suppress(ConnectionLost):
+                loop.run(drain)
+        finally:
+            # Ctrl-C ends the wait above while `drain` is still returning the unfinished jobs to the queue. Acquiring
+            # its lock waits for that cleanup, which the general helper `loop.entered` would not do.
+            with suppress(ConnectionLost):
+                loop.run(draining.acquire)
