@@ -10,8 +10,9 @@ import queue
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from ....errors import CoveyError
 from ..contexts import adopt_context
@@ -20,11 +21,19 @@ from .execution import executions, thread_execution
 log = logging.getLogger(__name__)
 
 
+class _Job(NamedTuple):
+    """A function for a thread. `outcome` gets its result, and `wake` then resumes the task that waits for it."""
+
+    function: Callable[[], Any]
+    outcome: Future[Any]
+    wake: Callable[[], object]
+
+
 class HandlerThreads:
     """Daemon threads that run blocking functions in order. A ThreadPoolExecutor would be joined at exit."""
 
     def __init__(self, name: str, count: int = 1) -> None:
-        self._jobs: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._name = name
         self._count = count
         for _ in range(count):
@@ -32,33 +41,39 @@ class HandlerThreads:
 
     def _main(self) -> None:
         while job := self._jobs.get():
-            future, function = job
-            if future.set_running_or_notify_cancel():
+            function, outcome, wake = job
+            if outcome.set_running_or_notify_cancel():
                 try:
-                    future.set_result(function())
+                    outcome.set_result(function())
                 except (SystemExit, KeyboardInterrupt, StopIteration) as error:  # These would break the event loop.
-                    future.set_exception(RuntimeError(f"the handler raised {error!r}"))
+                    outcome.set_exception(RuntimeError(f"the handler raised {error!r}"))
                 except BaseException as error:
-                    future.set_exception(error)
+                    outcome.set_exception(error)
+                with suppress(RuntimeError):  # The loop is closed.
+                    wake()
 
     async def run(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Call a function on a thread. If this is cancelled before the function has started, it never does."""
-        future: Future[Any] = Future()
+        loop = asyncio.get_running_loop()
+        outcome: Future[Any] = Future()
         context = contextvars.copy_context()
-        if execution := executions.get(asyncio.current_task()):
-            execution.thread_job = future
+        if execution := executions.get(asyncio.current_task(loop)):
+            execution.thread_job = outcome
         context.run(thread_execution.set, execution)
-        self._jobs.put((future, partial(context.run, function, *arguments)))
+        # This does less than `asyncio.wrap_future`, which would add a third to the cost of the round trip.
+        ended = loop.create_future()
+        wake = partial(loop.call_soon_threadsafe, _set_done, ended)
+        self._jobs.put(_Job(partial(context.run, function, *arguments), outcome, wake))
         try:
-            result = await asyncio.wrap_future(future)
+            await ended
         except asyncio.CancelledError:
-            future.add_done_callback(partial(self._log_late_failure, context))
+            outcome.cancel()
+            outcome.add_done_callback(partial(self._log_late_failure, context))
             raise
-        except Exception:
-            # The task logs the failure, which must show the variables that the function has set.
-            adopt_context(context)
-            raise
-        adopt_context(context)  # The result can be a failure too: a CoveyError, or something that cannot be sent.
+        adopt_context(context)  # The task logs any failure, which must show the variables that the function has set.
+        if (error := outcome.exception()) is not None:
+            raise error
+        result = outcome.result()
         return await result if inspect.isawaitable(result) else result
 
     def _log_late_failure(self, context: contextvars.Context, future: Future[Any]) -> None:
@@ -85,3 +100,8 @@ def result_after(job: Future[Any], error: CoveyError) -> asyncio.Future[Any]:
             return error
 
     return asyncio.create_task(wait())
+
+
+def _set_done(future: asyncio.Future[None]) -> None:
+    if not future.cancelled():
+        future.set_result(None)
