@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 from ....errors import CoveyError
-from .exit_signal import draining_before_exit
+from .exit_signal import draining_before_exit, draining_workers_on_exit
 from .request_dispatch import RequestDispatcher
 from .service import Service
 
@@ -82,14 +82,16 @@ class Registrar:
 
     @asynccontextmanager
     async def draining_on_exit(self, service: Service, seconds: float) -> AsyncIterator[None]:
-        """Drain a service when the context ends, or before SIGTERM ends the program."""
+        """Drain a service when the context ends, or before a signal ends the program. At an exit, workers go first."""
         if not seconds:
-            yield
+            async with draining_workers_on_exit():
+                yield
             return
         drain = partial(self._drain, service, seconds)
         with draining_before_exit(drain):
             try:
-                yield
+                async with draining_workers_on_exit():
+                    yield
             finally:
                 await drain()
 

@@ -25,6 +25,7 @@ from ....bus.rpc.client import DEFAULT_TIMEOUT_SECONDS
 from ....bus.rpc.header_context import housekeeping
 from ....bus.rpc.middleware import Middleware
 from ....bus.rpc.one_way import prepare_publish, prepare_send
+from ....bus.rpc.services.exit_signal import draining_workers_on_exit_blocking
 from ....bus.rpc.services.handler_threads import HandlerThreads
 from ....bus.rpc.services.service import Offloaded, Service, Sharing, check_concurrency
 from ....bus.rpc.typed.interface import BlockingCaller
@@ -278,7 +279,7 @@ class SyncConnection(SyncForm, BlockingCaller):
         with closing(HandlerThreads(name, concurrency or 1)) as threads:
             handlers = Offloaded(verbs, threads.run)
             serving = self._bus.serve(name, handlers, shared=shared, concurrency=concurrency, drain=drain)
-            with self._loop.entered(serving) as service:
+            with self._loop.entered(serving) as service, draining_workers_on_exit_blocking():
                 yield service
 
     def queue(self, name: str) -> SyncQueue:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
 
+from ....bus.rpc.services.exit_signal import draining_workers_on_exit_blocking
 from ....errors import ConnectionLost
 from .loop_thread import LoopThread
 
@@ -21,8 +22,9 @@ def working(loop: LoopThread, worker: AbstractAsyncContextManager[None]) -> Iter
             await stack.aclose()
 
     try:
-        loop.run(stack.enter_async_context, worker)  # A job may already run when a signal interrupts this wait.
-        yield
+        with draining_workers_on_exit_blocking():
+            loop.run(stack.enter_async_context, worker)  # A job may already run when a signal interrupts this wait.
+            yield
     finally:
         try:
             with suppress(ConnectionLost):

@@ -6,7 +6,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from functools import partial
 
-from ....bus.rpc.services.exit_signal import draining_before_exit
+from ....bus.rpc.services.exit_signal import draining_before_exit, draining_workers_on_exit
+from ....bus.rpc.services.running_workers import running_worker
 from .worker import Worker
 
 
@@ -15,8 +16,10 @@ async def working(make_worker: Callable[[], Worker], drain: float) -> AsyncItera
     """Run a worker for the duration of the context. At its end, running jobs have `drain` seconds to finish."""
     with closing(make_worker()) as worker:
         await worker.start()
-        with draining_before_exit(partial(worker.drain, drain)):  # Also drain if a SIGTERM handler calls `sys.exit`.
+        drain_worker = partial(worker.drain, drain)
+        with running_worker(drain_worker), draining_before_exit(drain_worker):
             try:
-                yield
+                async with draining_workers_on_exit():
+                    yield
             finally:
-                await worker.drain(drain)
+                await drain_worker()
