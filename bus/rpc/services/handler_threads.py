@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from ....errors import CoveyError
 from ..contexts import adopt_context
 from .execution import executions, thread_execution
+from .forked_children import call_ending_children
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +45,7 @@ class HandlerThreads:
             function, outcome, wake = job
             if outcome.set_running_or_notify_cancel():
                 try:
-                    outcome.set_result(function())
+                    outcome.set_result(call_ending_children(function))
                 except (SystemExit, KeyboardInterrupt, StopIteration) as error:  # These would break the event loop.
                     outcome.set_exception(RuntimeError(f"the handler raised {error!r}"))
                 except BaseException as error:

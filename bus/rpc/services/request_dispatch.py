@@ -37,6 +37,7 @@ from ..header_context import NO_HEADERS, current_headers
 from ..middleware import Message, Wrapping
 from ..timing.deadlines import Deadlines
 from .execution import Execution, executions
+from .forked_children import await_ending_children, call_ending_children
 from .handler_errors import (
     EXPIRED,
     error_for_caller,
@@ -305,7 +306,7 @@ class RequestDispatcher:
         request = make_request(index, cause) if make_request else None
         self._record_progress()
         try:
-            result = (wrapped or verb).run(request, arguments)
+            result = call_ending_children((wrapped or verb).run, request, arguments)
         except (Exception, asyncio.CancelledError) as error:
             # A CancelledError comes from a future that the handler read, not from a cancellation.
             self._respond(envelope, position, report_error(envelope, error, self._is_component))
@@ -346,7 +347,7 @@ class RequestDispatcher:
         """
         self._record_progress()
         try:
-            result = await awaitable
+            result = await await_ending_children(awaitable)
         except asyncio.CancelledError as cancellation:
             report_if_expired(envelope, cancellation)
             raise

@@ -15,6 +15,7 @@ from ...messages import Envelope
 from ..contexts import adopt_context
 from ..header_context import FrozenHeaders
 from ..middleware import Wrapping
+from .forked_children import await_ending_children, call_ending_children
 from .handler_errors import report_returned, report_unsendable, split_results
 from .service import Request, Verb
 
@@ -69,7 +70,7 @@ class WrappedHandler:
             arguments.replace_headers(headers)
         elif request is not None:
             request = msgspec.structs.replace(request, headers=headers)
-        return self._verb.run(request, arguments)
+        return call_ending_children(self._verb.run, request, arguments)  # A child must not exit the middleware.
 
     async def _enter_and_run(self, request: Request | None, arguments: Any) -> Any:
         """Enter the rest of the middleware, which begins with an async one, and then run the handler."""
@@ -90,7 +91,7 @@ class WrappedHandler:
         """Await a handler's result, and then exit the middleware with that result or the exception."""
         self._unawaited = None  # The task has started, so `on_task_done` has nothing to clean up.
         try:
-            outcome = self._prepare_response(await awaitable)
+            outcome = self._prepare_response(await await_ending_children(awaitable))
         except BaseException as error:
             await self._wrapping.leave_async(error)
             raise

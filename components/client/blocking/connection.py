@@ -26,6 +26,7 @@ from ....bus.rpc.header_context import housekeeping
 from ....bus.rpc.middleware import Middleware
 from ....bus.rpc.one_way import prepare_publish, prepare_send
 from ....bus.rpc.services.exit_signal import draining_workers_on_exit_blocking
+from ....bus.rpc.services.forked_children import before_child_exits
 from ....bus.rpc.services.handler_threads import HandlerThreads
 from ....bus.rpc.services.service import Offloaded, Service, Sharing, check_concurrency
 from ....bus.rpc.typed.interface import BlockingCaller
@@ -117,6 +118,7 @@ class _Process:
 _process = _Process()
 os.register_at_fork(before=_process.deliver_before_fork, after_in_child=_process.reset)
 atexit.register(_process.deliver_before_exit)
+before_child_exits.append(_process.deliver_before_exit)
 
 
 def _deliver(loop: LoopThread, bus: Connection) -> None:
