@@ -29,6 +29,11 @@ class Execution(msgspec.Struct):
 
     deadline: float
     thread_job: Future[Any] | None = None
+    waits_for_slot: bool = False
+
+    def withdraw(self) -> bool:
+        """Return whether the handler has not started. It then never does, if the caller cancels its task now."""
+        return self.thread_job.cancel() if self.thread_job else self.waits_for_slot
 
     def next_wait_seconds(self, now: float) -> float:
         """Return how long a blocking handler may wait before it must ask again; raises Timeout after the deadline."""
@@ -60,6 +65,14 @@ def remaining_seconds() -> float:
     """Return the time until the deadline of the current task's handler, which is infinite outside a handler."""
     execution = executions.get(asyncio.current_task())
     return execution.deadline - asyncio.get_running_loop().time() if execution else math.inf
+
+
+async def take_slot(slots: asyncio.Semaphore) -> None:
+    """Acquire a slot for the current task's handler, which counts as not started until then."""
+    execution = executions.get(asyncio.current_task()) or Execution(math.inf)
+    execution.waits_for_slot = True
+    await slots.acquire()
+    execution.waits_for_slot = False
 
 
 async def wait_within_deadline(event: asyncio.Event) -> None:

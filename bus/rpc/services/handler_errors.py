@@ -126,7 +126,10 @@ def report_error(envelope: Envelope, error: BaseException, is_component: bool) -
     is_logged = isinstance(error, InternalError) and "middleware" in error.details
     # Components expect their calls and one-way requests to fail in every outage.
     level = logging.DEBUG if is_answer or is_logged or is_component else logging.WARNING
-    log.log(level, "%s failed: %s", envelope.topic, error)
+    if error.failed_call:
+        log.log(level, "%s failed: %s (%s from its call of %s)", envelope.topic, error, error.code, error.failed_call)
+    else:
+        log.log(level, "%s failed: %s", envelope.topic, error)
     return error
 
 

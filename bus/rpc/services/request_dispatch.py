@@ -177,20 +177,25 @@ class RequestDispatcher:
         del self.services[name]
         for waiting in self._waiting.take_matching(lambda each: each.service.name == name):
             self._refuse(waiting.envelope, waiting.position, NoService(f"service '{name}' has stopped"))
-        for number, running in list(self._running.items()):
-            if _service_of(running.envelope) == name:
-                self._cancel_thread_job_and_log_loss(running)
-                self._stop_tracking(number)
-                running.future.cancel()
+        own = {number: running for number, running in self._running.items() if _service_of(running.envelope) == name}
+        unstarted = _withdraw_unstarted(own)
+        for number, running in own.items():
+            if number in unstarted:
+                self._refuse(running.envelope, running.position, NoService(f"service '{name}' has stopped"))
+            else:
+                self._log_if_interrupted(running)
                 self._respond(running.envelope, running.position, _stopped_error(name))
+            self._stop_tracking(number)
+            running.future.cancel()
 
     async def close(self) -> None:
         """Cancel the running handlers and wait for them, without responding."""
         self._deadlines.close()
         for waiting in self._waiting.take_matching(lambda _: True):
             self._log_if_lost(waiting.envelope, waiting.position, "the connection was closed")
+        _withdraw_unstarted(self._running)
         for running in self._running.values():
-            self._cancel_thread_job_and_log_loss(running)
+            self._log_if_interrupted(running)
         self._lost_sends.close()
         futures = [running.future for running in self._running.values()]
         self._running.clear()
@@ -233,15 +238,11 @@ class RequestDispatcher:
         if envelope.is_one_way and envelope.role != Role.COMPONENT:
             self._lost_sends.add(count_requests(position), envelope.topic, reason)
 
-    def _cancel_thread_job_and_log_loss(self, running: _Running) -> None:
-        """Prepare to cancel a handler: cancel its queued thread job, if any, and log a one-way request as lost.
-
-        A handler that has already started in a thread cannot be cancelled and will finish, so it is not logged.
-        """
+    def _log_if_interrupted(self, running: _Running) -> None:
+        """Log a one-way request whose handler is about to be cancelled. One that runs on a thread will finish."""
         execution = executions.get(running.future)
         job = execution.thread_job if execution else None
-        is_interrupted = job is None or job.cancel()  # `cancel` returns False once the thread has started the job.
-        if is_interrupted:
+        if job is None or job.cancelled():
             self._log_if_lost(running.envelope, running.position, "the service has stopped")
 
     # --- running handlers -----------------------------------------------------------------------------------
@@ -492,6 +493,19 @@ class RequestDispatcher:
         cause = causes[index] if len(causes) > 1 else causes[0]
         # A one-way request has the number 0. Its error has no destination, and is sent only for the broker to count.
         self._outbox.add(kind, envelope.source if number else "", envelope.topic, item, number, cause)
+
+
+def _withdraw_unstarted(requests: dict[int, _Running]) -> set[int]:
+    """Keep those handlers from starting that still wait for a thread or a slot, and return their numbers.
+
+    The newest goes first. Otherwise a thread that becomes free meanwhile would skip some requests and run a later one.
+    """
+    unstarted = set()
+    for number, running in reversed(requests.items()):
+        execution = executions.get(running.future)
+        if execution and execution.withdraw():
+            unstarted.add(number)
+    return unstarted
 
 
 def _concurrency_limit(service: Service, envelope: Envelope) -> int:

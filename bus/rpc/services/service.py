@@ -23,6 +23,7 @@ from ...codec import DECODE_ERRORS, check_body, split_items
 from ...messages import MAX_CONCURRENT_REQUESTS, Envelope, Role, split_address
 from ..header_context import NO_HEADERS, FrozenHeaders, context_without_headers
 from ..middleware import Middleware
+from .execution import take_slot
 from .method_schemas import describe_arguments, describe_result
 
 MAX_CACHED_METHODS = 1024
@@ -335,9 +336,12 @@ class _WrappedVerb(Verb):
 
 
 async def _run_limited(slots: asyncio.Semaphore, function: Callable[..., Any], *arguments: Any) -> Any:
-    async with slots:
+    await take_slot(slots)
+    try:
         result = function(*arguments)
         return await result if inspect.isawaitable(result) else result
+    finally:
+        slots.release()
 
 
 def check_concurrency(concurrency: int | None) -> None:
