@@ -1,4 +1,4 @@
-"""Calls a program's handler for a job: validation of the body, middleware, threads and cancellation."""
+"""Calls a program's handler for a job: validation of the body, middleware, threads or processes, and cancellation."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import inspect
 import math
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -25,6 +25,9 @@ from ....controllers.api import progress
 from ....errors import BadArguments, UsageError
 from .results import encode_result
 
+if TYPE_CHECKING:
+    from .isolation import Isolation
+
 
 class RunningJob(msgspec.Struct, frozen=True):
     """What a handler's parameter `job` receives. `attempt` counts from 1 up to `attempts`."""
@@ -36,41 +39,68 @@ class RunningJob(msgspec.Struct, frozen=True):
     headers: Mapping[str, str] = NO_HEADERS
 
 
-class JobHandler:
-    """A program's function for the jobs of one queue; raises UsageError if it cannot take a job.
+class JobFunction:
+    """A program's function, and how to call it for a job; raises UsageError if it cannot take one."""
 
-    A plain function runs on a thread on either kind of connection, because the event loop must keep renewing the lease.
-    """
-
-    def __init__(self, bus: Client, function: Callable[..., object], concurrency: int, *, isolate: bool) -> None:
+    def __init__(self, function: Callable[..., object]) -> None:
         body_name, self._takes_job = _read_signature(function)
         annotated = annotated_function(function)
         with explaining_unresolved("a job's body"):
             self._decoder = msgspec.msgpack.Decoder(evaluate_annotation(annotated, body_name), dec_hook=models.decode)
         self._function = function
-        self._threads = None if inspect.iscoroutinefunction(annotated) else HandlerThreads("job", concurrency)
-        self.middleware = select_middleware(bus.middleware, "incoming")
-        self.context = context_without_headers()
-        """The context variables of the code that began to work. Each job runs in a copy of them."""
+        self.is_async = inspect.iscoroutinefunction(annotated)
 
-    def close(self) -> None:
-        """End the threads once their functions have returned."""
-        if self._threads:
-            self._threads.close()
-
-    async def call(self, job: RunningJob, body: Any) -> object:
-        """Validate the body as a request's argument would be, and return the function's result."""
+    def bind(self, job: RunningJob, encoded_body: bytes) -> Callable[[], Any]:
+        """Validate the body as a request's argument would be, and return the function with its arguments bound."""
         try:
-            decoded = self._decoder.decode(encode_item(body))
+            decoded = self._decoder.decode(encoded_body)
         except DECODE_ERRORS as error:
             raise BadArguments(f"invalid body for the queue '{job.queue}': {error}") from None
         if self._decoder.type is not Any:
             _store_defaults(decoded, set())
         call = partial(self._function, decoded)
-        if self._takes_job:
-            call = partial(call, job=job)
-        result: Any = self._threads.run(call) if self._threads else call()
-        return await result
+        return partial(call, job=job) if self._takes_job else call
+
+
+class JobHandler:
+    """Runs a program's function for the jobs of one queue; raises UsageError if it cannot take a job.
+
+    A plain function runs on a thread on either kind of connection, because the event loop must keep renewing the lease.
+    With `isolate`, it runs in a process instead; the module `isolation` explains how.
+    """
+
+    def __init__(self, bus: Client, function: Callable[..., object], concurrency: int, *, isolate: bool) -> None:
+        self._function = JobFunction(function)
+        self._isolation: Isolation | None = None
+        self._threads: HandlerThreads | None = None
+        if isolate:
+            from . import isolation  # Only a program that isolates its jobs pays for this import.
+
+            self._isolation = isolation.Isolation(function, concurrency)
+        elif not self._function.is_async:
+            self._threads = HandlerThreads("job", concurrency)
+        self.middleware = select_middleware(bus.middleware, "incoming")
+        self.context = context_without_headers()
+        """The context variables of the code that began to work. Each job runs in a copy of them."""
+
+    async def start(self) -> None:
+        """Wait until a job could start at once; raises UsageError if an isolated function cannot be imported."""
+        if self._isolation:
+            await self._isolation.start()
+
+    def close(self) -> None:
+        """End the threads or processes once their functions have returned."""
+        if self._threads:
+            self._threads.close()
+        if self._isolation:
+            self._isolation.close()
+
+    async def call(self, job: RunningJob, body: Any) -> msgspec.Raw | None:
+        """Call the function for a job, and return its encoded result."""
+        if self._isolation:
+            return await self._isolation.run(job, encode_item(body))
+        call = self._function.bind(job, encode_item(body))
+        return encode_result(await (self._threads.run(call) if self._threads else call()))
 
 
 def _store_defaults(value: Any, visited: set[int]) -> None:
@@ -131,7 +161,10 @@ class Attempt:
         self.task = asyncio.create_task(run(job, body), name=f"job of {job.queue}", context=self.context)
 
     def cancel(self) -> None:
-        """Cancel an async handler. In a plain one, `covey.cancelled` becomes true and further calls raise Timeout."""
+        """Cancel an async handler. In a plain one, `covey.cancelled` becomes true and further calls raise Timeout.
+
+        An isolated handler is then killed, unless it returns at once.
+        """
         if self._control.requested.is_set():
             return
         if self._execution.thread_job:
@@ -155,7 +188,7 @@ class Attempt:
         task = asyncio.current_task()
         executions[task] = self._execution
         try:
-            return encode_result(await self._handler.call(job, body))
+            return await self._handler.call(job, body)
         finally:
             del executions[task]
             await self._wait_for_thread()

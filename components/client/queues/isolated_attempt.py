@@ -1,0 +1,120 @@
+"""The process of one isolated attempt. It gives the handler what it would have on a thread of the worker."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import math
+import os
+import pickle
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+
+from ....bus.rpc.services.execution import Execution, thread_execution
+from ....config.host.parent_death import die_with_parent
+from ....controllers.api import progress
+from ....errors import CoveyError
+from ..blocking.connection import _process
+from .handler import JobFunction
+from .isolated_context import flush_spans
+from .isolated_errors import PackedError
+from .isolated_logging import ForwardingHandler
+from .isolation import STOP_SIGNALS
+from .results import encode_result
+
+
+def run_attempt(function: JobFunction, channel: socket.socket, leash: socket.socket) -> None:
+    """Read the request, call the handler, and send its result or its exception."""
+    pid = os.getpid()
+    die_with_parent(os.getppid())
+    os.setpgid(0, 0)  # A handler that signals its process group must not reach other jobs.
+    _reset_signals_in_forks()
+    logging.root.addHandler(ForwardingHandler(leash))
+    try:
+        with channel.makefile("rb") as reader:
+            job, encoded_body, context = pickle.load(reader)
+    except (EOFError, pickle.UnpicklingError):  # The attempt was cancelled while its request was being sent.
+        return
+    outcome: bytes | PackedError | None
+    try:
+        context.restore()
+        _watch_for_cancellation(leash)
+        outcome = _call(function.bind(job, encoded_body))
+    except BaseException as error:
+        if os.getpid() != pid:
+            raise
+        outcome = PackedError.pack(_make_harmless(error))
+    if os.getpid() != pid:  # The handler has forked, and its child has returned from it.
+        return
+    _deliver_output()
+    with suppress(ConnectionError):  # The worker has died or given up.
+        channel.sendall(pickle.dumps(outcome))
+        channel.shutdown(socket.SHUT_WR)
+
+
+def _call(call: Callable[[], object]) -> bytes | None:
+    result = call()
+    if inspect.iscoroutine(result):  # A plain decorator has hidden that the handler is async.
+        result = asyncio.run(result)
+    encoded = encode_result(result)
+    return None if encoded is None else bytes(encoded)
+
+
+def _make_harmless(error: BaseException) -> BaseException:
+    """Replace the exceptions that would break the worker's event loop."""
+    if isinstance(error, SystemExit | KeyboardInterrupt | StopIteration):
+        return RuntimeError(f"the handler raised {error!r}").with_traceback(error.__traceback__)
+    return error
+
+
+def _watch_for_cancellation(leash: socket.socket) -> None:
+    """Once the worker shuts down the leash, make `covey.cancelled` true, and further calls raise Timeout."""
+    execution = Execution(math.inf, thread_job=Future())  # Having a `thread_job` marks the handler as a blocking one.
+    control = progress.Control(report=lambda message, fraction: None)
+    thread_execution.set(execution)
+    progress.current.set(control)
+
+    def watch() -> None:
+        with suppress(OSError):
+            leash.recv(1)
+        execution.deadline = -math.inf
+        control.requested.set()
+
+    threading.Thread(target=watch, name="covey-cancellation", daemon=True).start()
+
+
+def _reset_signals_in_forks() -> None:
+    """Let SIGTERM end the processes that the handler forks, as `multiprocessing` expects when it closes a pool.
+
+    The signals are blocked during a fork, because one that arrived before the reset would be ignored.
+    """
+    unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, STOP_SIGNALS)
+    ignore = signal.getsignal(signal.SIGTERM)
+
+    def reset() -> None:
+        for number in STOP_SIGNALS:
+            if signal.getsignal(number) is ignore:
+                signal.signal(number, signal.SIG_DFL)
+        unblock()
+
+    block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, STOP_SIGNALS)
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
+
+
+def _deliver_output() -> None:
+    """Deliver what the handler has printed, sent or traced. This process runs no exit hooks, and may soon be killed."""
+    thread_execution.set(None)  # These calls must work after a cancellation, too.
+    _process.deliver_before_exit()
+    for bus, (loop, _) in list(_process.open_connections.items()):
+        with suppress(CoveyError):
+            loop.run(bus.close)  # This lets its middleware finish.
+    flush_spans()
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()

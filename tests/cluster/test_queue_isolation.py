@@ -1,0 +1,264 @@
+"""`work(handler, isolate=True)`, with a real node and real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+import traceback
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from pathlib import Path
+
+import covey
+import psutil
+import pytest
+from covey.plugins.builtin.tracing.middleware import OpenTelemetry
+from covey.testing import Cluster, Node
+from opentelemetry import trace
+from support.queues import isolated
+from support.waiting import TIMEOUT_SECONDS, block_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("queue-isolation")]
+
+TESTS = Path(__file__).resolve().parents[1]
+
+SCRIPT = """
+import signal, sys, time, covey
+from pathlib import Path
+from support.queues import isolated
+
+bus = covey.connect_sync()
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+
+class Unwanted(covey.Failed):
+    pass
+
+def handle(body, job):
+    if body == "unwanted":
+        raise Unwanted("no")
+    if isinstance(body, list):
+        return isolated.handle(body, job)
+    bus.publish("isolated.started")
+    while not Path(body).exists():
+        time.sleep(0.01)
+    with covey.connect_sync() as own:
+        own.call("bus", "ping")
+    bus.publish("isolated.finished")
+    return job.attempt
+
+if __name__ == "__main__":
+    with bus.queue(sys.argv[1]).work(handle, isolate=True):
+        while True:
+            time.sleep(0.1)
+"""
+
+
+class Recorder(covey.Middleware):
+    """Sets a context variable around each job, and keeps the job's span and exception."""
+
+    @contextmanager
+    def incoming(self, message: covey.Message) -> Iterator[None]:
+        isolated.tenant.set("acme")
+        self.span = trace.get_current_span().get_span_context()
+        try:
+            yield
+        except Exception as error:
+            self.error = error
+            raise
+
+
+recorder = Recorder()
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[Node]:
+    with closing(Cluster(1)) as cluster:
+        cluster.up()
+        yield cluster[1]
+
+
+@pytest.fixture(scope="module")
+def queue(node: Node) -> Iterator[covey.SyncQueue]:
+    """A queue with an isolating worker in this process."""
+    shop_log = logging.getLogger("shop")
+    shop_log.setLevel(logging.INFO)
+    handler = partial(isolated.handle, prefix="bound")
+    with covey.connect_sync(node.state, middleware=[OpenTelemetry(), recorder]) as bus:
+        with bus.queue("shared").work(handler, concurrency=2, isolate=True):
+            run(bus.queue("shared"), "pids")
+            yield bus.queue("shared")
+    shop_log.setLevel(logging.NOTSET)
+
+
+def run(queue: covey.SyncQueue, *body: object, **options: float) -> object:
+    return queue.put(body, attempts=1, **options).result(TIMEOUT_SECONDS)
+
+
+def read_pids(path: Path) -> list[int]:
+    block_until(lambda: path.exists() and path.read_text().endswith("\n"), "the handler's start")
+    return [int(word) for word in path.read_text().split()]
+
+
+def wait_until_gone(*pids: int) -> None:
+    block_until(lambda: not any(map(psutil.pid_exists, pids)), "the end of the processes")
+
+
+@contextmanager
+def running_script(node: Node, path: Path, queue: str, source: str = SCRIPT) -> Iterator[subprocess.Popen[str]]:
+    path.write_text(source)
+    environment = {**node.environment, "PYTHONPATH": str(TESTS)}
+    command = [sys.executable, str(path), queue]
+    with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True, process_group=0) as worker:
+        try:
+            yield worker
+        finally:
+            worker.kill()
+
+
+def test_each_attempt_has_a_new_process_but_the_module_is_imported_once(queue):
+    first, second = run(queue, "pids"), run(queue, "pids")
+    assert len({first[0], second[0], os.getpid()}) == 3
+    assert first[2] == second[2] != os.getpid()
+
+
+def test_the_handler_gets_the_job_its_headers_and_the_variables_of_middleware(queue):
+    with covey.headers({"colour": "red"}):
+        prefix, attempt, headers, tenant = run(queue, "describe")
+    assert (prefix, attempt, headers["colour"], tenant) == ("bound", 1, "red", "acme")
+
+
+def test_the_handler_continues_the_trace(queue):
+    with covey.headers({"traceparent": f"00-{'a' * 32}-{'b' * 16}-01"}):
+        assert run(queue, "trace") == ["a" * 32, f"{recorder.span.span_id:x}"]
+
+
+def test_log_records_reach_the_workers_handlers(queue, caplog):
+    run(queue, "log")
+    [record] = [record for record in caplog.records if record.name == "shop"]
+    assert (record.getMessage(), record.item, record.funcName) == ("sold 3", "tea", "log")
+
+
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        (["crash", signal.SIGSEGV.value], "killed by SIGSEGV"),
+        (["crash", signal.SIGKILL.value], "killed by SIGKILL"),
+        (["exit_at_once"], "exited with status 0"),
+        (["return_lock"], "its result cannot be stored"),
+        (["leak_secret"], "ValueError: the password is <redacted>"),
+        (["fail", "exit"], r"raised SystemExit\(3\)"),
+        (["fail", "local"], r"Local: .*odd.* \(fail, line \d+\)"),
+        (["fail", "group"], "Local: first"),
+    ],
+)
+def test_a_failure_is_described(queue, body, message):
+    with pytest.raises(covey.JobFailed, match=message):
+        run(queue, *body)
+
+
+def test_exceptions_arrive_whole(queue):
+    with pytest.raises(covey.JobFailed, match="2 of tea are missing"):
+        run(queue, "fail", "custom")
+    assert type(recorder.error) is isolated.OutOfStock
+    assert recorder.error.details["item"] == "tea"
+    text = "".join(traceback.format_exception(recorder.error))
+    assert "raise errors[kind] from" in text
+    assert "KeyError: 'the cause'" in text
+    with pytest.raises(covey.JobFailed):
+        run(queue, "fail", "retry")
+    assert (type(recorder.error), recorder.error.details["after"]) == (covey.Retry, 7)
+
+
+def test_the_handler_can_fork_use_a_pool_and_leave_a_thread(queue):
+    assert run(queue, "use_processes") == [1, 2, 5]
+
+
+def test_a_finished_job_leaves_no_daemon(queue, tmp_path):
+    run(queue, "start_daemon", tmp_path / "pids", False)
+    assert not any(map(psutil.pid_exists, read_pids(tmp_path / "pids")[:2]))
+
+
+def test_a_timeout_ends_the_process_and_its_daemon(queue, tmp_path):
+    with pytest.raises(covey.JobFailed, match="timeout"):
+        run(queue, "start_daemon", tmp_path / "pids", True, timeout=2)
+    wait_until_gone(*read_pids(tmp_path / "pids")[:2])
+
+
+def test_the_worker_outlasts_a_killed_keeper_and_fork_server(queue, tmp_path):
+    job = queue.put(["start_daemon", tmp_path / "pids", True], attempts=1)
+    daemon, attempt, keeper = read_pids(tmp_path / "pids")
+    os.kill(keeper, signal.SIGKILL)
+    with pytest.raises(covey.JobFailed, match="was lost"):
+        job.result(TIMEOUT_SECONDS)
+    wait_until_gone(daemon, attempt)
+    server = run(queue, "pids")[2]
+    os.kill(server, signal.SIGKILL)
+    wait_until_gone(server)
+    assert run(queue, "pids")[2] != server
+
+
+def test_an_asyncio_worker_cancels_its_handler_and_leaves_nothing(node, tmp_path):
+    path = tmp_path / "state"
+
+    async def main() -> None:
+        async with covey.connect(node.state) as bus:
+            queue = bus.queue("asyncio")
+            job = await queue.put(["pids"])
+            descriptors = set(os.listdir("/proc/self/fd"))
+            async with queue.work(isolated.handle, isolate=True, drain=0):
+                pids = await job.result(TIMEOUT_SECONDS)
+                await queue.put(["wait_for_cancellation", path])
+                await asyncio.to_thread(block_until, path.exists)
+            await asyncio.to_thread(wait_until_gone, *pids)
+            assert len(os.listdir("/proc/self/fd")) <= len(descriptors)
+
+    asyncio.run(main())
+    assert path.read_text() == "cancelled"
+
+
+def test_a_handler_that_cannot_be_isolated_is_refused(queue):
+    def closure(body):
+        return queue
+
+    for handler in (lambda body: None, closure, asyncio.sleep, partial(isolated.handle, prefix=threading.Lock())):
+        with pytest.raises(covey.UsageError, match="cannot isolate"), queue.work(handler, isolate=True):
+            pass
+
+
+def test_a_script_without_a_main_guard_is_refused(node, tmp_path):
+    with running_script(node, tmp_path / "script.py", "q", SCRIPT.replace('__name__ == "__main__"', "True")) as worker:
+        assert "importing its script would run the program" in worker.communicate(timeout=TIMEOUT_SECONDS)[1]
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_signal_to_all_processes_drains_a_job_that_uses_the_bus(node, tmp_path, number):
+    with covey.connect_sync(node.state) as bus, running_script(node, tmp_path / "script.py", number.name) as worker:
+        events = bus.subscribe("isolated.*")
+        with pytest.raises(covey.JobFailed, match="attempt 1: no"):
+            bus.queue(number.name).put("unwanted").result(TIMEOUT_SECONDS)
+        job = bus.queue(number.name).put(tmp_path / "go", attempts=1)
+        assert next(events).topic == "isolated.started"
+        descendants = psutil.Process(worker.pid).children(recursive=True)
+        for process in (*descendants, worker):
+            process.send_signal(number)
+        (tmp_path / "go").touch()
+        assert job.result(TIMEOUT_SECONDS) == 1
+        assert next(events).topic == "isolated.finished"
+        worker.communicate(timeout=TIMEOUT_SECONDS)
+        wait_until_gone(*(process.pid for process in descendants))
+
+
+def test_a_killed_worker_leaves_no_process(node, tmp_path):
+    with covey.connect_sync(node.state) as bus, running_script(node, tmp_path / "script.py", "killed") as worker:
+        bus.queue("killed").put(["start_daemon", tmp_path / "pids", True])
+        daemon = read_pids(tmp_path / "pids")[0]
+        pids = [process.pid for process in psutil.Process(worker.pid).children(recursive=True)]
+        assert daemon in pids
+        worker.kill()
+        wait_until_gone(*pids)
