@@ -3,6 +3,8 @@
 Both systems stay up and alternate. In each round, the client adds jobs with 64 in flight, and then completes them while
 it holds at most 64. It waits for the confirmation of each addition and completion. It does so once through the leading
 server and once through a follower. The CPU time is that of the client and all servers.
+
+With `--isolate`, it measures short jobs that each get a process, beside RQ's forking worker with as many processes.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from typing import Any
 from lib.bus_systems import SYSTEMS
 from lib.costs import CostMeter
 from lib.queue_covey import Covey
+from lib.queue_processes import ForkingRq, IsolatingCovey, missing_for_rq
 from lib.rounds import ratios_to, summarize
 
 WARM_UP_JOBS = 500
@@ -60,14 +63,28 @@ def measure(options: argparse.Namespace) -> dict[str, Row]:
         return rows
 
 
+def measure_isolated(options: argparse.Namespace) -> dict[str, Row]:
+    with ExitStack() as stack:
+        systems: dict[str, IsolatingCovey | ForkingRq] = {"covey": IsolatingCovey(stack)}
+        if not missing_for_rq():
+            systems["rq"] = ForkingRq(stack)
+        row: Row = defaultdict(list)
+        for number in range(options.rounds):
+            for name in reversed(systems) if number % 2 else systems:
+                with tempfile.NamedTemporaryFile() as marks:
+                    row[name].append({"rate": systems[name].measure(Path(marks.name), options.jobs, options.isolate)})
+        return {f"isolated, {options.isolate} at once": row}
+
+
 def summarize_row(row: Row) -> dict[str, Figures]:
     summaries = {
         f"{name} {figure}": summarize([figures[figure] for figures in rounds])
         for figure in ("rate", "cpu")
         for name, rounds in row.items()
+        if figure in rounds[0]
     }
-    if "jetstream" in row:
-        summaries["ratio of rates"] = ratios_to(row, "rate", "jetstream")["covey"]
+    for peer in row.keys() - {"covey"}:
+        summaries["ratio of rates"] = ratios_to(row, "rate", peer)["covey"]
     return summaries
 
 
@@ -76,9 +93,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--jobs", type=int, default=4000, help="the jobs of one measurement")
     parser.add_argument("--fetch", type=int, choices=(8, 16, 32, 64), default=32, help="JetStream's batch size")
+    parser.add_argument("--isolate", type=int, metavar="PROCESSES", help="compare isolated jobs with RQ instead")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    report = {title: summarize_row(row) for title, row in measure(options).items()}
+    rows = measure_isolated(options) if options.isolate else measure(options)
+    report = {title: summarize_row(row) for title, row in rows.items()}
     if options.json:
         print(json.dumps(report))
         return
@@ -87,8 +106,8 @@ def main() -> None:
         print(title)
         for name, summary in summaries.items():
             print(f"  {name:<18}{summary['median']:>10.2f} ({summary['min']:.2f}-{summary['max']:.2f})")
-    if reason := SYSTEMS["nats"].missing_requirement():
-        print(f"JetStream was not measured: {reason}")
+    if reason := missing_for_rq() if options.isolate else SYSTEMS["nats"].missing_requirement():
+        print(f"{'RQ' if options.isolate else 'JetStream'} was not measured: {reason}")
 
 
 if __name__ == "__main__":

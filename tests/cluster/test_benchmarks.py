@@ -117,6 +117,12 @@ def test_queue_benchmark_adds_and_completes_jobs(run: Bench) -> None:
     assert all(row["covey rate"]["median"] > 0 for row in report.values())
 
 
+@pytest.mark.cluster
+def test_queue_benchmark_runs_isolated_jobs(run: Bench) -> None:
+    report = run("queues.py", "--isolate", "1", "--rounds", "1", "--jobs", "50", "--json")
+    assert report["isolated, 1 at once"]["covey rate"]["median"] > 0
+
+
 def test_latency_is_graded_downwards_and_throughput_upwards() -> None:
     grade = runpy.run_path(str(BENCH / "lib" / "rounds.py"))["grade"]
     expected = ["goal met", "floor met", "FLOOR MISSED"]

@@ -1,4 +1,7 @@
-"""`make queue-test`: 20,000 jobs on each engine, with and without faults, judged by the workers' own records."""
+"""`make queue-test`: 20,000 jobs on each engine, with and without faults, judged by the workers' own records.
+
+It also runs handlers that hang, crash, leak and hold the GIL, among healthy ones.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +12,17 @@ import random
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from pathlib import Path
 
 import covey
 import pytest
-from covey.testing import Node
+from covey.testing import Cluster, Node
+from support.queues import harmful
 from support.queues.faults import Fault, draw_faults
+from support.queues.records import Records
 from support.queues.site import Site, running_site
 from support.registry.etcd import needs_etcd
 from support.waiting import TIMEOUT_SECONDS, block_until
@@ -33,6 +39,12 @@ on_both_engines = pytest.mark.parametrize(
 
 JOBS = 20_000
 SEED = os.environ.get("COVEY_QUEUE_SEED", "0")
+
+HARMFUL_JOBS = {"hang": 2, "crash": 1, "leak": 4, "gil": 1}
+HEALTHY_JOBS = 100
+
+HARM_TIMEOUT_SECONDS = 600.0
+"""Without isolation, each crash and each hold of the GIL delays other jobs until a lease expires."""
 
 
 def finish_and_judge(site: Site) -> None:
@@ -106,3 +118,44 @@ def test_faults_lose_no_job_and_repeat_no_completed_one(engine: str, capsys: pyt
         assert confirmed > 0.95 * JOBS, "too few completions were recorded to judge by"
         with capsys.disabled():
             print(f"{engine}: {len(site.added)} added, {confirmed} confirmed, {repeated} repeated", file=sys.stderr)
+
+
+def add_mixed_jobs(queue: covey.SyncQueue) -> dict[str, dict[int, covey.SyncJob]]:
+    """Add healthy and harmful jobs in a seeded order, and return them by kind and number."""
+    counts = {"healthy": HEALTHY_JOBS, **HARMFUL_JOBS}
+    kinds = [kind for kind, count in counts.items() for _ in range(count)]
+    random.Random(SEED).shuffle(kinds)
+    jobs: dict[str, dict[int, covey.SyncJob]] = {kind: {} for kind in counts}
+    for number, kind in enumerate(kinds):
+        jobs[kind][number] = queue.put((kind, number), timeout=1 if kind == "hang" else None)
+    return jobs
+
+
+def test_with_isolation_harmful_jobs_harm_only_themselves(cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    node = cluster(1)[1]
+    records = Records(tmp_path / "records")
+    with covey.connect_sync(node.state) as bus:
+        jobs = add_mixed_jobs(bus.queue(harmful.QUEUE))
+        with harmful.supervised_worker(node, records.path, "isolate") as deaths:
+            completing = jobs["healthy"] | jobs["leak"] | jobs["gil"]
+            for job in completing.values():
+                job.result(TIMEOUT_SECONDS)
+            for kind, message in (("hang", "exceeded its timeout"), ("crash", "killed by SIGSEGV")):
+                for job in jobs[kind].values():
+                    with pytest.raises(covey.JobFailed, match=message):
+                        job.result(TIMEOUT_SECONDS)
+    assert deaths == []
+    assert completing.keys() <= records.read("started").keys()
+    assert completing.keys().isdisjoint(records.find_repeated())
+
+
+def test_without_isolation_no_healthy_job_fails_for_good(cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    node = cluster(1)[1]
+    records = Records(tmp_path / "records")
+    with covey.connect_sync(node.state) as bus:
+        jobs = add_mixed_jobs(bus.queue(harmful.QUEUE))
+        with harmful.supervised_worker(node, records.path, "threads") as deaths:
+            for job in jobs["healthy"].values():
+                job.result(HARM_TIMEOUT_SECONDS)
+    assert deaths, "no job has killed its worker"
+    assert jobs["healthy"].keys() <= records.read("started").keys()

@@ -44,12 +44,12 @@ def handle(body, job):
         raise Unwanted("no")
     if isinstance(body, list):
         return isolated.handle(body, job)
-    bus.publish("isolated.started")
+    bus.publish("isolated.started", None)
     while not Path(body).exists():
         time.sleep(0.01)
     with covey.connect_sync() as own:
         own.call("bus", "ping")
-    bus.publish("isolated.finished")
+    bus.publish("isolated.finished", None)
     return job.attempt
 
 if __name__ == "__main__":
@@ -114,7 +114,7 @@ def running_script(node: Node, path: Path, queue: str, source: str = SCRIPT) -> 
     path.write_text(source)
     environment = {**node.environment, "PYTHONPATH": str(TESTS)}
     command = [sys.executable, str(path), queue]
-    with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True, process_group=0) as worker:
+    with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True) as worker:
         try:
             yield worker
         finally:
@@ -243,13 +243,13 @@ def test_a_signal_to_all_processes_drains_a_job_that_uses_the_bus(node, tmp_path
         with pytest.raises(covey.JobFailed, match="attempt 1: no"):
             bus.queue(number.name).put("unwanted").result(TIMEOUT_SECONDS)
         job = bus.queue(number.name).put(tmp_path / "go", attempts=1)
-        assert next(events).topic == "isolated.started"
+        assert events.get(timeout=TIMEOUT_SECONDS).topic == "isolated.started"
         descendants = psutil.Process(worker.pid).children(recursive=True)
         for process in (*descendants, worker):
             process.send_signal(number)
         (tmp_path / "go").touch()
         assert job.result(TIMEOUT_SECONDS) == 1
-        assert next(events).topic == "isolated.finished"
+        assert events.get(timeout=TIMEOUT_SECONDS).topic == "isolated.finished"
         worker.communicate(timeout=TIMEOUT_SECONDS)
         wait_until_gone(*(process.pid for process in descendants))
 
