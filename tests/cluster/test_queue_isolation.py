@@ -33,7 +33,7 @@ import signal, sys, time, covey
 from pathlib import Path
 from support.queues import isolated
 
-bus = covey.connect_sync()
+imported = covey.connect_sync()
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 
 class Unwanted(covey.Failed):
@@ -49,11 +49,11 @@ def handle(body, job):
         time.sleep(0.01)
     with covey.connect_sync() as own:
         own.call("bus", "ping")
-    bus.publish("isolated.finished", None)
+    imported.publish("isolated.finished", None)
     return job.attempt
 
 if __name__ == "__main__":
-    with bus.queue(sys.argv[1]).work(handle, isolate=True):
+    with covey.connect_sync(name=sys.argv[1].lower()) as bus, bus.queue(sys.argv[1]).work(handle, isolate=True):
         while True:
             time.sleep(0.1)
 """
@@ -210,16 +210,23 @@ def test_an_asyncio_worker_cancels_its_handler_and_leaves_nothing(node, tmp_path
         async with covey.connect(node.state) as bus:
             queue = bus.queue("asyncio")
             job = await queue.put(["pids"])
-            descriptors = set(os.listdir("/proc/self/fd"))
+            descriptors = psutil.Process().num_fds()
             async with queue.work(isolated.handle, isolate=True, drain=0):
                 pids = await job.result(TIMEOUT_SECONDS)
                 await queue.put(["wait_for_cancellation", path])
                 await asyncio.to_thread(block_until, path.exists)
             await asyncio.to_thread(wait_until_gone, *pids)
-            assert len(os.listdir("/proc/self/fd")) <= len(descriptors)
+            assert psutil.Process().num_fds() <= descriptors
 
     asyncio.run(main())
     assert path.read_text() == "cancelled"
+
+
+def test_a_connection_can_be_bound_to_the_handler(node):
+    with covey.connect_sync(node.state) as bus:
+        with bus.queue("bound").work(partial(isolated.add_job, bus=bus), isolate=True):
+            added = bus.queue("bound").put("follow-up").result(TIMEOUT_SECONDS)
+            assert bus.queue("bound").job(added).result(TIMEOUT_SECONDS) is None
 
 
 def test_a_handler_that_cannot_be_isolated_is_refused(queue):

@@ -18,6 +18,8 @@ import msgspec
 VariableName = tuple[str, str]
 """The name of a module, and of its global."""
 
+_PROPAGATION = "opentelemetry.propagate"
+
 
 class CapturedContext(msgspec.Struct, frozen=True):
     """The pickled values of context variables, and the headers of the current trace."""
@@ -31,7 +33,7 @@ class CapturedContext(msgspec.Struct, frozen=True):
             with suppress(Exception):  # The value's class may exist only in the worker.
                 getattr(sys.modules[module], name).set(pickle.loads(value))
         if self.trace_headers:
-            trace = import_module("opentelemetry.propagate").extract(self.trace_headers)
+            trace = import_module(_PROPAGATION).extract(self.trace_headers)
             import_module("opentelemetry.context").attach(trace)
 
 
@@ -50,7 +52,7 @@ class ContextCarrier:
                 with suppress(Exception):  # Pickling can raise anything.
                     values[self._names[variable]] = pickle.dumps(value)
         trace_headers: dict[str, str] = {}
-        if propagate := sys.modules.get("opentelemetry.propagate"):
+        if propagate := sys.modules.get(_PROPAGATION):
             propagate.inject(trace_headers)
         return CapturedContext(values, trace_headers)
 
@@ -63,6 +65,11 @@ def find_variables() -> dict[VariableName, ContextVar[Any]]:
         for name, value in dict(getattr(module, "__dict__", {})).items()
         if type(value) is ContextVar  # `isinstance` would evaluate lazy proxies.
     }
+
+
+def tracing_modules() -> list[str]:
+    """Return the modules that restoring a context of this process needs. The fork server imports them once."""
+    return [_PROPAGATION] if _PROPAGATION in sys.modules else []
 
 
 def flush_spans() -> None:

@@ -1,4 +1,8 @@
-"""How a fork server finds an isolated handler: by its pickle, after importing the main script if that is needed."""
+"""How a fork server finds an isolated handler: by its pickle, after importing the main script if that is needed.
+
+A blocking connection is carried as its options, if it is bound to the handler or is a global of the handler's module.
+A program usually opens it under its main guard, where importing would not.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +11,12 @@ import io
 import multiprocessing  # noqa: F401  # Importing it makes `__mp_main__` an alias of `__main__`, for unpickling.
 import os
 import pickle
-import runpy
 import sys
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
@@ -17,6 +24,8 @@ import msgspec
 
 from ....bus.rpc.services.service import annotated_function
 from ....errors import UsageError
+from ..blocking.connection import SyncConnection, connect_sync
+from .isolated_context import VariableName
 
 IMPORTING_VARIABLE = "COVEY_IMPORTING_HANDLER"
 """Set in the environment while a fork server imports the handler."""
@@ -27,14 +36,46 @@ IMPORTED_MAIN = "__mp_main__"
 _GUARD_HINT = 'start the worker under `if __name__ == "__main__":`'
 
 
+class Script(msgspec.Struct, frozen=True):
+    """The main module. It has a `module_name` if it was started with `-m`."""
+
+    source: str
+    path: str
+    module_name: str | None
+
+    @classmethod
+    def describe(cls, handler_name: str) -> Script:
+        """Describe this process's script. Refuse one without a main guard, whose import would repeat its effects."""
+        main = sys.modules["__main__"]
+        problem = f"cannot isolate {handler_name}"
+        try:
+            source = inspect.getsource(main)
+        except (OSError, TypeError):
+            raise UsageError(f"{problem}: it has no source file", "move it into a module") from None
+        if "__main__" not in source:
+            raise UsageError(f"{problem}: importing its script would run the program", _GUARD_HINT)
+        is_module = main.__spec__ is not None and main.__spec__.name != "__main__"
+        return cls(source, inspect.getfile(main), main.__spec__.name if main.__spec__ and is_module else None)
+
+    def load(self) -> None:
+        """Make the script this process's main module, without running what its main guard protects."""
+        main = ModuleType(IMPORTED_MAIN)
+        main.__file__ = self.path
+        if self.module_name:
+            main.__spec__ = find_spec(self.module_name)
+            main.__package__ = self.module_name.rpartition(".")[0]
+        sys.modules["__main__"] = sys.modules[IMPORTED_MAIN] = main
+        exec(compile(self.source, self.path, "exec", dont_inherit=True), vars(main))
+
+
 class Program(msgspec.Struct, frozen=True):
-    """A handler, and what another process needs to import it. The script, if needed, is a module or else a path."""
+    """A handler, and what another process needs to import it. `connections` has the pickles of globals."""
 
     handler_name: str
     pickled_handler: bytes
+    connections: dict[VariableName, bytes]
+    script: Script | None
     argv: list[str]
-    main_module: str | None = None
-    main_path: str | None = None
 
     @classmethod
     def describe(cls, function: Callable[..., object]) -> Program:
@@ -45,56 +86,62 @@ class Program(msgspec.Struct, frozen=True):
         name = getattr(annotated, "__qualname__", repr(function))
         if inspect.iscoroutinefunction(annotated):
             raise UsageError(f"cannot isolate {name}: it is async", "call `asyncio.run` in a plain function")
-        output = io.BytesIO()
-        pickler = _ModuleNotingPickler(output)
+        modules: set[str] = set()
         try:
-            pickler.dump(function)
+            pickled = _pickle(function, modules)
         except Exception as error:
             hint = "define the handler at the top level of a module, and bind only values that can be pickled"
             raise UsageError(f"cannot isolate {name}: {error}", hint) from None
-        if pickler.modules.isdisjoint({"__main__", IMPORTED_MAIN}):
-            return cls(name, output.getvalue(), sys.argv)
-        main = sys.modules["__main__"]
-        _check_importable(main, name)
-        is_module = main.__spec__ is not None and main.__spec__.name != "__main__"
-        main_module = main.__spec__.name if main.__spec__ and is_module else None
-        return cls(name, output.getvalue(), sys.argv, main_module, main.__file__)
+        connections = _pickle_connections(modules)
+        needs_script = not modules.isdisjoint({"__main__", IMPORTED_MAIN})
+        return cls(name, pickled, connections, Script.describe(name) if needs_script else None, sys.argv)
 
     def load(self) -> Callable[..., object]:
         """Import and return the handler, in a fork server."""
         sys.argv = self.argv
-        if self.main_module:
-            _replace_main(runpy.run_module(self.main_module, run_name=IMPORTED_MAIN, alter_sys=True))
-        elif self.main_path:
-            _replace_main(runpy.run_path(self.main_path, run_name=IMPORTED_MAIN))
+        if self.script:
+            self.script.load()
         function: Callable[..., object] = pickle.loads(self.pickled_handler)
+        for (module_name, name), pickled in self.connections.items():
+            module = import_module(module_name)
+            if getattr(module, name, None) is None:
+                setattr(module, name, pickle.loads(pickled))
         del os.environ[IMPORTING_VARIABLE]
         return function
 
 
-class _ModuleNotingPickler(pickle.Pickler):
-    """Collects the modules of the functions and classes that it pickles."""
+def _pickle(value: object, modules: set[str]) -> bytes:
+    """Return a value's pickle, and add the modules of its functions and classes to `modules`."""
 
-    def __init__(self, output: io.BytesIO) -> None:
-        super().__init__(output)
-        self.modules: set[str | None] = set()
+    class Pickler(pickle.Pickler):
+        def reducer_override(self, part: object) -> Any:
+            modules.add(getattr(part, "__module__", ""))
+            return (_connector_for(part), ()) if isinstance(part, SyncConnection) else NotImplemented
 
-    def reducer_override(self, value: object) -> Any:
-        self.modules.add(getattr(value, "__module__", None))
-        return NotImplemented
-
-
-def _check_importable(main: ModuleType, handler_name: str) -> None:
-    """Refuse a script without a file, and one without a main guard, whose import would repeat all its effects."""
-    try:
-        source = inspect.getsource(main)
-    except (OSError, TypeError):
-        raise UsageError(f"cannot isolate {handler_name}: it has no source file", "move it into a module") from None
-    if "__main__" not in source:
-        raise UsageError(f"cannot isolate {handler_name}: importing its script would run the program", _GUARD_HINT)
+    output = io.BytesIO()
+    Pickler(output).dump(value)
+    return output.getvalue()
 
 
-def _replace_main(variables: dict[str, Any]) -> None:
-    main = ModuleType(IMPORTED_MAIN)
-    vars(main).update(variables)
-    sys.modules["__main__"] = sys.modules[IMPORTED_MAIN] = main
+def _connector_for(connection: SyncConnection) -> Callable[[], SyncConnection]:
+    """Return a function that opens a connection with the same options. The name stays with the original."""
+    bus = connection._bus
+    return partial(
+        connect_sync,
+        bus.state_directory,
+        read_only=bus.wants_read_only,
+        cluster=bus.binding.cluster_id or None,
+        middleware=bus.middleware,
+        wait_for_ready=bus.waits_for_ready,
+    )
+
+
+def _pickle_connections(modules: set[str]) -> dict[VariableName, bytes]:
+    """Return the open blocking connections among the globals of these modules. Add the modules that they need."""
+    connections = {}
+    for module_name in modules & sys.modules.keys():
+        for name, value in vars(sys.modules[module_name]).copy().items():
+            if type(value) is SyncConnection and not value.closed:
+                with suppress(Exception):  # Its middleware cannot be pickled, but the handler may not need it.
+                    connections[module_name, name] = _pickle(value, modules)
+    return connections

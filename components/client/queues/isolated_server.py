@@ -17,6 +17,7 @@ import traceback
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
 from typing import NoReturn
 
 import psutil
@@ -54,9 +55,11 @@ def main() -> None:
     worker = pidfd_open(worker_pid)
     threading.Thread(target=_exit_after_worker, args=(worker, attempts), daemon=True).start()
     with _take_socket(setup_descriptor) as setup, setup.makefile("rb") as reader:
-        program, concurrency, levels = pickle.load(reader)
         try:
+            program, concurrency, levels, modules = pickle.load(reader)
             function = JobFunction(program.load())
+            for name in modules:
+                import_module(name)
         except BaseException as error:
             _respond(setup, PackedError.pack(error))
             return

@@ -35,7 +35,7 @@ from contextlib import suppress
 import msgspec
 
 from ....errors import InternalError, UsageError
-from .isolated_context import ContextCarrier, VariableName
+from .isolated_context import ContextCarrier, VariableName, tracing_modules
 from .isolated_errors import PackedError
 from .isolated_logging import MAX_RECORD_BYTES, handle_record, read_levels
 from .isolated_program import IMPORTING_VARIABLE, Program
@@ -110,7 +110,7 @@ class _ForkServer:
 
     async def _set_up(self, setup: socket.socket, program: Program, concurrency: int) -> ContextCarrier:
         with setup:
-            response = await _exchange(setup, pickle.dumps((program, concurrency, read_levels())))
+            response = await _exchange(setup, pickle.dumps((program, concurrency, read_levels(), tracing_modules())))
         problem = f"a new process cannot import the handler {program.handler_name}"
         if not response:
             raise UsageError(f"{problem}: it has ended while importing")

@@ -7,7 +7,6 @@ import logging
 import multiprocessing
 import os
 import resource
-import signal
 import subprocess
 import sys
 import threading
@@ -31,6 +30,10 @@ class OutOfStock(covey.Failed):
 def handle(body: list, job: covey.RunningJob, prefix: str = "") -> object:
     name, *arguments = body
     return [prefix, job.attempt, dict(job.headers), tenant.get()] if name == "describe" else globals()[name](*arguments)
+
+
+def add_job(id: str | None, job: covey.RunningJob, bus: covey.SyncConnection) -> str | None:
+    return id and bus.queue(job.queue).put(None, id=id).id
 
 
 def pids() -> list[int]:
