@@ -67,9 +67,11 @@ class IsolatingCovey:
         """Add jobs, and return the rate at which they then run."""
         warm_up_jobs = WARM_UP_JOBS_PER_PROCESS * processes
         asyncio.run(self._add(marks, warm_up_jobs + jobs))
-        with covey.connect_sync(self._node.state) as bus:
-            with bus.queue(QUEUE).work(mark, concurrency=processes, isolate=True):
-                return measure_rate(marks, warm_up_jobs, warm_up_jobs + jobs)
+        with (
+            covey.connect_sync(self._node.state) as bus,
+            bus.queue(QUEUE).work(mark, concurrency=processes, isolate=True),
+        ):
+            return measure_rate(marks, warm_up_jobs, warm_up_jobs + jobs)
 
     async def _add(self, marks: Path, count: int) -> None:
         async with self._node.connect() as bus:

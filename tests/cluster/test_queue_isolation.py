@@ -89,10 +89,12 @@ def queue(node: Node) -> Iterator[covey.SyncQueue]:
     shop_log = logging.getLogger("shop")
     shop_log.setLevel(logging.INFO)
     handler = partial(isolated.handle, prefix="bound")
-    with covey.connect_sync(node.state, middleware=[OpenTelemetry(), recorder]) as bus:
-        with bus.queue("shared").work(handler, concurrency=2, isolate=True):
-            run(bus.queue("shared"), "pids")
-            yield bus.queue("shared")
+    with (
+        covey.connect_sync(node.state, middleware=[OpenTelemetry(), recorder]) as bus,
+        bus.queue("shared").work(handler, concurrency=2, isolate=True),
+    ):
+        run(bus.queue("shared"), "pids")
+        yield bus.queue("shared")
     shop_log.setLevel(logging.NOTSET)
 
 
@@ -223,10 +225,12 @@ def test_an_asyncio_worker_cancels_its_handler_and_leaves_nothing(node, tmp_path
 
 
 def test_a_connection_can_be_bound_to_the_handler(node):
-    with covey.connect_sync(node.state) as bus:
-        with bus.queue("bound").work(partial(isolated.add_job, bus=bus), isolate=True):
-            added = bus.queue("bound").put("follow-up").result(TIMEOUT_SECONDS)
-            assert bus.queue("bound").job(added).result(TIMEOUT_SECONDS) is None
+    with (
+        covey.connect_sync(node.state) as bus,
+        bus.queue("bound").work(partial(isolated.add_job, bus=bus), isolate=True),
+    ):
+        added = bus.queue("bound").put("follow-up").result(TIMEOUT_SECONDS)
+        assert bus.queue("bound").job(added).result(TIMEOUT_SECONDS) is None
 
 
 def test_a_handler_that_cannot_be_isolated_is_refused(queue):

@@ -82,6 +82,8 @@ def supervised_worker(node: Node, records: Path, mode: str) -> Iterator[list[int
 
 if __name__ == "__main__":
     handler = partial(handle, Path(sys.argv[1]))
-    with covey.connect_sync() as bus:
-        with bus.queue(QUEUE).work(handler, concurrency=CONCURRENCY, isolate=sys.argv[2] == "isolate"):
-            sys.stdin.read()
+    with (
+        covey.connect_sync() as bus,
+        bus.queue(QUEUE).work(handler, concurrency=CONCURRENCY, isolate=sys.argv[2] == "isolate"),
+    ):
+        sys.stdin.read()
