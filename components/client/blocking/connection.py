@@ -121,6 +121,14 @@ atexit.register(_process.deliver_before_exit)
 before_child_exits.append(_process.deliver_before_exit)
 
 
+def close_connections() -> None:
+    """Deliver what is buffered and let middleware finish, in a process that will end without its exit hooks."""
+    _process.deliver_before_exit()
+    for bus, (loop, _) in list(_process.open_connections.items()):
+        with suppress(CoveyError):
+            loop.run(bus.close)
+
+
 def _deliver(loop: LoopThread, bus: Connection) -> None:
     """Wait until the broker has read everything. libzmq sends in the background, which exiting would stop."""
     try:
@@ -231,6 +239,18 @@ class SyncConnection(SyncForm, BlockingCaller):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def __covey_connector__(self) -> Callable[[], SyncConnection]:
+        """Return a function with which an isolated job opens such a connection. The name stays with this one."""
+        bus = self._bus
+        return partial(
+            connect_sync,
+            bus.state_directory,
+            read_only=bus.wants_read_only,
+            cluster=bus.binding.cluster_id or None,
+            middleware=bus.middleware,
+            wait_for_ready=bus.waits_for_ready,
+        )
 
     def _resolve(self) -> tuple[LoopThread, Connection]:
         return self._current()

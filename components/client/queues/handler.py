@@ -26,7 +26,7 @@ from ....errors import BadArguments, UsageError
 from .results import encode_result
 
 if TYPE_CHECKING:
-    from .isolation import Isolation
+    from .isolation.runner import Isolation
 
 
 class RunningJob(msgspec.Struct, frozen=True):
@@ -66,7 +66,7 @@ class JobHandler:
     """Runs a program's function for the jobs of one queue; raises UsageError if it cannot take a job.
 
     A plain function runs on a thread on either kind of connection, because the event loop must keep renewing the lease.
-    With `isolate`, it runs in a process instead; the module `isolation` explains how.
+    With `isolate`, it runs in a process instead; `isolation.runner` explains how.
     """
 
     def __init__(self, bus: Client, function: Callable[..., object], concurrency: int, *, isolate: bool) -> None:
@@ -74,9 +74,9 @@ class JobHandler:
         self._isolation: Isolation | None = None
         self._threads: HandlerThreads | None = None
         if isolate:
-            from . import isolation  # Only a program that isolates its jobs pays for this import.
+            from .isolation import runner  # Only a program that isolates its jobs pays for this import.
 
-            self._isolation = isolation.Isolation(function, concurrency)
+            self._isolation = runner.Isolation(function, concurrency)
         elif not self._function.is_async:
             self._threads = HandlerThreads("job", concurrency)
         self.middleware = select_middleware(bus.middleware, "incoming")

@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
-from ....config.utilities.known_secrets import scrub
-from ....errors import CoveyError
+from .....config.utilities.known_secrets import scrub
+from .....errors import CoveyError
 
 MAX_DEPTH = 10
 """How far causes, groups and dictionaries are followed. They can form cycles."""

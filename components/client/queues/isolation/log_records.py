@@ -8,8 +8,8 @@ import socket
 import traceback
 from typing import Any
 
-from ....config.utilities.known_secrets import scrub
-from .isolated_errors import pack_value, unpack_value
+from .....config.utilities.known_secrets import scrub
+from .exceptions import pack_value, unpack_value
 
 MAX_RECORD_BYTES = 200_000
 """A record is one packet, so that a handler's own children can log at the same time. Linux allows little more."""

@@ -1,4 +1,4 @@
-"""`isolate=True`: runs each attempt in a new process. This module is the worker's side.
+"""`isolate=True`: runs each attempt in a new process. This module is the worker's side, `job_server` the other.
 
     worker ── fork server ─┬─ keeper ── the attempt's process ── whatever the handler starts
                            └─ keeper ── ...
@@ -34,11 +34,11 @@ from contextlib import suppress
 
 import msgspec
 
-from ....errors import InternalError, UsageError
-from .isolated_context import ContextCarrier, VariableName, tracing_modules
-from .isolated_errors import PackedError
-from .isolated_logging import MAX_RECORD_BYTES, handle_record, read_levels
-from .isolated_program import IMPORTING_VARIABLE, Program
+from .....errors import InternalError, UsageError
+from .context import ContextCarrier, VariableName, tracing_modules
+from .exceptions import PackedError
+from .log_records import MAX_RECORD_BYTES, handle_record, read_levels
+from .program import IMPORTING_VARIABLE, Program
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
@@ -46,7 +46,9 @@ BUSY_RETRY_SECONDS = 0.01
 """How long to wait while the keepers' socket is full, which takes hundreds of attempts that start at once."""
 
 _RECEIVE_BYTES = 64 * 1024
-_SERVER_CODE = f"import sys; sys.path[:] = sys.argv[4:]; from {__package__}.isolated_server import main; main()"
+_SERVER_CODE = (
+    "import sys; sys.path[:] = sys.argv[4:]; from covey.components.client.job_server.server import main; main()"
+)
 
 
 class Isolation:

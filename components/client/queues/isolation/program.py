@@ -14,7 +14,6 @@ import pickle
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from types import ModuleType
@@ -22,10 +21,9 @@ from typing import Any
 
 import msgspec
 
-from ....bus.rpc.services.service import annotated_function
-from ....errors import UsageError
-from ..blocking.connection import SyncConnection, connect_sync
-from .isolated_context import VariableName
+from .....bus.rpc.services.service import annotated_function
+from .....errors import UsageError
+from .context import VariableName
 
 IMPORTING_VARIABLE = "COVEY_IMPORTING_HANDLER"
 """Set in the environment while a fork server imports the handler."""
@@ -114,26 +112,18 @@ def _pickle(value: object, modules: set[str]) -> bytes:
     """Return a value's pickle, and add the modules of its functions and classes to `modules`."""
 
     class Pickler(pickle.Pickler):
-        def reducer_override(self, part: object) -> Any:
+        def reducer_override(self, part: Any) -> Any:
             modules.add(getattr(part, "__module__", ""))
-            return (_connector_for(part), ()) if isinstance(part, SyncConnection) else NotImplemented
+            return (part.__covey_connector__(), ()) if _is_blocking_connection(part) else NotImplemented
 
     output = io.BytesIO()
     Pickler(output).dump(value)
     return output.getvalue()
 
 
-def _connector_for(connection: SyncConnection) -> Callable[[], SyncConnection]:
-    """Return a function that opens a connection with the same options. The name stays with the original."""
-    bus = connection._bus
-    return partial(
-        connect_sync,
-        bus.state_directory,
-        read_only=bus.wants_read_only,
-        cluster=bus.binding.cluster_id or None,
-        middleware=bus.middleware,
-        wait_for_ready=bus.waits_for_ready,
-    )
+def _is_blocking_connection(value: object) -> bool:
+    """Recognize a `SyncConnection` without importing it, which would be a cycle."""
+    return hasattr(type(value), "__covey_connector__")
 
 
 def _pickle_connections(modules: set[str]) -> dict[VariableName, bytes]:
@@ -141,7 +131,7 @@ def _pickle_connections(modules: set[str]) -> dict[VariableName, bytes]:
     connections = {}
     for module_name in modules & sys.modules.keys():
         for name, value in vars(sys.modules[module_name]).copy().items():
-            if type(value) is SyncConnection and not value.closed:
+            if _is_blocking_connection(value) and not value.closed:
                 with suppress(Exception):  # Its middleware cannot be pickled, but the handler may not need it.
                     connections[module_name, name] = _pickle(value, modules)
     return connections

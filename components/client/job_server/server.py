@@ -1,4 +1,4 @@
-"""The fork server and its keepers, which `isolation` describes. Both adopt the orphans of their descendants."""
+"""The fork server and its keepers, which `queues.isolation.runner` describes. Both adopt orphans."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from typing import NoReturn
 import psutil
 
 from ....controllers.commands.pidfd import pidfd_open
-from .handler import JobFunction
-from .isolated_attempt import run_attempt
-from .isolated_context import find_variables
-from .isolated_errors import PackedError
-from .isolated_logging import reset_loggers
-from .isolation import STOP_SIGNALS
+from ..queues.handler import JobFunction
+from ..queues.isolation.context import find_variables
+from ..queues.isolation.exceptions import PackedError
+from ..queues.isolation.log_records import reset_loggers
+from ..queues.isolation.runner import STOP_SIGNALS
+from .attempt import run_attempt
 
 PR_SET_CHILD_SUBREAPER = 36
 """From linux/prctl.h. Python has no wrapper for it."""

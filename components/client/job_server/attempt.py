@@ -20,14 +20,13 @@ from functools import partial
 from ....bus.rpc.services.execution import Execution, thread_execution
 from ....config.host.parent_death import die_with_parent
 from ....controllers.api import progress
-from ....errors import CoveyError
-from ..blocking.connection import _process
-from .handler import JobFunction
-from .isolated_context import flush_spans
-from .isolated_errors import PackedError
-from .isolated_logging import ForwardingHandler
-from .isolation import STOP_SIGNALS
-from .results import encode_result
+from ..blocking.connection import close_connections
+from ..queues.handler import JobFunction
+from ..queues.isolation.context import flush_spans
+from ..queues.isolation.exceptions import PackedError
+from ..queues.isolation.log_records import ForwardingHandler
+from ..queues.isolation.runner import STOP_SIGNALS
+from ..queues.results import encode_result
 
 
 def run_attempt(function: JobFunction, channel: socket.socket, leash: socket.socket) -> None:
@@ -111,10 +110,7 @@ def _reset_signals_in_forks() -> None:
 def _deliver_output() -> None:
     """Deliver what the handler has printed, sent or traced. This process runs no exit hooks, and may soon be killed."""
     thread_execution.set(None)  # These calls must work after a cancellation, too.
-    _process.deliver_before_exit()
-    for bus, (loop, _) in list(_process.open_connections.items()):
-        with suppress(CoveyError):
-            loop.run(bus.close)  # This lets its middleware finish.
+    close_connections()
     flush_spans()
     with suppress(OSError, ValueError):
         sys.stdout.flush()
