@@ -247,6 +247,22 @@ def test_a_script_without_a_main_guard_is_refused(node, tmp_path):
         assert "importing its script would run the program" in worker.communicate(timeout=TIMEOUT_SECONDS)[1]
 
 
+@pytest.mark.parametrize(
+    ("statement", "message"),
+    [
+        ("raise OSError('only once')", "OSError: only once"),
+        ("import os; os._exit(0)", "it has ended while importing"),
+        ("imported.queue('q').work(handle, isolate=True).__enter__()", "module starts a worker"),
+    ],
+)
+def test_work_raises_if_a_new_process_cannot_import_the_handler(node, tmp_path, statement, message):
+    source = f"{SCRIPT}else:\n    {statement}\n"
+    with running_script(node, tmp_path / "script.py", "q", source) as worker:
+        last_line = worker.communicate(timeout=TIMEOUT_SECONDS)[1].splitlines()[-1]
+    assert "UsageError: a new process cannot import the handler handle" in last_line
+    assert message in last_line
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_to_all_processes_drains_a_job_that_uses_the_bus(node, tmp_path, number):
     with covey.connect_sync(node.state) as bus, running_script(node, tmp_path / "script.py", number.name) as worker:

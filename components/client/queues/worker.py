@@ -110,6 +110,7 @@ class Worker:
 
     async def start(self) -> None:
         """Begin to work. Raises the errors that waiting would not cure, such as Denied."""
+        await self._handler.start()
         with housekeeping():
             try:
                 await repeat_in_outage(self._bus, self._exchange, START_SECONDS)
