@@ -6,20 +6,23 @@ and calls the class with `args`, which many constructors do not accept.
 
 from __future__ import annotations
 
-import inspect
 import pickle
-import traceback
+from collections import deque
 from contextlib import suppress
 from types import TracebackType
 from typing import Any
 
 import msgspec
+import tblib
 
 from .....config.utilities.known_secrets import scrub
 from .....errors import CoveyError
 
 MAX_DEPTH = 10
 """How far causes, groups and dictionaries are followed. They can form cycles."""
+
+MAX_FRAMES = 100
+"""How many of a traceback's innermost frames are kept. Packing all those of a RecursionError would cause another."""
 
 
 class _PackedValue(msgspec.Struct, frozen=True):
@@ -62,6 +65,14 @@ def _text_of(value: object) -> str:
         return "(no text)"
 
 
+def _pack_traceback(entry: TracebackType | None) -> dict[str, Any] | None:
+    innermost: deque[TracebackType] = deque(maxlen=MAX_FRAMES)
+    while entry:
+        innermost.append(entry)
+        entry = entry.tb_next
+    return tblib.Traceback(innermost[0]).as_dict() if innermost else None
+
+
 class PackedError(msgspec.Struct, frozen=True, kw_only=True):
     """An exception in a form that can always be pickled. `classes` has its class and then the bases."""
 
@@ -71,8 +82,7 @@ class PackedError(msgspec.Struct, frozen=True, kw_only=True):
     classes: list[Any]
     arguments: list[Any]
     attributes: dict[str, Any]
-    frames: list[tuple[str, str, int]]
-    """The file, function and line of each frame, outermost first."""
+    traceback: dict[str, Any] | None
     members: list[PackedError]
     cause: PackedError | None
     context: PackedError | None
@@ -90,7 +100,6 @@ class PackedError(msgspec.Struct, frozen=True, kw_only=True):
         if isinstance(error, CoveyError) and "<locals>" in type(error).__qualname__:  # The worker will use a base.
             attributes |= {"code": error.code, "class_names": error.class_names}
         members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-        frames = traceback.walk_tb(error.__traceback__)
         return cls(
             name=type(error).__name__,
             text=_text_of(error),
@@ -98,7 +107,7 @@ class PackedError(msgspec.Struct, frozen=True, kw_only=True):
             classes=[pack_value(base) for base in type(error).__mro__ if issubclass(base, BaseException)],
             arguments=[pack_value(argument) for argument in error.args],
             attributes=pack_value(attributes),
-            frames=[(frame.f_code.co_filename, frame.f_code.co_name, line or 0) for frame, line in frames],
+            traceback=_pack_traceback(error.__traceback__),
             members=[packed for packed in map(pack_related, members) if packed],
             cause=pack_related(error.__cause__),
             context=None if error.__suppress_context__ else pack_related(error.__context__),
@@ -110,7 +119,7 @@ class PackedError(msgspec.Struct, frozen=True, kw_only=True):
         error.__context__ = self.context.unpack() if self.context else None
         if self.cause:
             error.__cause__ = self.cause.unpack()
-        return error.with_traceback(_make_traceback(self.frames))
+        return error.with_traceback(self.traceback and tblib.Traceback.from_dict(self.traceback).as_traceback())
 
     def _rebuild(self) -> BaseException:
         if self.members:
@@ -140,13 +149,3 @@ class PackedError(msgspec.Struct, frozen=True, kw_only=True):
 
     def _has_same_text(self, error: BaseException) -> bool:
         return _text_of(error) == scrub(self.text)
-
-
-def _make_traceback(frames: list[tuple[str, str, int]]) -> TracebackType | None:
-    """Return a traceback with these locations. It needs frame objects, and only running code can make those."""
-    result = None
-    for file, function, line in reversed(frames):
-        code = compile("currentframe()", file, "eval").replace(co_name=function)
-        frame = eval(code, {"currentframe": inspect.currentframe})
-        result = TracebackType(result, frame, tb_lasti=-1, tb_lineno=line)
-    return result
