@@ -346,7 +346,7 @@ class Session:
     # These four methods are the short path of a small message on an idle link. They do what `send`, `handle_frame` and
     # `framing` do together, but keep the books after the message has gone on. A property test compares both paths.
 
-    def pack_next(self, envelope: bytes, body: Any) -> bytes | None:
+    def pack_next(self, envelope: bytes, body: bytes | memoryview) -> bytes | None:
         """Return the one frame in which a call or a response may leave now, or None if it needs `send`.
 
         This changes nothing. The caller writes the frame, and then calls `record_sent`.

@@ -19,6 +19,7 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.header_context import NO_HEADERS, context_without_headers, current_headers
 from ....bus.rpc.middleware import Message, Wrapping, select_middleware
 from ....bus.rpc.services.execution import Execution, executions
+from ....bus.rpc.services.forked_children import await_ending_children
 from ....bus.rpc.services.handler_threads import HandlerThreads
 from ....bus.rpc.services.service import annotated_function, unbound_parameters
 from ....controllers.api import progress
@@ -100,7 +101,8 @@ class JobHandler:
         if self._isolation:
             return await self._isolation.run(job, encode_item(body))
         call = self._function.bind(job, encode_item(body))
-        return encode_result(await (self._threads.run(call) if self._threads else call()))
+        running = self._threads.run(call) if self._threads else await_ending_children(call())
+        return encode_result(await running)
 
 
 def _store_defaults(value: Any, visited: set[int]) -> None:
