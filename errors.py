@@ -763,7 +763,8 @@ class PluginError(CoveyError):
 
 class Retry(CoveyError):
     """A controller or a job's handler reported a temporary failure. Retry later. The detail `after` gives the seconds
-    to wait, during which covey pauses its own calls to that class, or postpones that job."""
+    to wait, during which covey pauses its own calls to that class, or postpones that job. With
+    `uses_attempt=False`, this does not count as one of the job's attempts."""
 
     code = "resource.retry"
     is_transient = True

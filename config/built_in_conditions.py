@@ -110,6 +110,11 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "event": 'Code == "doctor.jobs_failed"',
         "summary": "A queue has jobs that have failed and will not be tried again.",
     },
+    "jobs-stalled": {
+        "class": "Finding",
+        "event": 'Code == "doctor.jobs_stalled"',
+        "summary": "Jobs wait in a queue whose workers start none.",
+    },
     "jobs-waiting": {
         "class": "Finding",
         "event": 'Code == "doctor.jobs_waiting"',

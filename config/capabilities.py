@@ -117,6 +117,8 @@ class DcmCapability:
     """Entries of the settings have owners, and the methods take `owner` and `take_over`."""
     QUEUES = Feature("0.7.0", "covey-queue")
     """Job queues. The DCM announces them, so that a node without that plugin does not seem to need an upgrade."""
+    QUEUE_FORMAT_2 = Feature("0.8.0", "covey-queue.2")
+    """Format 2 of stored jobs. The queue's methods also take `only_new`, `defaults` and `newest_first`."""
 
     DEFINE_IF_ABSENT = Capability("0.2.0")
     """`cluster_define` takes `if_absent`."""

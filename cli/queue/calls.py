@@ -25,7 +25,17 @@ from ...components.interfaces.queue import (
     call_queue,
 )
 from ...config.utilities.display_units import format_quantity
-from ...errors import ChangedMeanwhile, ConnectionLost, CoveyError, JobNotFound, NoQuorum, NoService, QueuesDown
+from ...errors import (
+    BadArguments,
+    ChangedMeanwhile,
+    ConnectionLost,
+    CoveyError,
+    JobNotFound,
+    NoQuorum,
+    NoService,
+    QueuesDown,
+    Refused,
+)
 from ..core.node_names import COMPLETION_TIMEOUT_SECONDS
 from ..core.options import Settings
 from ..core.output import print_note
@@ -81,7 +91,7 @@ async def list_queues(session: Session) -> list[QueueStats]:
         session.warnings.append("no job is handed out while the cluster is held; see `covey cluster resume`")
     if stats.bytes >= NEARLY_FULL_SHARE * stats.limit_bytes:
         usage = f"{format_quantity(stats.bytes, 'By')} of {format_quantity(stats.limit_bytes, 'By')}"
-        session.warnings.append(f"the queues use {usage}, beyond which new jobs are refused")
+        session.warnings.append(f"the queues use {usage}, beyond which the large ones refuse new jobs")
     return stats.queues
 
 
@@ -94,9 +104,18 @@ async def warn_of_restored_jobs(session: Session) -> None:
             session.warnings.append(f"{warning}; see `covey queue ls`")
 
 
-async def list_jobs(session: Session, queue: str, state: State | None, limit: int) -> JobList:
+async def list_jobs(
+    session: Session, queue: str, state: State | None, limit: int, *, newest_first: bool = False
+) -> JobList:
     """Return the first jobs, and warn if there are more."""
-    listing = await _result_if_queues_used(session, call_queue(session).jobs(queue=queue, state=state, limit=limit))
+    call = partial(call_queue(session).jobs, queue=queue, state=state, limit=limit)
+    try:
+        listing = await _result_if_queues_used(session, call(newest_first=True) if newest_first else call())
+    except BadArguments:
+        if not newest_first:
+            raise
+        # One of the two nodes lacks `DcmCapability.QUEUE_FORMAT_2`.
+        raise Refused("--newest needs this node and the registry's primary upgraded", "omit it") from None
     if listing is None:
         return JobList(jobs=[], total=0)
     if 0 < len(listing.jobs) < listing.total:

@@ -78,11 +78,12 @@ def _complete(context: click.Context, parameter: click.Parameter, prefix: str) -
     return [name for name in names if name.startswith(prefix)]
 
 
-@command.subcommand("ls", examples=["covey queue ls", "covey queue ls thumbnails --failed"])
+@command.subcommand("ls", examples=["covey queue ls", "covey queue ls thumbnails --failed --newest"])
 @click.argument("queue", required=False, callback=_check_name, shell_complete=_complete)
 @_state_flags("List")
 @click.option("--limit", type=click.IntRange(1, 1000), default=50, metavar="N", help="List N jobs (default: 50).")
-def ls(queue: str | None, limit: int, **flags: bool) -> int:
+@click.option("--newest", is_flag=True, help="List the jobs whose state changed last first.")
+def ls(queue: str | None, limit: int, newest: bool, **flags: bool) -> int:
     """List the queues, or the jobs of QUEUE.
 
     OLDEST is how long a queue's next job has been ready. Jobs are listed by state, oldest first.
@@ -91,9 +92,11 @@ def ls(queue: str | None, limit: int, **flags: bool) -> int:
 
     state = _chosen_state(flags)
     if queue is not None:
-        return run_query(lambda session: list_jobs(session, queue, state, limit), views.render_jobs)
-    if state:
-        raise click.UsageError(f"--{state} needs a QUEUE")
+        return run_query(
+            lambda session: list_jobs(session, queue, state, limit, newest_first=newest), views.render_jobs
+        )
+    if state or newest:
+        raise click.UsageError(f"--{state or 'newest'} needs a QUEUE")
     return run_query(list_queues, views.render_queues)
 
 
@@ -101,7 +104,7 @@ def ls(queue: str | None, limit: int, **flags: bool) -> int:
 @click.argument("queue", callback=_check_name, shell_complete=_complete)
 @click.argument("job_id", metavar="ID", shell_complete=_complete)
 def show(queue: str, job_id: str) -> int:
-    """Show a job with its body, last error or result.
+    """Show a job with its body and last error and traceback, or its result.
 
     `covey queue ls QUEUE` lists the ids.
     """
@@ -122,8 +125,10 @@ def show(queue: str, job_id: str) -> int:
 @click.option("--json", "as_json", is_flag=True, help="Parse BODY as JSON.")
 @click.option("--id", "job_id", metavar="ID", help="Add nothing if the queue has a job with this id (default: random).")
 @click.option("--delay", type=DURATION, metavar="TIME", help="Postpone the job.")
-@click.option("--attempts", type=click.IntRange(1), metavar="N", help="Fail the job after N attempts (default: 5).")
-@click.option("--job-timeout", "timeout", type=DURATION, metavar="TIME", help="Limit each attempt (default: no limit).")
+@click.option("--attempts", type=click.IntRange(1), metavar="N", help="Allow N attempts (default: the worker's, or 5).")
+@click.option(
+    "--job-timeout", "timeout", type=DURATION, metavar="TIME", help="Limit each attempt (default: the worker's)."
+)
 @header_option
 def put(queue: str, body: str | None, as_json: bool, job_id: str | None, **options: Any) -> int:
     """Add a job, and print its id once it is durable.

@@ -32,9 +32,12 @@ def render_queues(queues: list[QueueStats]) -> list[Block]:
 def render_jobs(listing: JobList) -> list[Block]:
     def row(job: JobSummary) -> tuple[object, ...]:
         message = one_line(job.error.message) if job.error else None
-        return job.id, job.state, _format_attempts(job), _format_time(job.since), _format_time(job.due), message
+        worker = job.worker if job.state == "running" else None
+        times = (_format_time(job.since), _format_time(job.due))
+        return job.id, job.state, _format_attempts(job), *times, *([worker] if has_workers else []), message
 
-    columns = ("id", "state", "attempts", "since", "due", "error")
+    has_workers = any(job.state == "running" for job in listing.jobs)  # The column is wide, and otherwise empty.
+    columns = ("id", "state", "attempts", "since", "due", *(["worker"] if has_workers else []), "error")
     return [Table(columns, [row(job) for job in listing.jobs], "no jobs", has_details=True)]
 
 
@@ -56,7 +59,10 @@ def render_job(job: JobDetails) -> list[Block]:
     }
     if job.state == "done" and job.error:  # The job succeeded, and `error` says why its result was not stored.
         fields["result"] = "(dropped)"
-    return [Fields([(name, value) for name, value in fields.items() if value is not None])]
+    blocks: list[Block] = [Fields([(name, value) for name, value in fields.items() if value is not None])]
+    if job.error and job.error.traceback:
+        blocks += ["", *map(one_line, job.error.traceback.splitlines())]
+    return blocks
 
 
 def _format_attempts(job: JobSummary) -> str:

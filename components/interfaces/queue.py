@@ -12,10 +12,12 @@ from msgspec import Meta
 
 from ...bus.rpc.typed.interface import Interface
 from ...bus.rpc.typed.results import Maybe, Result, one_of
+from ...config.capabilities import DcmCapability
 from .health import Finding
 
 SERVICE = "covey-queue"
 PREFIX = "/queues/"
+FORMAT_2_FEATURE = DcmCapability.QUEUE_FORMAT_2.name
 
 LEASE_SECONDS = 15.0
 """A worker that makes no `exchange` for this long loses its jobs."""
@@ -29,6 +31,7 @@ MAX_VALUE_BYTES = 256 * 1024
 """The limit for a body with its headers, and for a result, as MessagePack."""
 MAX_JOBS_PER_CALL = 1000
 MAX_SECONDS = 366 * 86_400
+MAX_TRACEBACK_CHARACTERS = 8000
 DEFAULT_ATTEMPTS = 5
 
 QueueName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$(?!\n)", max_length=100)]
@@ -37,21 +40,33 @@ Identifier = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=128)]
 Seconds = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
 Count = Annotated[int, Meta(ge=0, le=MAX_JOBS_PER_CALL)]
 SequenceNumber = Annotated[int, Meta(ge=1, le=2**53)]
+Attempts = Annotated[int, Meta(ge=1, le=1_000_000)]
+TimeoutSeconds = Annotated[float, Meta(gt=0, le=MAX_SECONDS)]
 
 State = Literal["ready", "delayed", "running", "failed", "done"]
 STATES: tuple[State, ...] = ("ready", "delayed", "running", "failed", "done")
 
 
 class NewJob(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The arguments of `put`. The caller chooses the id, at random if need be, so that it can repeat the call."""
+    """The arguments of `put`. The caller chooses the id, at random if need be, so that it can repeat the call.
+
+    If `attempts` or `timeout` is omitted, a worker's `JobDefaults` apply. A 0.7.0 client always sends both.
+    """
 
     queue: QueueName
     id: Identifier
     body: Any = None
     job_headers: dict[str, str] = {}
     delay: Seconds = 0.0
-    attempts: Annotated[int, Meta(ge=1, le=1_000_000)] = DEFAULT_ATTEMPTS
-    timeout: Annotated[float, Meta(gt=0, le=MAX_SECONDS)] | None = None
+    attempts: Maybe[Attempts] = msgspec.UNSET
+    timeout: Maybe[TimeoutSeconds | None] = msgspec.UNSET
+
+
+class JobDefaults(msgspec.Struct, frozen=True):
+    """A worker's options for the jobs whose producer has omitted them. None leaves a job's option as it is."""
+
+    attempts: Attempts | None = None
+    timeout: TimeoutSeconds | None = None
 
 
 NewJobs = Annotated[list[NewJob], Meta(max_length=MAX_JOBS_PER_CALL)]
@@ -82,23 +97,29 @@ class Assignment(Claim, frozen=True):
 
 
 class JobError(Result, frozen=True):
-    """Why an attempt failed. `classes` names a custom error's class and its bases, nearest first."""
+    """Why an attempt failed. `classes` names a custom error's class and its bases, nearest first.
+
+    A list of jobs omits `traceback`.
+    """
 
     code: str
     message: str
     classes: Maybe[tuple[str, ...]] = msgspec.UNSET
+    traceback: Maybe[str] = msgspec.UNSET
 
 
 class Outcome(Claim, frozen=True, omit_defaults=True):
     """The end of an attempt: a `result`, or an `error`.
 
     After an error, `retry_after` replaces the growing delay, and `final` fails the job even if it has attempts left.
+    Without `uses_attempt`, the job is only postponed.
     """
 
     result: Any = None
     error: JobError | None = None
     retry_after: Seconds | None = None
     final: bool = False
+    uses_attempt: bool = True
 
 
 class Exchanged(Result, frozen=True):
@@ -159,7 +180,11 @@ class Changed(Result, frozen=True):
 
 
 class QueueStats(Result, frozen=True):
-    """A queue's jobs by state. `oldest_seconds` is how long the next job has been ready, or 0 if there is none."""
+    """A queue's jobs by state. `oldest_seconds` is how long the next job has been ready, or 0 if there is none.
+
+    `stalled_seconds` is for how much of that time no job has started. The totals count the jobs that have become done
+    or failed. They start from 0 with each dispatcher, and after the queue has had neither jobs nor workers.
+    """
 
     name: str
     ready: int
@@ -170,6 +195,9 @@ class QueueStats(Result, frozen=True):
     oldest_seconds: float
     workers: int
     bytes: int
+    stalled_seconds: Maybe[float] = msgspec.UNSET
+    completed_total: Maybe[int] = msgspec.UNSET
+    failed_total: Maybe[int] = msgspec.UNSET
 
 
 class Stats(Result, frozen=True):
@@ -197,8 +225,11 @@ class QueueMethods(Protocol):
     ) -> Added:
         """Add a job unless its id exists. Raises QueueFull or TooLarge."""
 
-    async def put_all(self, *, jobs: list[NewJob]) -> list[bool]:
-        """Add several jobs, and return whether each one exists now. To learn why a job was refused, `put` it alone."""
+    async def put_all(self, *, jobs: list[NewJob], only_new: bool = ...) -> list[bool]:
+        """Add several jobs, and return whether each one exists now, or with `only_new` whether this call has added it.
+
+        To learn why a job was not added, `put` it alone.
+        """
 
     async def exchange(
         self,
@@ -210,6 +241,7 @@ class QueueMethods(Protocol):
         outcomes: tuple[Outcome, ...] = ...,
         take: int = ...,
         leaving: bool = ...,
+        defaults: JobDefaults | None = ...,
     ) -> Exchanged:
         """Renew a worker's lease, record its outcomes, and assign it at most `take` jobs, without waiting for any.
 
@@ -220,6 +252,8 @@ class QueueMethods(Protocol):
         An omitted job becomes ready again without using an attempt. A worker omits a job if the response that assigned
         the job was lost, or to give the job back before stopping. With `leaving`, the worker gets no jobs, and `stats`
         does not count it until its next call.
+
+        A claim that was lost with the worker's lease is valid again, unless another worker has the job or has ended it.
         """
 
     async def wait_ready(self, *, queue: str, wait: float) -> bool:
@@ -228,8 +262,10 @@ class QueueMethods(Protocol):
     async def job(self, *, queue: str, id: str, wait: float = ...) -> JobDetails:
         """Wait up to `wait` seconds for a job to be done or failed, then return it in any state. Raises JobNotFound."""
 
-    async def jobs(self, *, queue: str, state: State | None = ..., limit: int = ...) -> JobList:
-        """List a queue's jobs."""
+    async def jobs(
+        self, *, queue: str, state: State | None = ..., limit: int = ..., newest_first: bool = ...
+    ) -> JobList:
+        """List a queue's jobs. `newest_first` orders them by their last change of state instead."""
 
     async def stats(self) -> Stats:
         """Count the jobs and workers of each queue."""

@@ -4,12 +4,13 @@ import asyncio
 import random
 from collections import Counter
 from contextlib import suppress
+from datetime import UTC, datetime
 from itertools import count
 
 import covey
 import pytest
 from covey.bus.virtual_clock import VirtualClockLoop
-from covey.components.interfaces.queue import NewJob, Outcome
+from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewJob, Outcome
 from covey.plugins.builtin.queue import storage
 from covey.plugins.builtin.queue.dispatcher import Dispatcher
 from covey.plugins.builtin.queue.records import Submission
@@ -18,10 +19,11 @@ JOBS = [f"job/%2F{number}" for number in range(30)]
 
 
 class World:
-    def __init__(self, seed):
+    def __init__(self, seed, loss=0.15):
+        self.loss = loss
         self.random = random.Random(seed)
         self.revision = 1
-        self.entries = {storage.FENCE_KEY: {"key": storage.FENCE_KEY, "value": storage.FENCE_VALUE, "mod_revision": 1}}
+        self.entries = {storage.FENCE_KEY: {"key": storage.FENCE_KEY, "value": {"format": 2}, "mod_revision": 1}}
         self.registry = covey.Registry(self)
         self.dispatchers = {}
         self.runs = Counter()
@@ -29,7 +31,7 @@ class World:
 
     async def call(self, service, verb, timeout=None, request_id="", **arguments):
         await asyncio.sleep(self.random.uniform(0, 0.01))
-        if verb == "txn" and self.random.random() < 0.15:
+        if verb == "txn" and self.random.random() < self.loss:
             delay = self.random.choice([0, 0.05, 0.3, 1e6])
             asyncio.get_running_loop().call_later(delay, lambda: self.txn(**arguments))
             raise covey.Timeout("the outcome is unknown")
@@ -98,6 +100,79 @@ def test_each_job_runs_once_while_its_worker_lives(seed, monkeypatch):
     assert world.runs == Counter(JOBS)
     stored = [entry["value"] for entry in world.ls(storage.JOBS_PREFIX)["items"]]
     assert [(job["state"], job["attempt"]) for job in stored] == [("done", 1)] * len(JOBS)
+
+
+class HostileWorld(World):
+    """One job kills its workers. The others have one attempt, and are postponed once. Workers are sometimes late."""
+
+    POISON = JOBS[0]
+
+    async def produce(self, job_id):
+        await self.request(lambda machine: machine.put(Submission.pack(NewJob("q", job_id))))
+
+    async def work(self, name):
+        for number in count():
+            if await self.work_until_killed(f"{name}{number}"):
+                return
+
+    async def work_until_killed(self, name):
+        """Return True once all jobs have finished."""
+        sequence = count(1)
+        outcomes = []
+
+        def exchange(machine):
+            response = machine.exchange("q", name, next(sequence), (), outcomes, 3, defaults=JobDefaults(attempts=1))
+            alone = [job for job in response.jobs if machine.find("q", job.id).runs_alone]
+            assert not alone or len(response.jobs) == 1
+            return response.jobs, not any(machine.is_pending(("q", job_id)) for job_id in JOBS)
+
+        while True:
+            jobs, is_finished = await self.request(exchange)
+            self.runs.update(job.id for job in jobs)
+            if is_finished or any(job.id == self.POISON for job in jobs):
+                return is_finished
+            outcomes[:] = map(self.handle, jobs)
+            await asyncio.sleep(LEASE_SECONDS + 5 if jobs and self.random.random() < 0.2 else 0.5)
+
+    def handle(self, job):
+        if self.runs[job.id] == 1:
+            return Outcome(job.id, job.claim, error=JobError("test", "later"), uses_attempt=False)
+        return Outcome(job.id, job.claim)
+
+    async def run(self):
+        """Run without a rival dispatcher, since leases start again with each and must have time to expire."""
+        async with asyncio.timeout(3600), asyncio.TaskGroup() as tasks:
+            dispatcher = tasks.create_task(self.dispatch(0))
+            await asyncio.gather(*map(self.produce, JOBS))
+            await asyncio.gather(*map(self.work, "abc"))
+            dispatcher.cancel()
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_only_the_job_that_kills_its_workers_fails(seed, monkeypatch):
+    monkeypatch.setattr(covey, "now", lambda: datetime.fromtimestamp(asyncio.get_running_loop().time(), UTC))
+    world = HostileWorld(seed, loss=0.02)
+    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
+        runner.run(world.run())
+    stored = [entry["value"] for entry in world.ls(storage.JOBS_PREFIX)["items"]]
+    assert [job["state"] for job in stored] == ["failed"] + ["done"] * (len(JOBS) - 1)
+    assert world.runs[world.POISON] <= 3
+
+
+def test_a_flood_in_one_queue_does_not_delay_another():
+    async def scenario():
+        dispatcher = await Dispatcher.take_over(storage.Storage(World(0, loss=0), max_jobs=500))
+        running = asyncio.create_task(dispatcher.run())
+        large = [Submission.pack(NewJob("large", str(number), bytes(200_000))) for number in range(100)]
+        flood = asyncio.gather(dispatcher.put(large[:50]), *(dispatcher.put([job]) for job in large[50:]))
+        await asyncio.sleep(0.001)
+        await dispatcher.put([Submission.pack(NewJob("small", "a"))])
+        assert await dispatcher.execute(lambda machine: machine.list_jobs("large", None, 0).total) < 15
+        assert sum(await flood, []) == ["created"] * 100
+        running.cancel()
+
+    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
+        runner.run(scenario())
 
 
 def test_the_end_of_the_hold_ends_an_idle_dispatcher():

@@ -8,7 +8,7 @@ from pathlib import Path
 import covey
 import pytest
 from covey.plugins.builtin.queue.records import decode_record
-from covey.plugins.builtin.queue.storage import FENCE_KEY, FENCE_VALUE, _parse_key
+from covey.plugins.builtin.queue.storage import FENCE_KEY, FENCE_VALUES, _parse_key
 from covey.testing import Node
 from upgrade.releases import FIXTURES, V0_7, since
 from upgrade.test_released_declarations import is_whole, read_json
@@ -23,7 +23,7 @@ QUEUE = "shop.mail"
 
 def test_a_job_in_each_state_is_read_whole(release: Path) -> None:
     stored, jobs = read_json(release / "registry.json"), read_json(release / "jobs.json")
-    assert stored.pop(FENCE_KEY) == FENCE_VALUE
+    assert stored.pop(FENCE_KEY) in FENCE_VALUES.values()
     records = {_parse_key(key): decode_record(value) for key, value in stored.items()}
     assert is_whole(list(records.values()), list(stored.values()))
     assert is_whole({key[1]: record.describe(key) for key, record in records.items()}, jobs)

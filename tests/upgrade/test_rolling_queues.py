@@ -20,7 +20,8 @@ import sys, covey
 def echo(body, job: covey.RunningJob):
     return [body, dict(job.headers)]
 
-with covey.connect_sync() as bus, bus.queue(sys.argv[1]).work(echo):
+options = {"attempts": 9} if hasattr(covey.Job, "cancel") else {}
+with covey.connect_sync() as bus, bus.queue(sys.argv[1]).work(echo, **options):
     sys.stdin.read()
 """
 
@@ -32,6 +33,9 @@ with covey.connect_sync(state) as bus, covey.headers({"tenant": name}):
     bus.queue("backlog").put(name, id=name)
     for queue in queues:
         assert bus.queue(queue).put(name).result(60) == [name, {"tenant": name}]
+    if hasattr(covey.Job, "cancel"):
+        job = bus.queue("cancelled").put(id=name)
+        assert (job.is_new, job.state(), job.cancel()) == (True, "ready", True)
 """
 """Adds a job that nobody runs yet, and gets a result from the worker of each of the queues."""
 
@@ -47,6 +51,10 @@ def running_worker(version: str, node: Node) -> Iterator[None]:
             assert process.returncode == 0
         finally:
             process.kill()
+
+
+def read_format(node: Node) -> int:
+    return node.wait("the fence", bool, ask=("registry", "get"), key="/queues/dispatcher")["value"]["format"]
 
 
 @pytest.mark.parametrize("release", since(V0_7))
@@ -65,11 +73,13 @@ def test_a_rolling_upgrade_keeps_every_job_with_its_headers_and_its_place(releas
             for upgraded in (second, first, third):
                 upgrade(upgraded)
                 cluster.wait_voting(1, 2, 3)
+                assert upgraded is third or read_format(first) == 1
                 for primary in nodes:
                     make_primary(primary)
                     for version, node in zip(versions, (node for node in nodes if node is not primary), strict=True):
                         add_jobs(version, node)
 
+        assert read_format(first) == 2
         received = []
 
         def receive(body: str, job: covey.RunningJob) -> None:

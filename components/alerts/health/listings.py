@@ -170,7 +170,7 @@ def finding_listing(
             return f"{node} is not online"
         if code == "doctor.declaration" and node in unchecked_declarations:
             return f"the declared resources of {node} could not be checked"
-        if code == "doctor.jobs_waiting" and ("doctor.held", "") in reported:
+        if code in ("doctor.jobs_waiting", "doctor.jobs_stalled") and ("doctor.held", "") in reported:
             return "waiting jobs are not checked while the cluster is held"
         missing = [component for component, codes in unchecked.items() if code in codes or not codes]
         return f"{missing[0]} could not be checked" if missing else ""

@@ -7,7 +7,6 @@ from contextlib import AbstractContextManager
 from datetime import timedelta
 
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS
-from ...interfaces.queue import DEFAULT_ATTEMPTS
 from ..queues.api import Job, Queue
 from .methods import CurrentConnection, SyncPart, make_blocking
 from .working import working
@@ -18,11 +17,14 @@ class SyncJob(SyncPart):
 
     result = make_blocking(Job.result)
     result_as = make_blocking(Job.result_as)
+    state = make_blocking(Job.state)
+    cancel = make_blocking(Job.cancel)
 
     def __init__(self, current: CurrentConnection, queue: str, id: str) -> None:
         super().__init__(current, lambda bus: Job(bus, queue, id))
         self.queue = queue
         self.id = id
+        self.is_new: bool | None = None
 
     def __repr__(self) -> str:
         return f"SyncJob({self.queue!r}, {self.id!r})"
@@ -41,13 +43,15 @@ class SyncQueue(SyncPart):
         *,
         id: str | None = None,
         delay: float | timedelta = 0.0,
-        attempts: int = DEFAULT_ATTEMPTS,
+        attempts: int | None = None,
         timeout: float | timedelta | None = None,
     ) -> SyncJob:
         """Add a job, and return once it is durable."""
         loop, queue = self._resolve()
         job = loop.run(queue.put, body, id=id, delay=delay, attempts=attempts, timeout=timeout)
-        return self.job(job.id)
+        blocking_job = self.job(job.id)
+        blocking_job.is_new = job.is_new
+        return blocking_job
 
     def job(self, id: str) -> SyncJob:
         """Return the job with this id, without checking that it exists."""
@@ -60,7 +64,14 @@ class SyncQueue(SyncPart):
         concurrency: int = 1,
         drain: float = DEFAULT_DRAIN_SECONDS,
         isolate: bool = False,
+        attempts: int | None = None,
+        timeout: float | timedelta | None = None,
     ) -> AbstractContextManager[None]:
         """Run jobs in the background for the duration of the context."""
         loop, queue = self._resolve()
-        return working(loop, queue.work(handler, concurrency=concurrency, drain=drain, isolate=isolate))
+        return working(
+            loop,
+            queue.work(
+                handler, concurrency=concurrency, drain=drain, isolate=isolate, attempts=attempts, timeout=timeout
+            ),
+        )

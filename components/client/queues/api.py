@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import msgspec
 
@@ -21,11 +21,11 @@ from ....bus.rpc.services.service import check_concurrency
 from ....bus.rpc.timing.deadlines import clamp_wait
 from ....bus.rpc.timing.retry_delay import OUTAGES
 from ....errors import CoveyError, JobFailed, JobNotFound, NoService, ResultDropped, Timeout, UsageError, from_wire
-from ...interfaces.queue import DEFAULT_ATTEMPTS, MAX_WAIT_SECONDS, JobDetails, NewJob, QueueName, call_queue
+from ...interfaces.queue import MAX_WAIT_SECONDS, JobDefaults, JobDetails, NewJob, QueueName, State, call_queue
 from ..queue_start import are_queues_unused, start_queues
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage
 from .handler import JobHandler
-from .producer import Producer
+from .producer import PUT_SECONDS, Producer
 from .worker import Worker
 from .working import working
 
@@ -39,6 +39,8 @@ class Job:
         self._bus = bus
         self.queue = queue
         self.id = id
+        self.is_new: bool | None = None
+        """Whether `put` has added the job. None for `Queue.job`, or if an outage has hidden who added this id."""
 
     def __repr__(self) -> str:
         return f"Job({self.queue!r}, {self.id!r})"
@@ -63,6 +65,31 @@ class Job:
     async def result_as(self, annotation: type[T], timeout: float | None = None) -> T:
         """Like `result`, but validate the result and return it as the given type; raises Malformed."""
         return models.convert(await self.result(timeout), annotation, f"the result of the job {self.id}")
+
+    async def state(self) -> str:
+        """Return "ready", "delayed", "running", "failed" or "done". Raises JobNotFound, or the error of an outage."""
+        with housekeeping():
+            job = await repeat_in_outage(self._bus, partial(self._poll, deadline=-math.inf), PUT_SECONDS)
+        return job.state
+
+    async def cancel(self) -> bool:
+        """Remove the job and return True, unless it is done, has failed or does not exist. Raises Denied.
+
+        A running handler is cancelled within seconds, but what it has done is not undone.
+        """
+        remove = partial(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).remove, queue=self.queue, id=self.id)
+        was_pending = False
+        try:
+            while (state := await self.state()) not in ("done", "failed"):
+                was_pending = True
+                # Naming the state spares a job that has finished meanwhile.
+                with housekeeping():
+                    removed = await repeat_in_outage(self._bus, partial(remove, state=cast(State, state)), PUT_SECONDS)
+                if removed.count:
+                    return True
+        except JobNotFound:
+            return was_pending  # A call whose response was lost may have removed it.
+        return False
 
     async def _wait_for_end(self, seconds: float) -> JobDetails:
         """Poll until the job is done or has failed, and return its details. Raises Timeout after `seconds`."""
@@ -111,20 +138,20 @@ class Queue:
         *,
         id: str | None = None,
         delay: float | timedelta = 0.0,
-        attempts: int = DEFAULT_ATTEMPTS,
+        attempts: int | None = None,
         timeout: float | timedelta | None = None,
     ) -> Job:
         """Add a job, and return once it is durable. If the queue still has a job with this `id`, return that instead.
 
-        The job waits for `delay` seconds, and is started up to `attempts` times, for `timeout` seconds each.
+        The job waits for `delay` seconds, and is started up to `attempts` times, for `timeout` seconds each. An
+        option that is None is left to the worker. If that sets none either, there are 5 attempts without a timeout.
 
         Raises QueueFull, TooLarge or Denied, or the error of an outage that lasts for 20 s. The job may then exist:
         to try again safely, pass the error's `details["id"]` as `id`.
         """
-        if isinstance(timeout, timedelta):
-            timeout = timeout.total_seconds()
         if isinstance(delay, timedelta):
             delay = delay.total_seconds()
+        options = _given_options(attempts, timeout)
         if isinstance(delay, (int, float)) and delay < 0:  # The time that it was computed from has passed.
             delay = 0.0
         job = self.job(os.urandom(12).hex() if id is None else id)
@@ -132,7 +159,8 @@ class Queue:
         middleware = () if skips_middleware.get() else select_middleware(self._bus.middleware, "outgoing")
         try:
             async with Wrapping(middleware, "outgoing", message) if middleware else nullcontext():
-                await self._producer.put(NewJob(self.name, job.id, body, message.headers, delay, attempts, timeout))
+                is_new = await self._producer.put(NewJob(self.name, job.id, body, message.headers, delay, **options))
+                job.is_new = True if id is None else is_new  # Nobody else can have added a random id.
         except CoveyError as error:
             error.details["id"] = job.id
             raise
@@ -149,19 +177,35 @@ class Queue:
         concurrency: int = 1,
         drain: float = DEFAULT_DRAIN_SECONDS,
         isolate: bool = False,
+        attempts: int | None = None,
+        timeout: float | timedelta | None = None,
     ) -> AbstractAsyncContextManager[None]:
         """Run up to `concurrency` jobs at once for the duration of the context; raises Denied, Refused.
 
         `handler` gets the body, validated by its first parameter's annotation, and a `RunningJob` if it also has a
         parameter `job`. A plain function runs on a thread. When the context ends, running jobs have `drain` seconds to
         finish. The others are cancelled, and return to the queue without using an attempt.
+
+        `attempts` and `timeout` apply to the jobs whose `put` has not set them.
         """
         check_concurrency(concurrency)
         if not (isinstance(drain, int | float) and drain >= 0):
             raise UsageError(f"drain must be a number of seconds, not {drain!r}")
         slots = concurrency or 1
+        options = _given_options(attempts, timeout)
+        try:
+            defaults = msgspec.convert(options, JobDefaults) if options else None
+        except msgspec.ValidationError as error:
+            raise UsageError(f"invalid option for the queue '{self.name}': {error}") from None
 
         def make_worker() -> Worker:
-            return Worker(self._bus, self.name, JobHandler(self._bus, handler, slots, isolate=isolate), slots)
+            return Worker(self._bus, self.name, JobHandler(self._bus, handler, slots, isolate=isolate), slots, defaults)
 
         return working(make_worker, drain)
+
+
+def _given_options(attempts: int | None, timeout: float | timedelta | None) -> dict[str, Any]:
+    """Return the options that are not None, as they are sent."""
+    if isinstance(timeout, timedelta):
+        timeout = timeout.total_seconds()
+    return {name: value for name, value in (("attempts", attempts), ("timeout", timeout)) if value is not None}

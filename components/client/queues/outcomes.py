@@ -17,7 +17,7 @@ from ....bus.rpc.services.handler_errors import CANCELLED
 from ....bus.rpc.timing.deadlines import clamp_wait
 from ....config.utilities.known_secrets import scrub
 from ....errors import BadArguments, CoveyError, Failed, InternalError, Retry
-from ...interfaces.queue import MAX_SECONDS, Claim, JobError, Outcome
+from ...interfaces.queue import MAX_SECONDS, MAX_TRACEBACK_CHARACTERS, Claim, JobError, Outcome
 from .handler import RunningJob
 
 log = logging.getLogger(__name__)
@@ -36,6 +36,11 @@ def read_outcome(claim: Claim, job: RunningJob, task: asyncio.Task[msgspec.Raw |
 def failure_outcome(claim: Claim, job: RunningJob, error: BaseException) -> Outcome:
     """Log the failure of an attempt, and return its outcome."""
     description = _describe(error)
+    delay = _requested_delay(error)
+    if isinstance(error, Retry) and not error.failed_call and not error.details.get("uses_attempt", True):
+        log.info("the job %s of '%s' is postponed: %s", job.id, job.queue, description.message)
+        return Outcome(claim.id, claim.claim, error=description, retry_after=delay, uses_attempt=False)
+    description = msgspec.structs.replace(description, traceback=_format_traceback(error))
     # These errors rule out a retry only if the handler has raised them itself, and not passed them on from a call.
     is_final = isinstance(error, Failed | BadArguments) and not error.failed_call
     if is_final or job.attempt >= job.attempts:
@@ -47,7 +52,7 @@ def failure_outcome(claim: Claim, job: RunningJob, error: BaseException) -> Outc
     subject = f"attempt {job.attempt} of {job.attempts} at the job {job.id} of '{job.queue}'"
     unexpected = None if isinstance(error, CoveyError) else error
     log.log(level, "%s failed: %s", subject, description.message, exc_info=unexpected)
-    return Outcome(claim.id, claim.claim, error=description, retry_after=_requested_delay(error), final=is_final)
+    return Outcome(claim.id, claim.claim, error=description, retry_after=delay, final=is_final)
 
 
 def log_late_failure(job: RunningJob, task: asyncio.Task[msgspec.Raw | None]) -> None:
@@ -81,5 +86,17 @@ def _describe(error: BaseException) -> JobError:
     return JobError(InternalError.code, _printable(f"{type(error).__name__}: {text}{location}"))
 
 
+def _format_traceback(error: BaseException) -> str | msgspec.UnsetType:
+    """Return the end of an error's traceback, with its causes. An error that the worker has made up has none."""
+    if error.__traceback__ is None and error.__cause__ is None:
+        return msgspec.UNSET
+    return _sanitize("".join(traceback.format_exception(error)))[-MAX_TRACEBACK_CHARACTERS:]
+
+
 def _printable(text: str) -> str:
-    return scrub(text).encode(errors="backslashreplace").decode()[:MAX_ERROR_CHARACTERS]
+    return _sanitize(text)[:MAX_ERROR_CHARACTERS]
+
+
+def _sanitize(text: str) -> str:
+    """Return the text without known secrets, and without characters that UTF-8 cannot encode."""
+    return scrub(text).encode(errors="backslashreplace").decode()

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import math
 from contextlib import suppress
-from functools import partial
 from typing import cast
 
 import msgspec
@@ -20,7 +19,7 @@ from ....bus.rpc.header_context import housekeeping
 from ....bus.rpc.services.execution import remaining_seconds
 from ....bus.rpc.services.service import current_cause
 from ....errors import CoveyError
-from ...interfaces.queue import MAX_JOBS_PER_CALL, MAX_VALUE_BYTES, NewJob, call_queue
+from ...interfaces.queue import MAX_JOBS_PER_CALL, MAX_VALUE_BYTES, Added, NewJob, call_queue
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
 
 PUT_SECONDS = 20.0
@@ -41,7 +40,7 @@ class Batch:
         self._task.add_done_callback(lambda _: self._ended.set())
 
     async def add(self, encoded_job: bytes) -> bool:
-        """Include a job, and return whether the shared call has confirmed that it is durable.
+        """Include a job, and return whether the shared call has added it.
 
         After False, the caller must send the job alone. That is always so for a batch of one job.
         """
@@ -62,8 +61,9 @@ class Batch:
         self.may_have_run = True
         try:
             with housekeeping():
-                self._accepted = await call_queue(bus, timeout=CALL_TIMEOUT_SECONDS).put_all(jobs=jobs)
-        except CoveyError as error:
+                self._accepted = await call_queue(bus, timeout=CALL_TIMEOUT_SECONDS).put_all(jobs=jobs, only_new=True)
+            self.may_have_run = False  # The response says which jobs it has added.
+        except CoveyError as error:  # Also from a 0.7.0 node, which refuses `only_new`.
             self.may_have_run = error.may_have_run
 
 
@@ -74,31 +74,42 @@ class Producer:
         self._bus = bus
         self._batch: Batch | None = None
 
-    async def put(self, job: NewJob) -> None:
-        """Return once the job is durable."""
+    async def put(self, job: NewJob) -> bool | None:
+        """Return whether the job is new, once it is durable. None means that a lost response has hidden that."""
         encoded = _encode_for_batch(job)
         if encoded is None:
-            await self._put_alone(job, PUT_SECONDS)
-            return
+            return await self._put_alone(job, PUT_SECONDS, may_be_added=False)
         if self._batch is None or not self._batch.is_open:
             self._batch = Batch(self._bus)
         batch = self._batch
         clock = asyncio.get_running_loop().time
         deadline = clock() + PUT_SECONDS
         if await batch.add(encoded):
-            return
+            return True
         try:
             # Other tasks have run meanwhile, and may have changed the body.
-            await self._put_alone(_with_encoded_body(job, encoded), deadline - clock())
+            job = _with_encoded_body(job, encoded)
+            return await self._put_alone(job, deadline - clock(), may_be_added=batch.may_have_run)
         except CoveyError as error:
             error.may_have_run |= batch.may_have_run
             raise
 
-    async def _put_alone(self, job: NewJob, seconds: float) -> None:
-        """Add one job in a call of its own, retrying for up to `seconds` during an outage."""
-        put = partial(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).put, **msgspec.structs.asdict(job))
+    async def _put_alone(self, job: NewJob, seconds: float, *, may_be_added: bool) -> bool | None:
+        """Add one job in a call of its own, retrying for up to `seconds` during an outage. Return as `put` does."""
+        arguments = {name: value for name, value in msgspec.structs.asdict(job).items() if value is not msgspec.UNSET}
+        methods = call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS)
+
+        async def put() -> Added:
+            nonlocal may_be_added
+            try:
+                return await start_component_if_missing(self._bus, methods.put(**arguments))
+            except CoveyError as error:
+                may_be_added |= error.may_have_run
+                raise
+
         with housekeeping():
-            await repeat_in_outage(self._bus, lambda: start_component_if_missing(self._bus, put()), seconds)
+            added = await repeat_in_outage(self._bus, put, seconds)
+        return None if may_be_added and not added.created else added.created
 
 
 def _encode_for_batch(job: NewJob) -> bytes | None:

@@ -6,6 +6,9 @@ the queue without using an attempt. So a failed exchange needs no repair: the ne
 Each handler occupies a *slot* until it ends, even after its job was cancelled. A *claim* is the worker's right to run
 one job. To *drain* is to take no more jobs, and to let the running ones finish.
 
+A job takes at most one slot. If it is assigned again while its cancelled handler still runs, the new claim is *parked*:
+it has no slot, and is given back when that handler ends. Its timeout runs, so a job that hangs for ever still fails.
+
 A worker that cannot reach the dispatcher keeps its jobs running and keeps their outcomes. The worker cannot know
 whether its lease has expired, because leases do not expire while the cluster has no quorum.
 
@@ -19,6 +22,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 
 import msgspec
@@ -29,7 +33,7 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.header_context import FrozenHeaders, housekeeping
 from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from ....bus.rpc.timing.wakeups import Signal
-from ....errors import CoveyError, Denied, Timeout
+from ....errors import BadArguments, CoveyError, Denied, Timeout
 from ...interfaces.queue import (
     LEASE_SECONDS,
     MAX_WAIT_SECONDS,
@@ -37,6 +41,8 @@ from ...interfaces.queue import (
     TIMEOUT_GRACE_SECONDS,
     Assignment,
     Claim,
+    Exchanged,
+    JobDefaults,
     Outcome,
     call_queue,
 )
@@ -79,21 +85,25 @@ def _guaranteed_seconds(assignment: Assignment) -> float:
 
 
 class Worker:
-    """Runs the jobs of one queue. Each claim that it has is either running or has an unreported outcome."""
+    """Runs the jobs of one queue. Each claim that it has is running, is parked, or has an unreported outcome."""
 
-    def __init__(self, bus: Client, queue: str, handler: JobHandler, concurrency: int) -> None:
+    def __init__(
+        self, bus: Client, queue: str, handler: JobHandler, concurrency: int, defaults: JobDefaults | None = None
+    ) -> None:
         self._bus = bus
         self._queue = queue
         self._handler = handler
         self._concurrency = concurrency
+        self._defaults = defaults
         self._loop = asyncio.get_running_loop()
         self._id = f"{bus.node.name[:64]}:{os.getpid()}:{os.urandom(6).hex()}"
         self._sequence = 0
         self._renewed_at = lease_clock()
         self._running: dict[Claim, Attempt] = {}
         self._unreported: dict[Claim, Outcome] = {}
-        self._busy_slots = 0
-        """The handlers that have not ended, including those whose jobs are lost or have timed out."""
+        self._parked: dict[Claim, RunningJob] = {}
+        self._busy_slots: set[str] = set()
+        """The ids of the jobs whose handlers have not ended, including those that are lost or have timed out."""
         self._last_usable_at = lease_clock()
         """When a slot was last seen to be free or to run a job."""
         self._is_stuck = False
@@ -169,6 +179,7 @@ class Worker:
         for attempt in self._running.values():
             attempt.cancel()
         self._running.clear()
+        self._parked.clear()
 
     async def _report_leaving(self, unfinished: int) -> None:
         """Report the remaining outcomes, and then that this worker is leaving. A failure is only logged.
@@ -203,7 +214,7 @@ class Worker:
         """Return how many more jobs the worker can take now."""
         is_started = bool(self._background_tasks)
         is_draining = self._drain_deadline is not None
-        return self._concurrency - self._busy_slots if is_started and not is_draining else 0
+        return self._concurrency - len(self._busy_slots) if is_started and not is_draining else 0
 
     async def _exchange_then_wait(self) -> None:
         """Make an exchange, and wait until there is a reason for the next.
@@ -235,7 +246,7 @@ class Worker:
 
     def _update_is_stuck(self) -> None:
         """Update `_is_stuck`: whether cancelled handlers that do not end have held all slots for `STUCK_SECONDS`."""
-        has_free_slot = self._busy_slots < self._concurrency
+        has_free_slot = len(self._busy_slots) < self._concurrency
         if self._running or has_free_slot:  # `_running` excludes the cancelled jobs.
             self._last_usable_at = lease_clock()
             self._is_stuck = False
@@ -277,16 +288,17 @@ class Worker:
         take = 0 if only_renew else max(self._free_slots() - len(postponed), 0)
         self._sequence += 1
         sent_at = lease_clock()
-        call = call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).exchange(
+        call = partial(
+            call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).exchange,
             queue=self._queue,
             worker=self._id,
             sequence=self._sequence,
-            running=(*self._running, *postponed),
+            running=(*self._running, *self._parked, *postponed),
             outcomes=tuple(outcomes.values()),
             take=take,
             leaving=leaving,
         )
-        response = await start_component_if_missing(self._bus, call)
+        response = await start_component_if_missing(self._bus, self._call_with_defaults(call))
         self._renewed_at = sent_at
         for claim in outcomes:
             del self._unreported[claim]
@@ -302,6 +314,13 @@ class Worker:
             if is_still_claimed and not is_draining:
                 self._start_job(assignment)
         self._changed.notify()
+
+    async def _call_with_defaults(self, exchange: Callable[..., Awaitable[Exchanged]]) -> Exchanged:
+        """Add the worker's defaults to an exchange, unless a node lacks `DcmCapability.QUEUE_FORMAT_2`."""
+        if self._defaults:
+            with suppress(BadArguments):
+                return await exchange(defaults=self._defaults)
+        return await exchange()
 
     def _select_outcomes(self) -> dict[Claim, Outcome]:
         """Return the oldest unreported outcomes, up to and including the one that reaches `MAX_OUTCOME_BYTES`."""
@@ -320,15 +339,37 @@ class Worker:
         claim = Claim(assignment.id, assignment.claim)
         headers = FrozenHeaders(assignment.headers)
         job = RunningJob(self._queue, assignment.id, assignment.attempt, assignment.attempts, headers)
+        if job.id in self._busy_slots:
+            self._park(claim, job, assignment.timeout)
+            return
         attempt = self._running[claim] = Attempt(self._handler, job, assignment.body)
-        self._busy_slots += 1
+        self._busy_slots.add(job.id)
         attempt.task.add_done_callback(partial(self._finish, claim, attempt))
         if assignment.timeout is not None:
             timer = self._loop.call_later(assignment.timeout, self._time_out, claim, assignment.timeout)
             attempt.task.add_done_callback(lambda _: timer.cancel())
 
+    def _park(self, claim: Claim, job: RunningJob, timeout: float | None) -> None:
+        log.warning("the job %s of '%s' waits for its cancelled handler, which still runs", job.id, job.queue)
+        self._parked[claim] = job
+        if timeout is not None:
+            self._loop.call_later(timeout, self._time_out_parked, claim, timeout)
+
+    def _time_out_parked(self, claim: Claim, seconds: float) -> None:
+        if job := self._parked.pop(claim, None):
+            error = Timeout(f"the job exceeded its timeout of {seconds:g} s, because an earlier attempt still runs")
+            self._unreported[claim] = self._handler.context.copy().run(failure_outcome, claim, job, error)
+            self._changed.notify()
+
+    def _give_back_parked(self, job_id: str) -> None:
+        """Prompt an exchange that omits a job's parked claim, so that the job starts again with its whole timeout."""
+        for claim in [claim for claim in self._parked if claim.id == job_id]:
+            del self._parked[claim]
+            self._queue_may_have_jobs = True
+
     def _finish(self, claim: Claim, ended: Attempt, task: asyncio.Task[msgspec.Raw | None]) -> None:
-        self._busy_slots -= 1
+        self._busy_slots.remove(claim.id)
+        self._give_back_parked(claim.id)
         self._changed.notify()
         attempt = self._running.pop(claim, None)
         if attempt is None:
@@ -352,5 +393,6 @@ class Worker:
         """Cancel a job that is no longer assigned to this worker, and discard any outcome of it."""
         log.warning("lost the job %s of '%s': it was removed, or its lease or timeout ran out", claim.id, self._queue)
         self._unreported.pop(claim, None)
+        self._parked.pop(claim, None)
         if attempt := self._running.pop(claim, None):
             attempt.cancel()

@@ -12,6 +12,8 @@ from covey.components.interfaces.queue import PREFIX, SERVICE
 FINDINGS = {
     "doctor.jobs_failed": "A queue has jobs that will not be tried again. They are kept until you retry or remove "
     "them. See `covey queue ls QUEUE --failed`.",
+    "doctor.jobs_stalled": "A queue has workers and ready jobs, but no job has started for two minutes. See "
+    "`covey queue ls QUEUE --running`.",
     "doctor.jobs_waiting": "A queue has no worker, and a job that has been ready for over a minute. Start a worker, or "
     "remove the jobs. See `covey queue ls`.",
 }

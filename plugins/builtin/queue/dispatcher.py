@@ -1,19 +1,24 @@
 """Runs the state machine, and holds each response back until the state behind it is durable.
 
 The requests that arrive during one commit share the next, so batches grow with the load and need no timer.
+
+Everybody waits for a commit, so no queue may make it long. Requests therefore have *lanes*, one for each method and
+queue. A lane that has filled its part of the next commit waits for the one after it, while the other lanes go ahead.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import TypeVar
 
 import covey
+from msgspec.structs import replace
 
-from .machine import QueueMachine
-from .records import JobKey
+from .machine import Admission, QueueMachine
+from .records import JobKey, Submission
 from .storage import Storage
 
 T = TypeVar("T")
@@ -21,6 +26,12 @@ T = TypeVar("T")
 TICK_SECONDS = 0.25
 MAX_TICK_SECONDS = 1.0
 """A longer gap means that the dispatcher has stalled, which must not count against the workers' leases."""
+
+LANE_BYTES = 512 * 1024
+"""A lane's part of a commit ends with the request that reaches this size."""
+
+Lane = tuple[str, str]
+"""The names of a method and a queue. A queue's workers thus do not wait behind its producers."""
 
 Subject = str | JobKey
 """What a long poll waits for: a queue to have a ready job, or a job to finish."""
@@ -35,6 +46,8 @@ class Dispatcher:
         self._has_ended = False
         self._has_requests = asyncio.Event()
         self._uncommitted: list[asyncio.Future[None]] = []
+        self._lane_bytes: Counter[Lane] = Counter()
+        self._lanes_emptied = asyncio.Event()
         self._polls: dict[Subject, set[asyncio.Event]] = {}
 
     @classmethod
@@ -43,20 +56,38 @@ class Dispatcher:
         await storage.take_over()
         machine = QueueMachine(is_held=storage.is_held, last_number=storage.number_bound)
         async for key, record in storage.read_jobs():
-            machine.load(key, record)
+            machine.table.load(key, record)
         return cls(storage, machine)
 
-    async def execute(self, operation: Callable[[QueueMachine], T]) -> T:
+    async def put(self, jobs: list[Submission]) -> list[Admission]:
+        """Add jobs in their order, over several commits if they are large. Raises NoQuorum."""
+        if self._storage.format == 1:  # It cannot store which options were omitted, so the jobs keep the defaults.
+            jobs = [replace(job, omitted=()) for job in jobs]
+        admissions = []
+        for part in _split_for_lane(jobs):
+            admissions += await self._put_part(part)
+        return admissions
+
+    async def _put_part(self, jobs: list[Submission]) -> list[Admission]:
+        queue, _ = jobs[0].key
+        return await self.execute(lambda machine: [machine.put(job) for job in jobs], ("put", queue))
+
+    async def execute(self, operation: Callable[[QueueMachine], T], lane: Lane = ("", "")) -> T:
         """Apply an operation, and return its result after the next commit. Raises NoQuorum if that fails."""
+        while self._lane_bytes[lane] >= LANE_BYTES:
+            await self._lanes_emptied.wait()
         if self._has_ended:
             raise _dispatcher_changed_error()
         committed = asyncio.get_running_loop().create_future()
         self._uncommitted.append(committed)
         self._has_requests.set()
-        self._machine.now = covey.now().timestamp()
+        table = self._machine.table
+        table.now = covey.now().timestamp()
+        changed_before = table.changed_bytes
         try:
             return operation(self._machine)
         finally:
+            self._lane_bytes[lane] += table.changed_bytes - changed_before
             await committed  # An error such as "no such job" also reveals state.
 
     async def wait_for(self, subject: Subject, seconds: float) -> bool:
@@ -83,14 +114,15 @@ class Dispatcher:
                 elapsed = clock() - last_tick
                 if elapsed >= TICK_SECONDS:
                     last_tick += elapsed
-                    self._machine.now = covey.now().timestamp()
+                    self._machine.table.now = covey.now().timestamp()
                     self._machine.tick(min(elapsed, MAX_TICK_SECONDS))
                 await self._commit()
         finally:
             self._end()
 
     async def _commit(self) -> None:
-        changes = self._machine.take_changes()
+        changes = self._machine.table.take_changes()
+        self._empty_lanes()
         count = len(self._uncommitted)
         for subject in self._polls.keys() & {*changes, *(queue for queue, _ in changes)}:
             if self._can_end_poll(subject):
@@ -102,8 +134,15 @@ class Dispatcher:
                 committed.set_result(None)
         del self._uncommitted[:count]
 
+    def _empty_lanes(self) -> None:
+        """Give each lane a new part, and wake the requests that wait for one, in the order of their arrival."""
+        self._lane_bytes.clear()
+        self._lanes_emptied.set()
+        self._lanes_emptied.clear()
+
     def _end(self) -> None:
         self._has_ended = True
+        self._empty_lanes()
         for committed in self._uncommitted:
             if not committed.cancelled():
                 committed.set_exception(_dispatcher_changed_error())
@@ -120,6 +159,21 @@ class Dispatcher:
         """Wake the long polls that wait for this queue or job."""
         for event in self._polls[subject]:
             event.set()
+
+
+def _split_for_lane(jobs: list[Submission]) -> Iterator[list[Submission]]:
+    """Yield the jobs in parts, each of which ends with the job that reaches `LANE_BYTES`."""
+    part = []
+    size = 0
+    for job in jobs:
+        part.append(job)
+        size += len(job.data)
+        if size >= LANE_BYTES:
+            yield part
+            part = []
+            size = 0
+    if part:
+        yield part
 
 
 async def _wait(event: asyncio.Event, seconds: float) -> None:

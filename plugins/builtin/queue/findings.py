@@ -16,9 +16,12 @@ MAX_NAMED_QUEUES = 50
 MAX_UNATTENDED_SECONDS = 60.0
 """How long a job may be ready in a queue without workers before that is reported."""
 
+MAX_STALLED_SECONDS = 120.0
+"""How long the workers of a queue may start none of its ready jobs before that is reported."""
+
 
 def check_queues(stats: Stats) -> list[covey.Finding]:
-    """Report limits that are nearly reached, failed jobs, and jobs that wait without a worker."""
+    """Report limits that are nearly reached, failed jobs, and jobs that wait without a worker or in vain."""
     findings = _check_limits(stats)
     failed = {queue.name: queue.failed for queue in stats.queues if queue.failed}
     hint = "see `covey queue ls {queue} --failed`, then retry or remove them"
@@ -27,7 +30,10 @@ def check_queues(stats: Stats) -> list[covey.Finding]:
         return findings
     waiting = {queue.name: queue.ready for queue in stats.queues if _is_unattended(queue)}
     hint = "start a worker, or remove the jobs; see `covey queue ls {queue}`"
-    return findings + _report_jobs("doctor.jobs_waiting", "jobs wait without a worker", waiting, hint)
+    findings += _report_jobs("doctor.jobs_waiting", "jobs wait without a worker", waiting, hint)
+    stalled = {queue.name: queue.ready for queue in stats.queues if _is_stalled(queue)}
+    hint = "see `covey queue ls {queue} --running`, then add workers or remove the jobs that hang"
+    return findings + _report_jobs("doctor.jobs_stalled", "jobs wait, but the workers start none", stalled, hint)
 
 
 def _check_limits(stats: Stats) -> list[covey.Finding]:
@@ -44,6 +50,11 @@ def _check_limits(stats: Stats) -> list[covey.Finding]:
 def _is_unattended(queue: QueueStats) -> bool:
     """Return whether a queue has no workers, and its oldest ready job has waited too long."""
     return queue.workers == 0 and queue.oldest_seconds > MAX_UNATTENDED_SECONDS
+
+
+def _is_stalled(queue: QueueStats) -> bool:
+    """Return whether a queue has workers, which have started none of its ready jobs for too long."""
+    return queue.workers > 0 and (queue.stalled_seconds or 0.0) > MAX_STALLED_SECONDS
 
 
 def _report_jobs(code: str, problem: str, counts: dict[str, int], hint: str) -> list[covey.Finding]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 
 class Ranking:
@@ -16,6 +16,10 @@ class Ranking:
 
     def __len__(self) -> int:
         return len(self._entries)
+
+    def __iter__(self) -> Iterator[str]:
+        """Yield the ids in no particular order."""
+        return iter(self._entries)
 
     def add(self, job_id: str, rank: float) -> None:
         """Add an id."""

@@ -2,20 +2,39 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 import covey
 import msgspec
-from covey.components.interfaces.queue import MAX_VALUE_BYTES, JobDetails, JobError, JobSummary, NewJob, State
+from covey.components.interfaces.queue import (
+    DEFAULT_ATTEMPTS,
+    MAX_VALUE_BYTES,
+    JobDefaults,
+    JobDetails,
+    JobError,
+    JobSummary,
+    NewJob,
+    State,
+)
+from msgspec import UNSET
+from msgspec.structs import replace
 
 JobKey = tuple[str, str]
 """A queue's name and a job's id."""
+
+Option = Literal["attempts", "timeout"]
+OPTIONS: tuple[Option, ...] = ("attempts", "timeout")
+
+NEWEST_FORMAT = 2
+"""The version of the stored records. `Record.in_format_1` shows what it has added."""
+
+LOSSES_BEFORE_RUNNING_ALONE = 2
 
 MAX_DEPTH = 64
 """A value that only just decodes here could make a whole response undecodable for a worker."""
 
 OVERHEAD_BYTES = 256
-"""What a job counts against the byte limit besides its key, its data and its error."""
+"""What a job counts against the byte limit besides its key, its data, its error and its lost claims."""
 
 
 class Data(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -57,18 +76,30 @@ class Submission(msgspec.Struct, frozen=True):
     delay: float
     attempts: int
     timeout: float | None
+    omitted: tuple[Option, ...] = ()
 
     @classmethod
     def pack(cls, job: NewJob) -> Submission:
         """Pack a job's body and headers; raises TooLarge."""
-        return cls((job.queue, job.id), Data(job.body, job.job_headers).pack(), job.delay, job.attempts, job.timeout)
+        data = Data(job.body, job.job_headers).pack()
+        omitted = tuple(option for option in OPTIONS if getattr(job, option) is UNSET)
+        return cls((job.queue, job.id), data, job.delay, job.attempts or DEFAULT_ATTEMPTS, job.timeout or None, omitted)
+
+
+class LostClaim(msgspec.Struct, frozen=True):
+    """An attempt that was taken from a worker which did not respond. That worker may still report it."""
+
+    worker: str
+    claim: int
+    attempt: int
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The whole state of a job, so that each change is one write. `number` orders jobs whatever the clocks do.
 
     `worker` and `claim` identify the running attempt. They stay once the worker has reported its outcome, so that a
-    repeated report is recognised. `JobSummary` explains the other fields.
+    repeated report is recognised. `omitted` names the options that the producer has left to the workers.
+    `JobSummary` explains the other fields.
     """
 
     state: State
@@ -83,6 +114,23 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     worker: str = ""
     claim: int = 0
     error: JobError | None = None
+    omitted: tuple[Option, ...] = ()
+    lost_claims: tuple[LostClaim, ...] = ()
+
+    @property
+    def runs_alone(self) -> bool:
+        """Whether the job is suspected of stopping its workers, so that it must not share one with other jobs."""
+        return len(self.lost_claims) >= LOSSES_BEFORE_RUNNING_ALONE
+
+    def with_defaults(self, defaults: JobDefaults) -> Record:
+        """Return the job with a worker's values for the options that its producer has omitted."""
+        values = {option: getattr(defaults, option) for option in self.omitted}
+        return replace(self, **{option: value for option, value in values.items() if value is not None})
+
+    def in_format_1(self) -> Record:
+        """Return the job without the fields that release 0.7.0 does not know."""
+        error = self.error and JobError(self.error.code, self.error.message)
+        return replace(self, error=error, omitted=(), lost_claims=())
 
     @property
     def rank(self) -> float:
@@ -94,8 +142,9 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     def count_bytes(self, key: JobKey) -> int:
         """Return the job's size for the queues' byte limit. The data is stored in base64, hence the factor 4/3."""
         error_bytes = len(msgspec.json.encode(self.error)) if self.error else 0
+        claim_bytes = len(msgspec.json.encode(self.lost_claims)) if self.lost_claims else 0
         queue, job_id = key
-        return OVERHEAD_BYTES + len(queue) + len(job_id) + len(self.data) * 4 // 3 + error_bytes
+        return OVERHEAD_BYTES + len(queue) + len(job_id) + len(self.data) * 4 // 3 + error_bytes + claim_bytes
 
     def summarize(self, key: JobKey) -> JobSummary:
         """Return the job as a list shows it."""
@@ -109,13 +158,13 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
             since=self.since,
             due=self.due if self.state == "delayed" else None,
             worker=self.worker or None,
-            error=self.error,
+            error=self.error and replace(self.error, traceback=UNSET),
         )
 
     def describe(self, key: JobKey) -> JobDetails:
-        """Return the job with its data."""
+        """Return the job with its data and its whole error."""
         data = unpack_data(self.data)
-        summary = msgspec.structs.asdict(self.summarize(key))
+        summary = msgspec.structs.asdict(self.summarize(key)) | {"error": self.error}
         return JobDetails(**summary, body=data.body, headers=data.headers, result=data.result)
 
 

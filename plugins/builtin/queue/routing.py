@@ -17,7 +17,8 @@ import covey
 from covey.components.interfaces.queue import MAX_WAIT_SECONDS, PREFIX, SERVICE, explain_plugin_fault
 
 from .dispatcher import Dispatcher
-from .storage import Storage, enable_queues
+from .records import NEWEST_FORMAT
+from .storage import Storage, enable_queues, is_cluster_upgraded
 
 log = logging.getLogger(__name__)
 
@@ -26,6 +27,7 @@ T = TypeVar("T")
 SEARCH_SECONDS = 3.0
 """How long a request waits for a dispatcher to start."""
 EXPLAIN_SECONDS = 1.0
+UPGRADE_POLL_SECONDS = 5.0
 
 
 class Router:
@@ -73,14 +75,25 @@ class Router:
             try:
                 if not await self.is_in_use():
                     await self._in_use.wait()
-                self._dispatcher = await Dispatcher.take_over(await Storage.open(self._bus))
+                storage = await Storage.open(self._bus)
+                self._dispatcher = await Dispatcher.take_over(storage)
                 retry.reset()
+                upgrade = asyncio.create_task(self._upgrade_format(storage))
                 try:
                     await self._dispatcher.run()
                 finally:
                     self._dispatcher = None
+                    upgrade.cancel()
             except covey.CoveyError as error:
                 await retry.wait_after(error, log, "dispatch jobs")
+
+    async def _upgrade_format(self, storage: Storage) -> None:
+        """Switch to the newest format as soon as every node can read it."""
+        while storage.format < NEWEST_FORMAT:
+            with suppress(covey.CoveyError):
+                if await is_cluster_upgraded(self._bus):
+                    storage.format = NEWEST_FORMAT
+            await asyncio.sleep(UPGRADE_POLL_SECONDS)
 
     async def route(
         self,

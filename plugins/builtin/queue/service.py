@@ -20,6 +20,7 @@ from covey.components.interfaces.queue import (
     Cutoff,
     Exchanged,
     Identifier,
+    JobDefaults,
     JobDetails,
     JobList,
     NewJob,
@@ -41,6 +42,7 @@ from .routing import Router
 T = TypeVar("T")
 
 UNUSED_POLL_SECONDS = 1.0
+WITHHELD_POLL_SECONDS = 0.25
 
 
 class QueueService:
@@ -56,9 +58,10 @@ class QueueService:
         return await self._add_jobs(requests.request(0), requests.arguments)  # A batch has only one caller.
 
     @covey.verb()
-    async def put_all(self, request: covey.Request, *, jobs: NewJobs) -> list[bool]:
-        """Add several jobs. Return True for each job that was added or already existed, and False if it was refused."""
-        return [isinstance(response, Added) for response in await self._add_jobs(request, jobs)]
+    async def put_all(self, request: covey.Request, *, jobs: NewJobs, only_new: bool = False) -> list[bool]:
+        """Add several jobs. Return whether each one exists now, or with `only_new` whether this call has added it."""
+        responses = await self._add_jobs(request, jobs)
+        return [isinstance(response, Added) and (response.created or not only_new) for response in responses]
 
     async def _add_jobs(self, request: covey.Request, jobs: list[NewJob]) -> list[Added | covey.CoveyError]:
         """Submit the jobs that are valid and permitted, and return a result or an error for every job, in order."""
@@ -81,12 +84,10 @@ class QueueService:
     @covey.verb(covey.Role.COMPONENT)
     async def submit(self, request: covey.Request, *, jobs: list[Submission]) -> list[Admission]:
         """Add jobs that `put` has checked."""
-
-        def put_all(machine: QueueMachine) -> list[Admission]:
-            return [machine.put(job) for job in jobs]
-
         await self._router.enable()
-        return await self._execute(request, "submit", {"jobs": jobs}, list[Admission], put_all)
+        return await self._router.route(
+            request, "submit", {"jobs": jobs}, list[Admission], lambda dispatcher: dispatcher.put(jobs)
+        )
 
     @covey.verb()
     async def exchange(
@@ -100,6 +101,7 @@ class QueueService:
         outcomes: tuple[Outcome, ...] = (),
         take: Count = 0,
         leaving: bool = False,
+        defaults: JobDefaults | None = None,
     ) -> Exchanged:
         """Renew a worker's lease, record its outcomes, and assign it at most `take` jobs."""
         await self._require_grant(request, queue)
@@ -113,7 +115,21 @@ class QueueService:
             "take": take,
             "leaving": leaving,
         }
-        return await self._execute(request, "exchange", report, Exchanged, lambda machine: machine.exchange(**report))
+        if defaults:  # A 0.7.0 dispatcher refuses the argument.
+            report["defaults"] = defaults
+
+        def apply(machine: QueueMachine) -> tuple[Exchanged, bool]:
+            return machine.exchange(**report), machine.can_hand_out(queue)
+
+        async def handle(dispatcher: Dispatcher) -> Exchanged:
+            response, has_ready_jobs = await dispatcher.execute(apply, ("exchange", queue))
+            if take and has_ready_jobs and not response.jobs:
+                # The jobs are withheld because one runs alone. `wait_ready` does not know the worker and returns at
+                # once, so without a pause the worker would ask again and again.
+                await asyncio.sleep(WITHHELD_POLL_SECONDS)
+            return response
+
+        return await self._router.route(request, "exchange", report, Exchanged, handle)
 
     @covey.verb(long_poll=True)
     async def wait_ready(self, request: covey.Request, *, queue: QueueName, wait: Seconds) -> bool:
@@ -142,10 +158,18 @@ class QueueService:
 
     @covey.verb()
     async def jobs(
-        self, request: covey.Request, *, queue: QueueName, state: State | None = None, limit: Count = 100
+        self,
+        request: covey.Request,
+        *,
+        queue: QueueName,
+        state: State | None = None,
+        limit: Count = 100,
+        newest_first: bool = False,
     ) -> JobList:
-        """List a queue's jobs, by state and then oldest first."""
+        """List a queue's jobs, by state and then oldest first, or else by their last change of state."""
         query: dict[str, Any] = {"queue": queue, "state": state, "limit": limit}
+        if newest_first:  # A 0.7.0 dispatcher refuses the argument.
+            query["newest_first"] = True
         return await self._execute(request, "jobs", query, JobList, lambda machine: machine.list_jobs(**query))
 
     @covey.verb()
@@ -203,8 +227,9 @@ class QueueService:
         """
         if not await self._router.is_in_use():
             return operation(QueueMachine())
+        lane = (verb, arguments.get("queue", ""))
         return await self._router.route(
-            request, verb, arguments, result_type, lambda dispatcher: dispatcher.execute(operation)
+            request, verb, arguments, result_type, lambda dispatcher: dispatcher.execute(operation, lane)
         )
 
     async def _fetch_grant(self, request: covey.Request) -> covey.Grant | None:
@@ -223,7 +248,8 @@ class QueueService:
 def _build_put_response(job: NewJob, admission: Admission) -> Added | covey.QueueFull:
     hint = "see `covey queue ls`, then start workers or remove jobs"
     if admission == "too_many_bytes":
-        return covey.QueueFull(f"the queues have reached their limit of {LIMIT_BYTES // 2**20} MiB", hint)
+        message = f"the queues have reached their limit of {LIMIT_BYTES // 2**20} MiB"
+        return covey.QueueFull(f"{message}, and '{job.queue}' has used its share of the reserve", hint)
     if admission == "too_many_queues":
         return covey.QueueFull(f"the cluster has its limit of {MAX_QUEUES} queues", hint)
     return Added(job.id, created=admission == "created")

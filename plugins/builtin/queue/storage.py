@@ -4,6 +4,8 @@ Each transaction rewrites the fence, and commits only if the fence is unchanged 
 A new dispatcher writes the fence before it reads the jobs. From then on, no transaction of an earlier dispatcher can
 commit, not even one that is still in flight. So the new dispatcher reads the final state of the jobs.
 
+The fence's value has the format of everything under the prefix. It stays 1 until all nodes can read format 2.
+
 The *hold* is the time after a restore in which no job is handed out. `HOLD_KEY` exists while the hold lasts.
 """
 
@@ -15,9 +17,9 @@ from contextlib import suppress
 
 import covey
 import msgspec
-from covey.components.interfaces.queue import PREFIX, SERVICE
+from covey.components.interfaces.queue import FORMAT_2_FEATURE, PREFIX, SERVICE
 
-from .records import UNDECODABLE, JobKey, Record, decode_record
+from .records import NEWEST_FORMAT, UNDECODABLE, JobKey, Record, decode_record
 
 log = logging.getLogger(__name__)
 
@@ -27,8 +29,7 @@ Operation = dict[str, object]
 HOLD_KEY = covey.Registry.HOLD_KEY
 JOBS_PREFIX = PREFIX + "jobs/"
 FENCE_KEY = PREFIX + "dispatcher"
-FENCE_VALUE = {"format": 1}
-"""The version of everything under the prefix."""
+FENCE_VALUES = {number: {"format": number} for number in (1, NEWEST_FORMAT)}
 
 MAX_TRANSACTION_JOBS = 500
 # These two keep a transaction within etcd's default limits: 124 operations and 1.5 MiB.
@@ -39,8 +40,17 @@ PAGE_SIZE = 2000
 TIMEOUT_SECONDS = 30.0
 
 
-async def enable_queues(bus: covey.Connection) -> int:
-    """Create the fence key if it is missing, and return the key's revision.
+async def is_cluster_upgraded(bus: covey.Connection) -> bool:
+    """Return whether every node is known to read the newest format."""
+    try:
+        await covey.require_feature(bus, FORMAT_2_FEATURE, "the newest format of jobs")
+    except covey.Refused:
+        return False
+    return True
+
+
+async def enable_queues(bus: covey.Connection) -> tuple[int, int]:
+    """Create the fence key if it is missing, and return the key's revision and the stored format.
 
     Once the key exists, every node starts the queue component. Raises Refused if a node's release has no queues, or if
     the stored format is unknown.
@@ -49,12 +59,13 @@ async def enable_queues(bus: covey.Connection) -> int:
         fence = await bus.registry.get(FENCE_KEY)
     except covey.KeyNotFound:
         await covey.require_feature(bus, SERVICE, "a queue")
+        value = FENCE_VALUES[NEWEST_FORMAT if await is_cluster_upgraded(bus) else 1]
         with suppress(covey.CompareFailed):  # Another node was first.
-            await bus.registry.put(FENCE_KEY, FENCE_VALUE, if_revision=0)
+            await bus.registry.put(FENCE_KEY, value, if_revision=0)
         fence = await bus.registry.get(FENCE_KEY)
-    if fence.value != FENCE_VALUE:
+    if fence.value not in FENCE_VALUES.values():
         raise covey.Refused("the queues are stored in a format that this release cannot read", "upgrade this node")
-    return fence.mod_revision
+    return fence.mod_revision, fence.value["format"]
 
 
 class Storage:
@@ -63,6 +74,8 @@ class Storage:
     def __init__(self, bus: covey.Connection, max_jobs: int) -> None:
         self._bus = bus
         self._max_jobs = max_jobs
+        self.format = 1
+        """The format to write. Once it is raised, the next transaction stores it in the fence."""
         self._revisions: dict[str, int] = {}  # Those of the fence and the hold. A missing key has 0.
 
     @classmethod
@@ -87,7 +100,7 @@ class Storage:
 
     async def take_over(self) -> None:
         """Become the only writer."""
-        fence_revision = await enable_queues(self._bus)
+        fence_revision, self.format = await enable_queues(self._bus)
         self._revisions = await self._read_revisions() | {FENCE_KEY: fence_revision}
         await self._transact([])
 
@@ -114,6 +127,8 @@ class Storage:
         """Store the changes. Even if there are none, raise CompareFailed unless this is still the only writer."""
         if not changes and await self._read_revisions() != self._revisions:
             raise _superseded()
+        if self.format == 1:
+            changes = {key: record and record.in_format_1() for key, record in changes.items()}
         for operations in split_transactions(changes, self._max_jobs):
             await self._transact(operations)
 
@@ -127,7 +142,7 @@ class Storage:
     async def _transact(self, operations: list[Operation]) -> None:
         written = await self._bus.registry.txn(
             compare=[{"key": key, "mod_revision": revision} for key, revision in self._revisions.items()],
-            then=[{"op": "put", "key": FENCE_KEY, "value": FENCE_VALUE}, *operations],
+            then=[{"op": "put", "key": FENCE_KEY, "value": FENCE_VALUES[self.format]}, *operations],
             timeout=TIMEOUT_SECONDS,
         )
         if not written.succeeded:

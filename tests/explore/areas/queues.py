@@ -6,7 +6,8 @@ import asyncio
 import math
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 
 import covey
 
@@ -17,6 +18,8 @@ from ..world import GRACE_SECONDS, Area, Unsettled, World, cancel_all
 QUEUE = "chores"
 ATTEMPTS = 20
 """So many that the faults of an episode do not use them up."""
+CANCEL_SECONDS = 20
+"""The delay of a job that its producer cancels."""
 
 OPERATOR_LINES = (
     f"queue put {QUEUE} invalid",
@@ -28,12 +31,15 @@ OPERATOR_LINES = (
 
 @dataclass
 class JobRecord:
-    """What a job's producer and workers have seen. Its first `failures` runs raise Retry."""
+    """What a job's producer and workers have seen. Its first `failures` runs raise Retry, every other one for free."""
 
     put_at: float
     seconds: float
     failures: int
     runs: int = 0
+    workers: set[object] = field(default_factory=set)
+    """The workers in which its handler is running."""
+    is_cancelled: bool = False
     has_returned: bool = False
     is_completed: bool = False
     """Whether the producer has received the result."""
@@ -58,8 +64,9 @@ class Queues(Area):
 
     async def _produce(self, node: str, number: int, delay: float) -> None:
         record = self._jobs[number]
+        attempts = ATTEMPTS if number % 2 else None  # The workers have the same number.
         try:
-            job = await self.world.buses[node].queue(QUEUE).put(number, delay=delay, attempts=ATTEMPTS)
+            job = await self.world.buses[node].queue(QUEUE).put(number, delay=delay, attempts=attempts)
         except covey.CoveyError as error:
             if self.world.is_calm_since(record.put_at - GRACE_SECONDS):
                 self.world.report("job-refused", f"a put on {node} failed with {error.code}")
@@ -73,6 +80,20 @@ class Queues(Area):
                 return
             await asyncio.sleep(5)
 
+    @step("locks", node=NODES)
+    async def put_and_cancel_job(self, node: str) -> None:
+        self._jobs.append(JobRecord(self.world.now(), seconds=0, failures=0))
+        self._producers.append(self.world.spawn(self._put_and_cancel(node, len(self._jobs) - 1)))
+
+    async def _put_and_cancel(self, node: str, number: int) -> None:
+        record = self._jobs[number]
+        with suppress(covey.CoveyError):
+            job = await self.world.buses[node].queue(QUEUE).put(number, id=f"cancelled-{number}", delay=CANCEL_SECONDS)
+            if job.is_new is False and not self._may_be_discarded(record):
+                self.world.report("job-not-new", f"job {number} was put once, but is said to have existed")
+            is_removed = await job.cancel()
+            record.is_cancelled = is_removed and self.world.now() < record.put_at + CANCEL_SECONDS / 2
+
     def _may_be_discarded(self, record: JobRecord) -> bool:
         """Whether a restore may have undone the job or its completion, or it may have gone to another cluster."""
         since = record.put_at - GRACE_SECONDS
@@ -85,13 +106,26 @@ class Queues(Area):
     async def _work(self, node: str, concurrency: int) -> None:
         while True:
             with suppress(covey.CoveyError):
-                async with self.world.buses[node].queue(QUEUE).work(self._handle, concurrency=concurrency):
+                handle = partial(self._handle_once, object())
+                async with self.world.buses[node].queue(QUEUE).work(handle, concurrency=concurrency, attempts=ATTEMPTS):
                     await asyncio.Future()
             await asyncio.sleep(5)
+
+    async def _handle_once(self, worker: object, number: int) -> int:
+        record = self._jobs[number]
+        if worker in record.workers:
+            self.world.report("job-took-two-slots", f"job {number} runs twice in one worker: {record}")
+        record.workers.add(worker)
+        try:
+            return await self._handle(number)
+        finally:
+            record.workers.discard(worker)
 
     async def _handle(self, number: int) -> int:
         record = self._jobs[number]
         record.runs += 1
+        if record.is_cancelled and not self._may_be_discarded(record):
+            self.world.report("cancelled-job-ran", f"job {number} started after it was cancelled")
         if record.is_completed and not self._may_be_discarded(record):
             self.world.report("completed-job-ran", f"job {number} started after its result was returned")
         since = record.put_at - GRACE_SECONDS
@@ -99,7 +133,7 @@ class Queues(Area):
         if is_undisturbed and record.runs > record.failures + 1:
             self.world.report("job-repeated", f"job {number} ran again without a fault: {record}")
         if record.runs <= record.failures:
-            raise covey.Retry("not yet", after=2)
+            raise covey.Retry("not yet", after=2, uses_attempt=record.runs % 2 == 0)
         await asyncio.sleep(record.seconds)
         record.has_returned = True
         return number

@@ -13,7 +13,7 @@ from covey.cli.queue import calls, commands
 from covey.cli.root import root
 from covey.cli.web.queries import prepare
 from covey.components.interfaces.queue import PREFIX, SERVICE, STATES
-from covey.errors import ConnectionLost, NoQuorum, NoService, QueuesDown, Timeout
+from covey.errors import BadArguments, ConnectionLost, NoQuorum, NoService, QueuesDown, Timeout
 from support.nodes.output_schema import check
 from support.queue_samples import failed_job, queue_stats, stats
 from support.status import registry_keys
@@ -50,6 +50,24 @@ def test_json_output_follows_its_schema(covey: Any, words: list[str]) -> None:
     result = covey(*line)
     assert result.exit_code == 0, result.output
     check(line, result.stdout)
+
+
+def test_show_ends_with_the_traceback(bus: Any, covey: Any) -> None:
+    bus.responses[SERVICE, "job"]["error"]["traceback"] = "Traceback:\n  File x\nKeyError: \x1b[2J\n"
+    assert covey("queue", "show", "mail", "a").stdout.endswith("\nTraceback:\n  File x\nKeyError: \\x1b[2J\n")
+
+
+def test_ls_names_the_worker_of_a_running_job(bus: Any, covey: Any) -> None:
+    job = failed_job("a") | {"state": "running", "worker": "n1:42:ab"}
+    bus.responses[SERVICE, "jobs"] = {"jobs": [job], "total": 1}
+    assert "n1:42:ab" in covey("queue", "ls", "mail").stdout
+
+
+def test_ls_sends_newest_first_only_on_request_and_explains_an_older_node(bus: Any, covey: Any) -> None:
+    covey("queue", "ls", "mail")
+    bus.responses[SERVICE, "jobs"] = BadArguments("unknown argument")
+    assert "upgraded" in covey("queue", "ls", "mail", "--newest").stderr
+    assert ["newest_first" in arguments for arguments in sent(bus, "jobs")] == [False, True]
 
 
 def test_every_state_has_a_flag() -> None:

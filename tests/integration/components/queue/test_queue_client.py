@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
@@ -219,17 +219,108 @@ async def test_lost_responses_add_no_job_and_use_no_attempt(node, queue):
 
 
 @on_node
-async def test_a_short_outage_keeps_a_result_and_a_long_one_cancels_the_job(node, queue, caplog):
+async def test_an_outage_keeps_a_job_that_nobody_else_takes(node, queue, caplog):
     sleeper = Sleeper()
     async with queue.work(sleeper):
-        for seconds, outage, attempt in ((1, 5, 1), (2 * LEASE_SECONDS, LEASE_SECONDS + 5, 2)):
+        for seconds, outage in ((1, 5), (1, LEASE_SECONDS + 5), (2 * LEASE_SECONDS, LEASE_SECONDS + 5)):
             job = await queue.put(seconds)
             await sleeper.started.get()
             with failing(node.bus, "exchange"):
                 await asyncio.sleep(outage)
-            assert await job.result() == attempt
-            assert sleeper.cancelled.is_set() == (attempt == 2)
-            assert caplog.text.count("cannot renew the lease") == attempt - 1
+            assert await job.result() == 1
+    assert sleeper.started.empty()
+    assert not sleeper.cancelled.is_set()
+    assert caplog.text.count("cannot renew the lease") == 2
+
+
+@on_node
+async def test_a_job_takes_one_slot_and_runs_again_once_its_cancelled_handler_ends(node, queue):
+    attempts = []
+
+    async def handle(seconds: float, job):
+        attempts.append((job.id, job.attempt))
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(seconds if job.attempt == 1 else 0)
+        await asyncio.sleep(seconds if job.attempt == 1 else 0)
+
+    slow = await queue.put(5, id="slow", timeout=10 / 3)
+    hung = await queue.put(100, id="hung", timeout=1)
+    async with queue.work(handle, concurrency=2, drain=0):
+        await slow.result()
+        with pytest.raises(covey.JobFailed, match=r"attempt 5.*an earlier attempt still runs"):
+            await hung.result()
+        await (await queue.put(0, id="healthy")).result(5)
+    assert [job_id for job_id, _ in attempts] == ["slow", "hung", "slow", "healthy"]
+
+
+@on_node
+async def test_a_workers_attempts_outlast_an_outage_of_a_dependency(node, queue):
+    clock = asyncio.get_running_loop().time
+    back_at = clock() + 25
+
+    async def handle(body, job):
+        if clock() < back_at:
+            raise ConnectionError("it is down")
+        return job.attempts
+
+    jobs = await asyncio.gather(*map(queue.put, range(21)))
+    explicit = await queue.put(attempts=5)
+    async with queue.work(handle, attempts=10):
+        assert [await job.result() for job in jobs] == [10] * 21
+        assert await explicit.state() == "failed"
+    details = await call_queue(node.bus).job(queue="q", id=explicit.id)
+    assert 'raise ConnectionError("it is down")' in details.error.traceback
+
+
+@on_node
+async def test_a_workers_timeout_applies_and_is_checked(node, queue):
+    async with queue.work(Sleeper(), attempts=1, timeout=timedelta(seconds=2)):
+        with pytest.raises(covey.JobFailed, match=r"attempt 1.*timeout of 2 s"):
+            await (await queue.put(60)).result()
+    for options in ({"attempts": 0}, {"timeout": 0}, {"timeout": "1"}):
+        with pytest.raises(covey.UsageError, match="invalid option"):
+            queue.work(Sleeper(), **options)
+
+
+@on_node
+async def test_a_handler_postpones_its_job_without_using_an_attempt(node, queue):
+    attempts = []
+
+    async def handle(body, job):
+        attempts.append(job.attempt)
+        if len(attempts) < 3:
+            raise covey.Retry("later", after=2, uses_attempt=False)
+
+    async with queue.work(handle):
+        await (await queue.put(attempts=1)).result()
+    assert attempts == [1, 1, 1]
+
+
+@on_node
+async def test_put_tells_whether_it_has_added_the_job(node, queue):
+    assert [(await queue.put(id="a")).is_new for _ in range(2)] == [True, False]
+    jobs = await asyncio.gather(*(queue.put(id=job_id) for job_id in "abb"))
+    assert [job.is_new for job in jobs] == [False, True, False]
+    for job_id, expected in (("c", None), (None, True)):
+        with failing(node.bus, "put", times=1, after_effect=True):
+            assert (await queue.put(id=job_id)).is_new is expected
+    assert queue.job("a").is_new is None
+
+
+@on_node
+async def test_cancel_removes_only_a_job_that_has_not_finished(node, queue):
+    assert not await queue.job("none").cancel()
+    sleeper = Sleeper()
+    jobs = done, running, *_ = [await queue.put(0), await queue.put(99), await queue.put(0), await queue.put(delay=99)]
+    async with queue.work(sleeper):
+        await done.result()
+        await asyncio.sleep(1)
+        assert [await job.state() for job in jobs] == ["done", "running", "ready", "delayed"]
+        with failing(node.bus, "remove", times=1, after_effect=True):
+            assert [await job.cancel() for job in reversed(jobs)] == [True, True, True, False]
+        await asyncio.wait_for(sleeper.cancelled.wait(), 5)
+    with pytest.raises(covey.JobNotFound):
+        await running.state()
 
 
 @on_node
@@ -364,6 +455,7 @@ async def test_a_dropped_result_is_neither_none_nor_a_refusal(node, queue, monke
         return "x" * 1000
 
     monkeypatch.setattr("covey.plugins.builtin.queue.machine.OUTCOME_ALLOWANCE", 0)
+    monkeypatch.setattr("covey.plugins.builtin.queue.machine.RESERVE_ALLOWANCE", 0)
     async with queue.work(handle):
         with pytest.raises(covey.ResultDropped, match=r"is done.*no room") as raised:
             await (await queue.put()).result()

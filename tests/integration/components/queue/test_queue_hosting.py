@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -15,7 +16,7 @@ from covey.components.client.queue_start import are_queues_unused, start_queues
 from covey.components.daemon.hosting import demand
 from covey.components.daemon.process.test_harness import MAX_CLOCK_SPEEDUP, HostedCluster, HostedNode
 from covey.components.dcm.plugins.loading import shipped_components
-from covey.components.interfaces.queue import SERVICE, call_queue
+from covey.components.interfaces.queue import FORMAT_2_FEATURE, SERVICE, call_queue
 from covey.errors import Denied, InvalidFile, QueuesDown, Refused
 from covey.plugins import discovery
 from covey.testing import clock, cluster, node
@@ -137,6 +138,41 @@ def test_the_alerts_of_queues_fire_and_end_by_themselves(node: HostedNode) -> No
     node.call(SERVICE, "remove", queue="mail", state="failed")
     node.clock.advance("35s")
     assert not firing(node)
+
+
+def test_jobs_behind_those_that_wait_for_them_raise_an_alert(node: HostedNode) -> None:
+    queue = node.bus.queue("mail")
+
+    async def wait_for_child(is_parent: bool) -> None:
+        if is_parent:
+            await (await queue.put(False)).result()
+
+    async def main() -> None:
+        parent = await queue.put(True)
+        async with queue.work(wait_for_child, drain=0):
+            await asyncio.sleep(170)
+            alerts = await node.bus.call("resources", "condition_ls", built_in=True)
+            assert {row["name"] for row in alerts if row["fired"]} == {"jobs-stalled"}
+            assert await parent.cancel()
+            await asyncio.sleep(45)
+
+    node.run(main())
+    assert not firing(node)
+
+
+def test_format_2_waits_for_the_last_node(node: HostedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    def put(job_id: str) -> tuple[int, bool]:
+        node.run(node.bus.queue("mail").put(id=job_id))
+        fence = node.call("registry", "get", key="/queues/dispatcher")["value"]
+        return fence["format"], "omitted" in node.call("registry", "get", key=f"/queues/jobs/mail/{job_id}")["value"]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(features, "_includes", lambda _, feature: feature != FORMAT_2_FEATURE)
+        assert put("early") == (1, False)
+    node.clock.advance("6s")
+    assert put("late") == (2, True)
+    exchange = {"queue": "mail", "worker": "w", "sequence": 1, "take": 2, "defaults": {"attempts": 9}}
+    assert [job["attempts"] for job in node.call(SERVICE, "exchange", **exchange)["jobs"]] == [5, 9]
 
 
 def test_a_block_on_the_primary_is_explained_and_raises_an_alert(cluster: Callable[..., HostedCluster]) -> None:

@@ -23,6 +23,13 @@ def test_only_old_ready_jobs_without_a_worker_count_as_waiting() -> None:
     assert not messages(queue(delayed=2, done=2))
 
 
+def test_a_queue_whose_workers_start_no_job_counts_as_stalled() -> None:
+    stalled = queue(ready=6, running=2, workers=1, oldest_seconds=121, stalled_seconds=121)
+    assert messages(stalled) == ["jobs wait, but the workers start none: 6 in mail"]
+    assert not messages(stalled, held=True)
+    assert not messages(queue(ready=6, workers=1, oldest_seconds=3600, stalled_seconds=119))
+
+
 def test_a_hold_excuses_waiting_jobs_but_not_failed_ones() -> None:
     assert messages(queue(ready=2, oldest_seconds=61, failed=1), held=True) == ["jobs have failed: 1 in mail"]
 

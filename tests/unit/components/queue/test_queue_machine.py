@@ -5,7 +5,16 @@ import json
 import covey
 import msgspec
 import pytest
-from covey.components.interfaces.queue import LEASE_SECONDS, Changed, Claim, JobError, NewJob, Outcome
+from covey.components.interfaces.queue import (
+    LEASE_SECONDS,
+    TIMEOUT_GRACE_SECONDS,
+    Changed,
+    Claim,
+    JobDefaults,
+    JobError,
+    NewJob,
+    Outcome,
+)
 from covey.plugins.builtin.queue import machine as rules
 from covey.plugins.builtin.queue.machine import QueueMachine
 from covey.plugins.builtin.queue.records import UNDECODABLE, Data, Submission, decode_record
@@ -36,14 +45,14 @@ def status(machine):
 
 def restart(machine, **options):
     successor = QueueMachine(**options)
-    for key, record in machine.take_changes().items():
-        successor.load(key, decode_record(msgspec.to_builtins(record)))
+    for key, record in machine.table.take_changes().items():
+        successor.table.load(key, decode_record(msgspec.to_builtins(record)))
     return successor
 
 
 def test_jobs_keep_their_order_under_a_dispatcher_with_an_earlier_clock():
     machine = QueueMachine()
-    machine.now = 1e9
+    machine.table.now = 1e9
     put(machine, "c")
     put(machine, "b")
     machine = restart(machine)
@@ -54,7 +63,7 @@ def test_jobs_keep_their_order_under_a_dispatcher_with_an_earlier_clock():
 
 def test_a_restart_with_a_later_clock_leaves_a_job_with_its_worker():
     machine = restart(with_running_job(timeout=60))
-    machine.now = 1e9
+    machine.table.now = 1e9
     machine.tick(LEASE_SECONDS - 1)
     assert not machine.exchange("q", "w", 2, [Claim("a", 1)]).lost
     machine.tick(LEASE_SECONDS - 1)
@@ -74,26 +83,160 @@ def test_an_overtaken_exchange_releases_nothing_even_after_a_restart():
 
 
 @pytest.mark.parametrize(("attempts", "state"), [(1, "failed"), (2, "ready")])
-def test_a_silent_worker_uses_an_attempt_and_cannot_complete(attempts, state):
+def test_a_silent_worker_uses_an_attempt_but_its_late_outcome_counts(attempts, state):
     machine = with_running_job(attempts=attempts)
     machine.tick(LEASE_SECONDS)
-    assert machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1)]).lost == [Claim("a", 1)]
+    assert status(machine) == (state, 1)
+    machine = restart(machine)
+    assert not machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1)]).lost
+    assert status(machine) == ("done", 1)
+
+
+@pytest.mark.parametrize("outcomes", [None, [Outcome("a", 1)], [Outcome("a", 1, error=ERROR, final=True)]])
+def test_a_late_outcome_does_not_count_once_another_worker_has_or_has_ended_the_job(outcomes):
+    machine = with_running_job()
+    machine.tick(LEASE_SECONDS)
+    take(machine, "other")
+    if outcomes:
+        machine.exchange("q", "other", 2, outcomes=outcomes)
+    before = machine.find("q", "a")
+    assert machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1, "late")]).lost == [Claim("a", 1)]
+    assert machine.find("q", "a") == before
+
+
+def test_a_late_outcome_counts_after_the_next_worker_was_lost_too():
+    machine = with_running_job()
+    machine.tick(LEASE_SECONDS)
+    take(machine, "other")
+    machine.tick(LEASE_SECONDS)
+    machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1)])
+    assert status(machine) == ("done", 2)
+
+
+@pytest.mark.parametrize(("timeout", "state"), [(60, "running"), (1, "delayed")])
+def test_a_late_worker_keeps_running_its_job_unless_that_has_timed_out(timeout, state):
+    machine = with_running_job(timeout=timeout)
+    machine.tick(LEASE_SECONDS)
+    assert bool(machine.exchange("q", "w", 2, [Claim("a", 1)]).lost) == (state != "running")
     assert status(machine) == (state, 1)
 
 
-def test_jobs_that_lose_two_workers_return_one_by_one():
+def with_suspects(names, **options):
+    """Return a machine whose jobs have lost two workers together."""
+    machine = QueueMachine()
+    for name in names:
+        put(machine, name, **options)
+    for worker in ("first", "second"):
+        assert take(machine, worker) == list(names)
+        machine.tick(LEASE_SECONDS)
+        machine.table.now += 60
+        machine.tick(0)
+    return restart(machine)
+
+
+@pytest.mark.parametrize("timeout", [None, 1])
+def test_jobs_that_lose_two_workers_run_alone_and_only_then_use_attempts(timeout):
+    machine = with_suspects("ab", attempts=1, timeout=timeout)
+    put(machine, "healthy")
+    assert take(machine, "third") == ["a"]
+    assert not machine.exchange("q", "third", 2, [Claim("a", 1)], take=9).jobs
+    machine.tick(LEASE_SECONDS)
+    assert status(machine) == ("failed", 1)
+    assert take(machine, "fourth") == ["b"]
+    assert machine.find("q", "b").attempt == 1
+
+
+def test_one_busy_worker_waits_for_a_job_that_runs_alone_and_the_others_carry_on():
+    machine = with_suspects("ab")
+    for name in "cde":
+        put(machine, name)
+    machine.remove("q", "b", None)
+    suspect = machine.find("q", "a")
+    machine.table.schedule(("q", "a"), suspect, delay=60)
+    assert take(machine, "v", count=1) + take(machine, "w", count=1) == ["c", "d"]
+    machine.table.schedule(("q", "a"), suspect, delay=0)
+    assert not machine.exchange("q", "v", 2, [Claim("c", 1)], take=9).jobs
+    assert [job.id for job in machine.exchange("q", "w", 2, [Claim("d", 1)], take=9).jobs] == ["e"]
+    assert [job.id for job in machine.exchange("q", "v", 3, outcomes=[Outcome("c", 1)], take=9).jobs] == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"), [({}, (9, 7)), ({"attempts": 5}, (5, 7)), ({"attempts": 5, "timeout": None}, (5, None))]
+)
+def test_a_workers_defaults_apply_only_to_omitted_options(options, expected):
+    machine = QueueMachine()
+    put(machine, **options)
+    (job,) = restart(machine).exchange("q", "w", 1, take=1, defaults=JobDefaults(attempts=9, timeout=7)).jobs
+    assert (job.attempts, job.timeout) == expected
+
+
+def test_a_postponed_job_keeps_its_attempt():
+    machine = with_running_job(attempts=1)
+    machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1, error=ERROR, uses_attempt=False)])
+    assert status(machine) == ("delayed", 0)
+
+
+def test_jobs_that_fail_together_return_at_different_times():
     machine = QueueMachine()
     for name in "abc":
         put(machine, name)
-    for worker in ("first", "second"):
-        assert take(machine, worker) == ["a", "b", "c"]
-        machine.tick(LEASE_SECONDS)
-    assert take(machine, "third") == ["a"]
+    machine.exchange("q", "w", 2, outcomes=[Outcome(name, 1, error=ERROR) for name in take(machine)])
+    delays = {machine.find("q", name).due for name in "abc"}
+    assert len(delays) == 3
+    assert all(1 <= delay <= 1.25 for delay in delays)
+
+
+def test_full_queues_leave_space_for_another_and_its_result():
+    machine = QueueMachine(limit_bytes=100_000)
+    for queue in ("large", "second", "third"):
+        admissions = [put(machine, str(number), queue) for number in range(500)]
+        assert admissions[-1] == "too_many_bytes"
+    assert put(machine) == "created"
+    take(machine)
+    machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1, "x" * 1000)])
+    assert machine.find("q", "a").error is None
+
+
+def test_a_queues_first_worker_is_admitted_beyond_the_limit(monkeypatch):
+    monkeypatch.setattr(rules, "MAX_WORKERS", 1)
+    machine = QueueMachine()
+    machine.exchange("other", "w", 1)
+    take(machine)
+    with pytest.raises(covey.QueueFull):
+        take(machine, "second")
+
+
+def test_idle_queues_do_not_slow_down_the_delayed_jobs_of_another():
+    machine = QueueMachine()
+    for number in range(500):
+        put(machine, queue=f"idle{number}")
+        put(machine, str(number), delay=1)
+    machine.table.now = 1
+    machine.tick(0)
+    assert machine.list_jobs("q", "ready", 0).total == 500
+
+
+def test_operators_see_the_newest_failure_first_and_totals_that_outlast_the_jobs():
+    machine = QueueMachine()
+    for name in "abcd":
+        put(machine, name, attempts=1)
+    take(machine)
+    failure = JobError("test", "it failed", traceback="x" * 10_000 + "end")
+    for sequence, (name, others) in enumerate([("b", "acd"), ("c", "ad"), ("a", "d")], 2):
+        machine.table.now += 1
+        machine.exchange("q", "w", sequence, [Claim(each, 1) for each in others], [Outcome(name, 1, error=failure)])
+    machine.exchange("q", "w", 5, outcomes=[Outcome("d", 1)])
+    listed = machine.list_jobs("q", "failed", 2, newest_first=True).jobs
+    assert [(job.id, job.error) for job in listed] == [("a", ERROR), ("c", ERROR)]
+    assert machine.find("q", "a").describe(("q", "a")).error.traceback == failure.traceback[-8000:]
+    machine.remove("q", None, None)
+    (queue,) = machine.stats().queues
+    assert (queue.completed_total, queue.failed_total) == (1, 3)
 
 
 def test_a_timeout_uses_an_attempt():
     machine = with_running_job(timeout=1)
-    machine.tick(1 + rules.TIMEOUT_GRACE_SECONDS)
+    machine.tick(1 + TIMEOUT_GRACE_SECONDS)
     assert status(machine) == ("delayed", 1)
 
 
@@ -114,20 +257,20 @@ def test_a_repeated_outcome_or_put_changes_nothing(error):
     machine = restart(machine)
     assert not machine.exchange("q", "w", 3, outcomes=outcomes).lost
     assert put(machine) == "exists"
-    assert not machine.take_changes()
+    assert not machine.table.take_changes()
 
 
 def test_failures_are_delayed_and_then_kept_until_retried():
     machine = with_running_job(attempts=4)
     for claim, retry_after, delay in [(1, None, 1), (3, None, 2), (5, 90, 90)]:
         machine.exchange("q", "w", claim + 1, outcomes=[Outcome("a", claim, error=ERROR, retry_after=retry_after)])
-        for step, is_ready in [(delay - 0.5, False), (0.5, True)]:
-            machine.now += step
+        for step, is_ready in [(delay - 0.5, False), (0.5 + delay / 4, True)]:
+            machine.table.now += step
             machine.tick(0)
             assert machine.can_hand_out("q") == is_ready
         take(machine, sequence=claim + 2)
     machine.exchange("q", "w", 8, outcomes=[Outcome("a", 7, error=ERROR)])
-    machine.now = 1e9
+    machine.table.now = 1e9
     machine.tick(1)
     assert status(machine) == ("failed", 4)
     assert machine.retry("q", None) == Changed(1, 0)
@@ -159,9 +302,9 @@ def test_an_emptied_queue_leaves_nothing_and_frees_its_place(monkeypatch):
     machine = with_running_job()
     assert put(machine, queue="other") == "too_many_queues"
     machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1)])
-    machine.now = rules.KEEP_SECONDS
+    machine.table.now = rules.KEEP_SECONDS
     machine.tick(LEASE_SECONDS)
-    assert machine.take_changes() == {("q", "a"): None}
+    assert machine.table.take_changes() == {("q", "a"): None}
     assert machine.stats() == QueueMachine().stats()
     assert put(machine, queue="other") == "created"
 
@@ -176,12 +319,20 @@ def test_only_finished_queues_expire_sooner_when_names_run_out(monkeypatch):
     machine.tick(LEASE_SECONDS)
     put(machine, "b", queue="has_job")
     machine.exchange("has_worker", "w", 3)
-    machine.now = rules.CROWDED_KEEP_SECONDS
+    machine.table.now = rules.CROWDED_KEEP_SECONDS
     machine.tick(0)
     assert {queue.name: queue.done for queue in machine.stats().queues} == {"has_job": 1, "has_worker": 1}
 
 
 FORMAT_1 = {"state": "ready", "number": 1, "data": "gaRib2R5Bw==", "attempts": 5, "created": 1, "since": 1}
+
+
+def test_format_1_is_written_without_the_later_fields():
+    machine = with_running_job()
+    machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1, error=JobError("test", "it failed", ("a:B",), "trace"))])
+    stored = msgspec.to_builtins(machine.find("q", "a").in_format_1())
+    assert stored.keys() == FORMAT_1.keys() | {"attempt", "due", "worker", "claim", "error"}
+    assert stored["error"] == {"code": "test", "message": "it failed"}
 
 
 def test_format_1_is_read():
@@ -191,10 +342,10 @@ def test_format_1_is_read():
 @pytest.mark.parametrize("value", [7, FORMAT_1 | {"state": "new"}, FORMAT_1 | {"data": "gaRi"}])
 def test_an_undecodable_job_is_never_overwritten_but_can_be_removed(value):
     machine = QueueMachine()
-    machine.load(("q", "a"), decode_record(value))
+    machine.table.load(("q", "a"), decode_record(value))
     assert machine.find("q", "a") is UNDECODABLE
     assert machine.retry("q", None) == Changed(0, 0)
-    assert not machine.take_changes()
+    assert not machine.table.take_changes()
     assert machine.remove("q", None, "failed") == Changed(1, 0)
 
 
@@ -208,7 +359,7 @@ def test_transactions_fit_etcd():
     machine = QueueMachine()
     for number in range(300):
         put(machine, str(number), body=bytes(260_000 if number < 8 else 1))
-    transactions = list(split_transactions(machine.take_changes(), MAX_ETCD_TRANSACTION_JOBS))
+    transactions = list(split_transactions(machine.table.take_changes(), MAX_ETCD_TRANSACTION_JOBS))
     assert sum(map(len, transactions)) == 300
     assert all(len(each) < 120 and len(msgspec.json.encode(each)) < 2**20 for each in transactions)
 
@@ -217,9 +368,9 @@ def test_a_cutoff_spares_new_jobs_but_not_those_that_have_only_moved():
     machine = QueueMachine()
     put(machine)
     cutoff = machine.list_jobs("q", None, 0).cutoff
-    machine.now += 1
+    machine.table.now += 1
     take(machine)
-    machine.now -= 60
+    machine.table.now -= 60
     put(machine, "new")
     assert machine.remove("q", None, None, cutoff) == Changed(1, 1)
     assert machine.find("q", "new")
@@ -228,6 +379,6 @@ def test_a_cutoff_spares_new_jobs_but_not_those_that_have_only_moved():
 def test_a_cutoff_spares_a_job_that_has_failed_since():
     machine = with_running_job(attempts=1)
     cutoff = machine.list_jobs("q", "failed", 0).cutoff
-    machine.now += 1
+    machine.table.now += 1
     machine.tick(LEASE_SECONDS)
     assert machine.retry("q", None, cutoff) == machine.remove("q", None, "failed", cutoff) == Changed(0, 1)
