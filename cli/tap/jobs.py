@@ -111,7 +111,9 @@ class Jobs:
         if outcome.error is None:
             return JobStep(queue, outcome.id, "done", outcome.result, seconds)
         text = "failed"
-        if attempt and attempt.number < attempt.limit and not outcome.final:
+        if not outcome.uses_attempt:
+            text = "postponed"
+        elif attempt and attempt.number < attempt.limit and not outcome.final:
             text = f"failed {attempt.number}/{attempt.limit}"
         return JobStep(queue, outcome.id, text, None, seconds, f"{outcome.error.code}: {outcome.error.message}")
 

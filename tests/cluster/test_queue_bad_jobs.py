@@ -14,7 +14,7 @@ import pytest
 from covey.testing import Cluster, Node
 from support.waiting import TIMEOUT_SECONDS
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = pytest.mark.cluster
 
 WORKER = """
 import ctypes, os, socket, sys, time, covey

@@ -168,7 +168,7 @@ def test_a_flood_in_one_queue_does_not_delay_another():
         await asyncio.sleep(0.001)
         await dispatcher.put([Submission.pack(NewJob("small", "a"))])
         assert await dispatcher.execute(lambda machine: machine.list_jobs("large", None, 0).total) < 15
-        assert sum(await flood, []) == ["created"] * 100
+        assert [admission for part in await flood for admission in part] == ["created"] * 100
         running.cancel()
 
     with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:

@@ -164,7 +164,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     def describe(self, key: JobKey) -> JobDetails:
         """Return the job with its data and its whole error."""
         data = unpack_data(self.data)
-        summary = msgspec.structs.asdict(self.summarize(key)) | {"error": self.error}
+        summary = msgspec.structs.asdict(replace(self.summarize(key), error=self.error))
         return JobDetails(**summary, body=data.body, headers=data.headers, result=data.result)
 
 
