@@ -220,8 +220,8 @@ class QueueMethods(Protocol):
         body: Any = ...,
         job_headers: dict[str, str] = ...,
         delay: float = ...,
-        attempts: int = ...,
-        timeout: float | None = ...,
+        attempts: Maybe[int] = ...,
+        timeout: Maybe[float | None] = ...,
     ) -> Added:
         """Add a job unless its id exists. Raises QueueFull or TooLarge."""
 

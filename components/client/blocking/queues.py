@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from datetime import timedelta
 
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS
-from ..queues.api import Job, Queue
+from ..queues.api import OMITTED_ATTEMPTS, Job, Queue
 from .methods import CurrentConnection, SyncPart, make_blocking
 from .working import working
 
@@ -43,7 +43,7 @@ class SyncQueue(SyncPart):
         *,
         id: str | None = None,
         delay: float | timedelta = 0.0,
-        attempts: int | None = None,
+        attempts: int = OMITTED_ATTEMPTS,
         timeout: float | timedelta | None = None,
     ) -> SyncJob:
         """Add a job, and return once it is durable."""

@@ -21,7 +21,16 @@ from ....bus.rpc.services.service import check_concurrency
 from ....bus.rpc.timing.deadlines import clamp_wait
 from ....bus.rpc.timing.retry_delay import OUTAGES
 from ....errors import CoveyError, JobFailed, JobNotFound, NoService, ResultDropped, Timeout, UsageError, from_wire
-from ...interfaces.queue import MAX_WAIT_SECONDS, JobDefaults, JobDetails, NewJob, QueueName, State, call_queue
+from ...interfaces.queue import (
+    DEFAULT_ATTEMPTS,
+    MAX_WAIT_SECONDS,
+    JobDefaults,
+    JobDetails,
+    NewJob,
+    QueueName,
+    State,
+    call_queue,
+)
 from ..queue_start import are_queues_unused, start_queues
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage
 from .handler import JobHandler
@@ -30,6 +39,13 @@ from .worker import Worker
 from .working import working
 
 T = TypeVar("T")
+
+
+class _Omitted(int):
+    """A default value that can be told from the same number passed explicitly."""
+
+
+OMITTED_ATTEMPTS: int = _Omitted(DEFAULT_ATTEMPTS)
 
 
 class Job:
@@ -138,13 +154,13 @@ class Queue:
         *,
         id: str | None = None,
         delay: float | timedelta = 0.0,
-        attempts: int | None = None,
+        attempts: int = OMITTED_ATTEMPTS,
         timeout: float | timedelta | None = None,
     ) -> Job:
         """Add a job, and return once it is durable. If the queue still has a job with this `id`, return that instead.
 
-        The job waits for `delay` seconds, and is started up to `attempts` times, for `timeout` seconds each. An
-        option that is None is left to the worker. If that sets none either, there are 5 attempts without a timeout.
+        The job waits for `delay` seconds, and is started up to `attempts` times, for `timeout` seconds each. If
+        you omit `attempts` or `timeout`, a worker's option of that name replaces the default.
 
         Raises QueueFull, TooLarge or Denied, or the error of an outage that lasts for 20 s. The job may then exist:
         to try again safely, pass the error's `details["id"]` as `id`.

@@ -17,8 +17,8 @@ That lets a late worker carry on, and it identifies a job that keeps stopping wo
 from __future__ import annotations
 
 import heapq
-import random
 from collections.abc import Sequence
+from random import Random
 from typing import Literal
 
 import covey
@@ -83,7 +83,7 @@ class QueueMachine:
         self.table = JobTable(last_number)
         self.is_held = is_held
         self._limit_bytes = limit_bytes
-        self._random = random.Random(last_number)
+        self._random = Random(last_number)
 
     # --- producers ---
 

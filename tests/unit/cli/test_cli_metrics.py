@@ -83,7 +83,9 @@ def node(bus: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, covey: Any) 
         ("failover", "ls"): [service_status("db", "blocked", node="n2", enabled=True) | replicated],
         ("resources", "rollout_status"): {"state": "halted", "id": "1", "started": None, "revision": 1}
         | {"declarations": [], "nodes": [], "message": "", "hint": ""},
-        ("covey-queue", "stats"): stats(queue_stats("idle", ready=0), queue_stats("mail")),
+        ("covey-queue", "stats"): stats(
+            queue_stats("idle", ready=0, completed_total=0, failed_total=0), queue_stats("mail")
+        ),
         ("backups", "ls"): [schedule | {"age_seconds": 90.0, "overdue": False, "copies": 1}],
     }
     return bus
