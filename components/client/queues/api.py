@@ -167,7 +167,7 @@ class Queue:
         """
         if isinstance(delay, timedelta):
             delay = delay.total_seconds()
-        options = _given_options(attempts, timeout)
+        options = _given_options(None if attempts is OMITTED_ATTEMPTS else attempts, timeout)
         if isinstance(delay, (int, float)) and delay < 0:  # The time that it was computed from has passed.
             delay = 0.0
         job = self.job(os.urandom(12).hex() if id is None else id)
