@@ -107,6 +107,7 @@ def test_the_built_in_conditions_test_only_codes_of_the_brief_report() -> None:
         "declaration",
         "fence_device",
         "jobs_failed",
+        "jobs_stalled",
         "jobs_waiting",
         "queues_down",
         "quota",
