@@ -393,7 +393,7 @@ class RequestRouter:
         """Back off after a failed attempt. Return a result if a leadership transfer succeeded regardless."""
         call.was_rejected = True
         if isinstance(error, Busy):  # An earlier membership change is not committed yet, or a transfer is in progress.
-            if call.seconds_left <= MAX_RETRY_DELAY_SECONDS + MIN_RETRY_SECONDS:
+            if call.seconds_to_wait <= MAX_RETRY_DELAY_SECONDS + MIN_RETRY_SECONDS:
                 raise error
             await self._back_off(call, primary, error)
             return None
@@ -461,12 +461,12 @@ class RequestRouter:
             self._driver.feed(PollNow())
         elif self.leading.primary == primary != self.discovery.node and not isinstance(error, ServiceDied | NoService):
             self._driver.feed(messages.PeerDown(primary))
-        await asyncio.sleep(min(jittered(MAX_RETRY_DELAY_SECONDS), max(call.seconds_left, 0.0)))
+        await asyncio.sleep(min(jittered(MAX_RETRY_DELAY_SECONDS), max(call.seconds_to_wait, 0.0)))
 
     async def _wait_for_primary(self, call: ForwardedCall) -> int:
         """Wait until a primary is known and return it. Raises CoveyError after the grace period or the deadline."""
         needed_seconds = MIN_RETRY_SECONDS if call.was_rejected else 0.0
-        while call.seconds_left > needed_seconds:
+        while call.seconds_to_wait > needed_seconds:
             if self.discovery.has_primary:
                 return self.leading.primary
             if self._is_unrecoverable:
@@ -474,7 +474,7 @@ class RequestRouter:
             waited = asyncio.get_running_loop().time() - (self.discovery.searching_since or 0.0)
             if waited >= NO_PRIMARY_GRACE_SECONDS:
                 break
-            await self._primary_changed.wait(min(NO_PRIMARY_GRACE_SECONDS - waited, call.seconds_left))
+            await self._primary_changed.wait(min(NO_PRIMARY_GRACE_SECONDS - waited, call.seconds_to_wait))
         if call.unknown_outcome and call.request.changes_state:
             reason = (
                 call.unknown_outcome.message

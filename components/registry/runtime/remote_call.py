@@ -76,14 +76,22 @@ class ForwardedCall:
         self._bus, self._cluster_id = bus, cluster_id
         self._now = asyncio.get_running_loop().time
         started_at = self._now() if started_at is None else started_at
-        self._deadline = started_at + max(
-            (rpc.budget or DEFAULT_TIMEOUT_SECONDS) - TIMEOUT_MARGIN_SECONDS, TIMEOUT_MARGIN_SECONDS
-        )
+        timeout = rpc.budget or DEFAULT_TIMEOUT_SECONDS
+        self._deadline = started_at + max(timeout - TIMEOUT_MARGIN_SECONDS, TIMEOUT_MARGIN_SECONDS)
+        self._waits_until = started_at + max(timeout - TIMEOUT_MARGIN_SECONDS, timeout / 2)
 
     @property
     def seconds_left(self) -> float:
         """Seconds until the deadline."""
         return self._deadline - self._now()
+
+    @property
+    def seconds_to_wait(self) -> float:
+        """Seconds left for waiting and retrying.
+
+        An attempt may use up a short timeout, but a refusal must arrive before the caller times out and is in doubt.
+        """
+        return self._waits_until - self._now()
 
     @property
     def may_have_changed_state(self) -> bool:

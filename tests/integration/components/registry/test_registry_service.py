@@ -206,7 +206,7 @@ async def test_a_refused_request_is_not_retried_just_before_its_deadline(folder:
     async def refuse_near_the_deadline(call, node):
         if call.was_rejected:
             raise errors.Timeout("the retry had too little time")
-        monkeypatch.setattr(ForwardedCall, "seconds_left", 0.01)
+        monkeypatch.setattr(ForwardedCall, "seconds_to_wait", 0.01)
         raise errors.NoService("the server has stopped")
 
     async with server_and_client(folder) as (server_node, client_node, _):
@@ -216,6 +216,18 @@ async def test_a_refused_request_is_not_retried_just_before_its_deadline(folder:
         monkeypatch.setattr(ForwardedCall, "send_to", refuse_near_the_deadline)
         with pytest.raises(errors.NoQuorum):
             await client_node.bus.call("registry", "get", key="/cluster/servers")
+
+
+@pytest.mark.slow
+async def test_a_timeout_within_the_grace_period_ends_with_a_refusal(folder: Path, monkeypatch) -> None:
+    monkeypatch.setattr("covey.components.registry.runtime.forwarding.NO_PRIMARY_GRACE_SECONDS", 3600)
+    async with server_and_client(folder) as (_, client_node, _):
+        await client_node.start()
+        await client_node.bus.wait_for_service("registry")
+        # This is about the time that `wait_for_ready` has left after the first refusal.
+        with pytest.raises(errors.NoQuorum) as caught:
+            await client_node.bus.call("registry", "put", key="/app/a", value=1, timeout=0.24)
+        assert not caught.value.may_have_run
 
 
 @pytest.mark.slow
