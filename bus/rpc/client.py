@@ -246,13 +246,17 @@ class Client:
         self._subscriptions.close()
         self._outbox.add_control(GOODBYE, b"")
         self._outbox.flush()
-        await self._outbox.connection.close()
+        try:
+            await self._outbox.connection.close()
+        finally:
+            self._outbox.unconfirmed_sends.close()
         await notify_closed(self._middleware)
 
     def _disown(self) -> None:
         """Make this client fail at once in a forked child, without touching the parent's connection."""
         if not self._closed:
             self._closed = self._is_inherited = self._registrar.is_closed = True
+            self._outbox.unconfirmed_sends.disown()
             self._outbox.discard()
             self._subscriptions.close(inherited_error())
 
@@ -739,6 +743,8 @@ class Client:
             self._registrar.awaited = welcome.awaited or ()
             if isinstance(self._outbox.connection, IpcConnection):
                 self._outbox.connection.channel = welcome.channel or b""
+                if welcome.channel and not self._is_component:  # Components tolerate the loss of their messages.
+                    self._outbox.unconfirmed_sends.watch(self._outbox.connection)
             self._dispatcher.cluster_id = welcome.node.cluster_id
             self.welcomed.set()
             self._subscriptions.configure(welcome.node.number, welcome.node.cluster_id)
@@ -756,11 +762,18 @@ class Client:
         elif envelope.topic == CANCEL:
             for call_id in envelope.ids:
                 self._dispatcher.cancel(envelope.source, call_id)
-        elif envelope.topic != HELLO_WANTED:
+        elif envelope.topic == HELLO_WANTED:
+            self._handle_hello_wanted()
+        else:
             self._subscriptions.handle_control(envelope.topic, body)
-        # The broker sends this for every message from a client that it does not know. Only the first one starts a
-        # registration, and the others are ignored while a hello is unanswered.
-        elif self._is_registered or not (self._pending_hellos or self._is_reregistering):
+
+    def _handle_hello_wanted(self) -> None:
+        """Handle the broker's response to each message that it has dropped because it does not know this client.
+
+        Only the first one starts a registration, and the others start none while a hello is unanswered.
+        """
+        self._outbox.unconfirmed_sends.report("the broker forgot this client")
+        if self._is_registered or not (self._pending_hellos or self._is_reregistering):
             self._calls.fail_all("the broker was restarted")
             self._reregister()
         elif not self._pending_hellos:
@@ -819,6 +832,7 @@ class Client:
         self._disconnected = True
         self._registrar.connection_ended()
         self._outbox.discard()
+        self._outbox.unconfirmed_sends.report("the broker disconnected")
         self._calls.fail_all("the broker disconnected")
 
 

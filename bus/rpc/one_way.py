@@ -74,4 +74,6 @@ def send_prepared(bus: Client, messages: Iterable[OneWay]) -> bool:
         return False
     # Lost events still take their sequence numbers, from which subscribers learn of the loss.
     bus._outbox.send_in_order(messages)
+    if bus._disconnected:
+        bus._outbox.unconfirmed_sends.report("the broker disconnected")
     return not bus._disconnected

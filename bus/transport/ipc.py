@@ -71,6 +71,8 @@ class IpcConnection:
         """Set once the first connection is established."""
         self.draining = False
         """Whether messages are being handled, so that `on_drained` is about to be called."""
+        self.on_confirmed: Callable[[int], None] = lambda sent_bytes: None
+        """Called when the broker has routed the messages up to an earlier value of `sent_bytes`."""
         self._path = path
         self._on_message = on_message
         self._on_drained = on_drained
@@ -89,25 +91,31 @@ class IpcConnection:
     @property
     def is_behind(self) -> bool:
         """Whether the broker reads more slowly than this client sends. Any thread may ask."""
-        return self._sent_bytes - self._confirmed_bytes > 3 * SYNC_BYTES
+        return self.sent_bytes - self._confirmed_bytes > 3 * SYNC_BYTES
 
     @property
     def full(self) -> bool:
         """Whether the broker is so far behind that nothing more should be sent."""
-        if self._sent_bytes - self._confirmed_bytes <= MAX_UNCONFIRMED_BYTES or not (self._dealer and self.channel):
+        if self.sent_bytes - self._confirmed_bytes <= MAX_UNCONFIRMED_BYTES or not (self._dealer and self.channel):
             return False
         self._deferring = True  # The caller may never yield to the loop, so read the confirmations now.
         self._dealer.socket.drain(at_least=sys.maxsize)
         self._deferring = False
-        return self._sent_bytes - self._confirmed_bytes > MAX_UNCONFIRMED_BYTES
+        return self.sent_bytes - self._confirmed_bytes > MAX_UNCONFIRMED_BYTES
 
     def put(self, envelope: bytes, body: Any) -> None:
         """Send a message. A large body is not copied and must not change."""
         if self._dealer and self._dealer.ready:
             self._dealer.send([envelope, body])
-            self._sent_bytes += len(envelope) + len(body)
-            if self._sent_bytes - self._synced_bytes >= SYNC_BYTES and self.channel:
-                self._request_confirmation(self._dealer)
+            self.sent_bytes += len(envelope) + len(body)
+            if self.sent_bytes - self._synced_bytes >= SYNC_BYTES and self.channel:
+                self.request_confirmation()
+
+    def request_confirmation(self) -> None:
+        """Ask the broker to confirm the messages so far, if it is connected."""
+        if self._dealer and self._dealer.ready:
+            self._synced_bytes = self.sent_bytes
+            self._dealer.send([SYNC_ENVELOPE, self.sent_bytes.to_bytes(8, "big")])
 
     def read_ahead(self) -> None:
         """Deliver all messages that have arrived, instead of those of one time slice."""
@@ -136,15 +144,15 @@ class IpcConnection:
     async def close(self) -> None:
         """Close once the broker has received everything: libzmq sends in the background, and exiting would stop it."""
         self._closing = True
-        buffered = self._sent_bytes - self._confirmed_bytes <= KERNEL_BUFFER_BYTES
+        buffered = self.sent_bytes - self._confirmed_bytes <= KERNEL_BUFFER_BYTES
         try:
             if self._dealer and self._dealer.ready and self._pid == os.getpid():
-                self._request_confirmation(self._dealer)
+                self.request_confirmation()
                 async with asyncio.timeout(SHORT_CLOSE_TIMEOUT_SECONDS if buffered else CLOSE_TIMEOUT_SECONDS):
                     await self._finished.wait()
         except TimeoutError:
             if not buffered:
-                lost = self._sent_bytes - self._confirmed_bytes
+                lost = self.sent_bytes - self._confirmed_bytes
                 log.warning(
                     "up to %d bytes are lost: the broker did not read them within %g s", lost, CLOSE_TIMEOUT_SECONDS
                 )
@@ -159,7 +167,7 @@ class IpcConnection:
         self._dealer = self._feed = None
         self._inbox: dict[int, tuple[bytes, Any]] = {}  # By position in the broker's sequence.
         self._unnumbered = self._handled = 0
-        self._sent_bytes = self._synced_bytes = self._confirmed_bytes = 0
+        self.sent_bytes = self._synced_bytes = self._confirmed_bytes = 0
 
     def _connect(self) -> None:
         if self._closing:
@@ -196,10 +204,6 @@ class IpcConnection:
         if was_up:
             self._on_down()
 
-    def _request_confirmation(self, dealer: Dealer) -> None:
-        self._synced_bytes = self._sent_bytes
-        dealer.send([SYNC_ENVELOPE, self._sent_bytes.to_bytes(8, "big")])
-
     def _on_dealer_message(self, frames: list[Any]) -> None:
         """Record a confirmation, or file a message under its position in the broker's sequence.
 
@@ -208,13 +212,14 @@ class IpcConnection:
         """
         if frames[0] == SYNC_ENVELOPE:
             self._confirmed_bytes = int.from_bytes(frames[1], "big")
+            self.on_confirmed(self._confirmed_bytes)
         elif len(frames) == 3:
             self._inbox[int.from_bytes(frames[2], "big")] = frames[0], frames[1]
         else:
             self._unnumbered += 1
             self._inbox[self._unnumbered] = frames[0], frames[1]
         # A broker without `BusCapability.SYNC` answers any message after a goodbye with `hello?`.
-        if self._closing and (self._confirmed_bytes == self._sent_bytes or frames[0] == _HELLO_WANTED_ENVELOPE):
+        if self._closing and (self._confirmed_bytes == self.sent_bytes or frames[0] == _HELLO_WANTED_ENVELOPE):
             self._finished.set()
 
     def _on_feed_message(self, frames: list[Any], _: zmq.Frame) -> None:

@@ -26,6 +26,7 @@ from ...transport.ipc import IpcConnection
 from ...transport.priorities import is_for_user, is_urgent, mixed_topic
 from ...transport.traffic import BULK_TOPIC_SUFFIXES
 from ..header_context import NO_HEADERS
+from .unconfirmed_sends import UnconfirmedSends
 
 log = logging.getLogger(__name__)
 
@@ -200,6 +201,7 @@ class Outbox:
 
     def __init__(self, connection: IpcConnection | Pipe, sequences: dict[str, tuple[int, int]]) -> None:
         self.connection = connection
+        self.unconfirmed_sends = UnconfirmedSends()
         self._sequences = sequences
         self._loop = asyncio.get_running_loop()
         self._request_batches: dict[str, Batch] = {}
@@ -257,6 +259,8 @@ class Outbox:
                 pass  # `_send` deals with a response whose envelope cannot be encoded.
             else:
                 self.connection.put(frame, item)
+                if not number and kind is REQUEST:
+                    self.unconfirmed_sends.add(1, topic)
                 return
         batches = (
             self._request_batches
@@ -393,6 +397,7 @@ class Outbox:
         for entry in self._take_open_batches():
             if isinstance(entry, Batch):
                 self._consume_sequence(entry)  # The gap in the sequence numbers tells subscribers about the loss.
+                self._count_sends(entry)
 
     def _take_open_batches(self) -> list[Batch | ControlMessage]:
         batches = list(self._open_batches)
@@ -468,6 +473,19 @@ class Outbox:
                 log.warning("dropped a reply to '%.40s': %s", batch.variant[1], error)
                 return
         self.connection.put(*message)
+        self._count_sends(batch)
+
+    def _count_sends(self, batch: Batch) -> None:
+        """Record the one-way requests of a batch as unconfirmed. They have no id, or among calls the id 0."""
+        kind, topic, _, _ = batch.variant
+        if kind is not REQUEST:
+            return
+        if not batch.ids:
+            self.unconfirmed_sends.add(len(batch.items), topic)
+        elif batch.variants and 0 in batch.ids:
+            last = len(batch.ids) - 1 - batch.ids[::-1].index(0)
+            _, topic, _, _ = list(batch.variants)[batch.variant_indexes[last]]
+            self.unconfirmed_sends.add(batch.ids.count(0), topic)
 
 
 def _retained_size(envelope: Envelope, item: bytes) -> int:
