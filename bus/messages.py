@@ -423,3 +423,8 @@ def split_address(destination: str) -> tuple[str, int | str | None]:
     if not (host and colon and port.isdecimal()):
         raise ValueError(f"'{node}' is neither a node number nor host:port")
     return service, node
+
+
+def count_one_way(request: Envelope) -> int:
+    """Return the number of one-way requests in a message. They have no id, or among calls the id 0."""
+    return request.ids.count(0) if request.ids else request.count

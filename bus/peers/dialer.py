@@ -562,7 +562,9 @@ class Dialer:
         self._back_off(now)  # This also delays the next connection on demand.
         if not keep_open:
             self._transition(State.IDLE)
-        return Down(self.key, reason, reached, lost, session.unacknowledged_envelopes() if session else ())
+        if session is None:
+            return Down(self.key, reason, reached)
+        return Down(self.key, reason, reached, lost, session.unacknowledged_envelopes(), session.unsent_envelopes())
 
     def _clear_session(self) -> None:
         self.session = None

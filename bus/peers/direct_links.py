@@ -98,7 +98,7 @@ class DirectLinks:
             self._make_hello,
             self._on_outbound_message,
             lambda key: None,
-            lambda key, reason, reached: self._on_outbound_down(key, reason),
+            lambda down: self._on_outbound_down(down.key, down.reason),
             lambda key: self._on_outbound_down(key, "the link was idle"),
             self.counters,
             on_drained,
@@ -258,7 +258,7 @@ class DirectLinks:
             self._announced.pop(key, None)
             self._loop.call_soon(self._outbound_links.remove, key, "another node has that address")
 
-    def _on_outbound_down(self, key: LinkKey, reason: str) -> None:
+    def _on_outbound_down(self, key: LinkKey | bytes, reason: str) -> None:
         assert isinstance(key, int)
         if key in self._verified:
             self._verified.discard(key)

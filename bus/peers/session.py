@@ -19,6 +19,7 @@ import struct
 import sys
 from collections import deque
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -138,7 +139,7 @@ class Up(msgspec.Struct, frozen=True):
 class Down(msgspec.Struct, frozen=True):
     """The session failed with `lost` messages unacknowledged. If `reached`, the peer may have received them.
 
-    A dialer adds their encoded `envelopes`.
+    A dialer adds their encoded `envelopes`, and again in `unsent` those that the peer can never deliver.
     """
 
     key: LinkKey | bytes
@@ -146,6 +147,7 @@ class Down(msgspec.Struct, frozen=True):
     reached: bool = True
     lost: int = 0
     envelopes: tuple[bytes, ...] = ()
+    unsent: tuple[bytes, ...] = ()
 
 
 class Closed(msgspec.Struct, frozen=True):
@@ -289,11 +291,20 @@ class Session:
 
     def unacknowledged_envelopes(self) -> tuple[bytes, ...]:
         """Return the encoded envelopes of the messages that the peer is not known to have received."""
-        # `_queue` has sent messages (DATA) and pieces of messages. Only a message's last piece has its envelope.
+        return self._envelopes_after(self._acked)
+
+    def unsent_envelopes(self) -> tuple[bytes, ...]:
+        """Return the encoded envelopes of the messages whose end was never written to any connection."""
+        return self._envelopes_after(self._sent)
+
+    def _envelopes_after(self, number: int) -> tuple[bytes, ...]:
+        """Return the encoded envelopes of the messages that end after the frame with this number."""
+        # `_queue` has numbered messages (DATA) and pieces of messages. Only a message's last piece has its envelope.
         # `completes` is None for the earlier pieces. `backlog` has the messages that are not yet completely sent.
-        message_ends = [entry for entry in self._queue if entry.completes is not None]
-        sent = [entry.frames[0] if entry.type == DATA else envelope_in(entry.frames) for entry in message_ends]
-        return (*sent, *(message.frames[0] for message in self.backlog))
+        entries = islice(self._queue, number - self._acked, None)
+        message_ends = [entry for entry in entries if entry.completes is not None]
+        numbered = [entry.frames[0] if entry.type == DATA else envelope_in(entry.frames) for entry in message_ends]
+        return (*numbered, *(message.frames[0] for message in self.backlog))
 
     def has_timed_out(self, now: float) -> bool:
         """Whether the peer has timed out."""

@@ -134,11 +134,7 @@ class Broker:
             self._sweeper.cancel()
             self._retained_files.close()
         self.peers.close()
-        for job in self.router.exchange.pools.waiting_jobs():
-            if not job.envelope.ids:
-                self.router.exchange.failures.record_lost_sends(
-                    1, job.role, job.envelope.topic, "the broker has stopped"
-                )
+        self.router.exchange.record_held_sends_as_lost()
         self._lost_sends.close()
         if self._started:
             listeners.pop(self.endpoint, None)

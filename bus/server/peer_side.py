@@ -25,6 +25,7 @@ from ..messages import (
     NodeInfo,
     Peer,
     Role,
+    count_one_way,
 )
 from ..peers.authorization import Authorizer
 from ..peers.endpoints import (
@@ -38,6 +39,7 @@ from ..peers.inbound import InboundLinks
 from ..peers.join_port import JoinPort
 from ..peers.link_meter import Connected, LinkMeter
 from ..peers.outbound import Links, endpoint, parse_endpoint
+from ..peers.session import Down
 from ..rpc.calls.lost_sends import LostSends
 from ..transport.keys import Keys, is_key
 from ..transport.listener import Incoming
@@ -302,9 +304,11 @@ class PeerSide:
         self._reachability.note_link_up(key)
         self._outlet.flush()
 
-    def _on_link_down(self, key: LinkKey, reason: str, reached: bool) -> None:
-        self._outlet.queued += self._router.link_down(key, reason, reached)
-        self._reachability.note_link_down(key, reason, reached)
+    def _on_link_down(self, down: Down) -> None:
+        assert not isinstance(down.key, bytes), "only inbound sessions have such keys"
+        unsent = [(each.source, number) for each in _requests_in(down.unsent) for number in each.ids if number]
+        self._outlet.queued += self._router.link_down(down.key, down.reason, down.reached, unsent)
+        self._reachability.note_link_down(down.key, down.reason, down.reached)
         self._outlet.flush()
 
     def _on_inbound_down(self, key: bytes, reason: str) -> None:
@@ -324,16 +328,13 @@ class PeerSide:
     def _log_unacknowledged_sends(self, frames: Sequence[bytes], reason: str, reached: bool) -> None:
         """Log the one-way requests of users that were unacknowledged when a link went down.
 
-        `frames` are encoded envelopes, in which a one-way request has no id or the id 0. The link has already counted
-        these messages as `messages_lost`.
+        `frames` are encoded envelopes. The link has already counted these messages as `messages_lost`.
         """
         outcome = "the link ended before confirming their arrival" if reached else "the node cannot be reached"
-        for frame in frames:
-            with suppress(Malformed):
-                envelope = codec.decode_envelope(frame)
-                count = envelope.ids.count(0) if envelope.ids else envelope.count
-                if count and envelope.kind is REQUEST and envelope.role != Role.COMPONENT:
-                    self._lost_sends.add(count, envelope.topic, f"{outcome}: {reason}")
+        for envelope in _requests_in(frames):
+            count = count_one_way(envelope)
+            if count and envelope.role != Role.COMPONENT:
+                self._lost_sends.add(count, envelope.topic, f"{outcome}: {reason}")
 
     def _publish_refusal(self, refusal: Refusal) -> None:
         self._outlet.send(self._router.publishing.publish_own(REFUSED_TOPIC, msgspec.to_builtins(refusal)))
@@ -356,3 +357,12 @@ class PeerSide:
             or self._router.directory.is_reserved_topic(service)
             or self._router.directory.is_provided(service)
         )
+
+
+def _requests_in(frames: Iterable[bytes]) -> Iterator[Envelope]:
+    """Decode envelopes, and yield those of requests."""
+    for frame in frames:
+        with suppress(Malformed):
+            envelope = codec.decode_envelope(frame)
+            if envelope.kind is REQUEST:
+                yield envelope

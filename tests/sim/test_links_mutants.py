@@ -106,6 +106,10 @@ def count_no_losses(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Session, "unacknowledged", property(lambda self: 0))
 
 
+def report_unacknowledged_as_unsent(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Session, "unsent_envelopes", Session.unacknowledged_envelopes)
+
+
 def discard_queue_on_disconnect(patch: pytest.MonkeyPatch) -> None:
     detach = Session.detach
 
@@ -197,6 +201,7 @@ CASES: list[tuple[Mutation, Callable[[], None], str]] = [
     (omit_sequence_from_heartbeats, scenarios.lost_last_message_is_resent, "no silent loss"),
     (count_no_losses, scenarios.stall_in_both_directions_is_reported_on_both_sides, "losses are reported"),
     (discard_queue_on_disconnect, scenarios.stall_in_both_directions_is_reported_on_both_sides, "losses are reported"),
+    (report_unacknowledged_as_unsent, random_faults, "unsent is never delivered"),
     (keep_replaced_sessions, scenarios.replaced_session_ends_at_once, "a replaced session ends"),
     (
         time_out_without_an_end_frame,

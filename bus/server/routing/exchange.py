@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from ....errors import (
     Cancelled,
@@ -21,6 +22,7 @@ from ...messages import (
     NodeInfo,
     Peer,
     WorkerOptions,
+    count_one_way,
 )
 from ...peers.endpoints import (
     Connection,
@@ -35,6 +37,7 @@ from ...peers.endpoints import (
 from ..grants import Grants
 from .directory import Directory
 from .failures import Failures
+from .jobs import JobKey
 from .latencies import Latencies
 from .pending import PendingRequests
 from .requests import Requests
@@ -118,27 +121,48 @@ class Exchange:
         hint = "the request may have taken effect; check before retrying"
         return ServiceDied(f"{address} died before it responded to '{pending.topic}'", hint)
 
-    def link_down(self, key: LinkKey, reason: str, reached: bool) -> list[Output]:
-        """Fail the requests on a broken link. `reached`: the peer may have received them."""
+    def link_down(self, key: LinkKey, reason: str, reached: bool, unsent: Sequence[JobKey]) -> list[Output]:
+        """Fail the requests on a broken link. `reached`: the peer may have received them, except the `unsent` ones."""
         hint = "`covey liveness status` shows the live nodes"
         if isinstance(key, str):
             hint = "check the address, and that a daemon was started with it"
-        if reached:
-            hint = f"the request may have taken effect, check before retrying; {hint}"
         self.locator.node_down(node_of(key))
         connection = Connection("link", key)
+        self.pools.handle_failed_sends(connection, unsent, reached=False)
         self.pools.handle_failed_sends(connection, None, reached)
         if (node := node_of(key)) is not None:
             self.pools.set_capacities(node, {})
         details = {} if node is None else {"node": node}
 
-        def make_error(pending: Pending) -> Unreachable:
-            address = self._directory.node_names.address(pending.destination)
-            error = Unreachable(f"{address} cannot be reached: {reason}", hint, **details)
-            return error if reached else not_run(error)
+        def make_error(pending: Pending, may_have_run: bool) -> Unreachable:
+            message = f"{self._directory.node_names.address(pending.destination)} cannot be reached: {reason}"
+            if not may_have_run:
+                return not_run(Unreachable(message, hint, **details))
+            return Unreachable(message, f"the request may have taken effect, check before retrying; {hint}", **details)
 
-        outputs = self.failures.fail(self.pending.select(lambda pending: pending.target == connection), make_error)
+        requests = self.pending.select(lambda pending: pending.target == connection)
+        in_doubt = set(requests).difference(unsent) if reached else set()
+        outputs = self.failures.fail(
+            (request for request in requests if request in in_doubt), partial(make_error, may_have_run=True)
+        )
+        outputs += self.failures.fail(
+            (request for request in requests if request not in in_doubt), partial(make_error, may_have_run=False)
+        )
         return outputs + self.pools.dispatch_all(self.clock())
+
+    def record_held_sends_as_lost(self) -> None:
+        """Report the one-way requests for which this broker is still responsible, because it stops."""
+        reason = "the broker has stopped"
+        for job in self.pools.waiting_jobs():
+            if not job.envelope.ids:
+                self.failures.record_lost_sends(1, job.role, job.envelope.topic, reason)
+        for key, (_, node) in self.pools.remote_jobs.items():
+            job = node.active[key]
+            if not job.envelope.ids:  # Its node may yet decline it, or not have received it.
+                self.failures.record_lost_sends(1, job.role, job.envelope.topic, f"{reason} before a receipt arrived")
+        for request in self.locator.waiting_requests():
+            envelope = request.envelope
+            self.failures.record_lost_sends(count_one_way(envelope), request.origin.role, envelope.topic, reason)
 
     def busy_links(self) -> set[LinkKey]:
         """Return the links with requests in flight."""

@@ -125,6 +125,10 @@ class Locator:
         self._node_names = node_names
         self._cache = {service: entry for service, entry in self._cache.items() if entry[0] in peers}
 
+    def waiting_requests(self) -> list[Unrouted]:
+        """Return the requests that wait for a search."""
+        return [request for search in self._searches.values() for request in (*search.queue, *search.latecomers)]
+
     def node_down(self, node: int | None) -> None:
         """Drop the cached locations on a node."""
         self._cache = {service: entry for service, entry in self._cache.items() if entry[0] != node}

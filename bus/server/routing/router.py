@@ -9,7 +9,7 @@ envelopes are counted and dropped. A message from a peer is never forwarded to a
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -37,6 +37,7 @@ from ...messages import (
     Kind,
     NodeInfo,
     Peer,
+    count_one_way,
 )
 from ...peers.endpoints import (
     Connection,
@@ -58,6 +59,7 @@ from .connections import Connections
 from .directory import Directory
 from .early_lookups import EarlyLookups
 from .exchange import Exchange
+from .jobs import JobKey
 from .publishing import Publishing
 from .requests import MAX_IN_FLIGHT
 from .subscriptions import Subscriptions
@@ -117,10 +119,10 @@ class Router:
             outputs += self.from_client(client.connection.key, envelope, body, self.exchange.clock())
         return outputs
 
-    def link_down(self, key: LinkKey, reason: str, reached: bool = True) -> list[Output]:
-        """Fail the requests on a broken link. `reached`: the peer may have received them."""
+    def link_down(self, key: LinkKey, reason: str, reached: bool = True, unsent: Sequence[JobKey] = ()) -> list[Output]:
+        """Fail the requests on a broken link. `reached`: the peer may have received them, except the `unsent` ones."""
         self.subscriptions.link_down(key)
-        return self.exchange.link_down(key, reason, reached)
+        return self.exchange.link_down(key, reason, reached, unsent)
 
     def sweep(self, now: float) -> list[Output]:
         """Run once a second: expire requests, retry subscriptions and deliveries, and publish loss counters."""
@@ -324,7 +326,7 @@ class Router:
                 for call_id in envelope.ids
                 if call_id in table and table[call_id].target == output.connection
             ]
-            one_way_count = envelope.ids.count(0) if envelope.ids else envelope.count
+            one_way_count = count_one_way(envelope)
             self.exchange.failures.record_lost_sends(one_way_count, envelope.role, envelope.topic, error.message)
             return self.exchange.failures.fail(requests, lambda _: not_run(error)) + pools.dispatch_all(
                 self.exchange.clock()

@@ -235,7 +235,7 @@ async def test_a_refused_link_reports_that_its_key_is_not_trusted() -> None:
             lambda: [b"hello", b""],
             lambda *_: None,
             lambda _: None,
-            lambda _, reason, reached: downs.append(reason),
+            lambda down: downs.append(down.reason),
             keys=Keys.make(),
         )
         links.send(2, Kind.REQUEST, [b"x", b""])

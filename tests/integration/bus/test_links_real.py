@@ -61,7 +61,7 @@ class Side:
             lambda: [b"hello", b""],
             lambda _, frames, host: self._record(frames),
             lambda _: self._up(),
-            lambda _, reason, reached: self.downs.append((monotonic(), reason, reached)),
+            lambda down: self.downs.append((monotonic(), down.reason, down.reached)),
         )
         self.inbound = InboundLinks(self._on_inbound_message, self._down)
 

@@ -73,7 +73,7 @@ async def test_output_to_a_peer_that_does_not_read_is_bounded() -> None:
         lambda: [b"hello", b""],
         lambda *_: None,
         lambda _: None,
-        lambda _, reason, reached: downs.append(reason),
+        lambda down: downs.append(down.reason),
         keys=Keys.make(),
     )
     links.send(2, Kind.REQUEST, [b"first", b""])

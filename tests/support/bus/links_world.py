@@ -2,7 +2,7 @@
 
 Every message that a side sends is recorded, and every delivery is checked at once: a session must deliver a prefix of
 its messages, in order and without duplicates. When a session ends, each message that is not reported as lost must have
-arrived.
+arrived, and one that is reported as unsent must never arrive.
 """
 
 from __future__ import annotations
@@ -74,6 +74,8 @@ class World:
         # The messages sent, by side and session.
         self.sent_bodies: dict[tuple[str, int], list[bytes]] = defaultdict(list)
         self.arrived: dict[tuple[str, int], int] = defaultdict(int)  # The number delivered, by sender and session.
+        self.unsent: set[bytes] = set()  # The envelopes that A has reported as unsent. Each is unique.
+        self.delivered: set[bytes] = set()  # The envelopes that B has delivered.
         self.sent = {"A": 0, "B": 0}
         self.overloaded = 0
         self.faults: list[str] = []
@@ -110,9 +112,10 @@ class World:
     def send_a(self, size: int = 1, kind: Kind = Kind.REQUEST) -> None:
         if self.paused["A"]:
             return
-        body = f"A{self.a_runs}.{self.sent['A']}".encode().ljust(size, b".")
+        name = f"A{self.a_runs}.{self.sent['A']}".encode()
+        body = name.ljust(size, b".")
         try:
-            effects = self.a.send(self.now, kind, [b"h", body])
+            effects = self.a.send(self.now, kind, [name, body])
         except Overloaded:
             self.overloaded += 1
             return
@@ -279,6 +282,9 @@ class World:
             number = self.last_of_a
         if isinstance(effect, Down):
             self.downs.append((self.now, side, effect))
+            self.unsent |= set(effect.unsent) - {b"hello"}  # Every session has the same hello.
+            if both := self.unsent & self.delivered:
+                raise self.failure(f"unsent is never delivered: {min(both)!r} was delivered before")
         else:
             self.closed.append((self.now, side))
         delivered = len(self.sent_bodies[side, number]) - effect.lost
@@ -298,6 +304,11 @@ class World:
         elif before >= len(sent) or sent[before] != body:
             raise self.failure(f"in order, once: {side} got {body!r} at {before + 1} of {sent[: before + 1][-3:]}")
         self.arrived[sender, number] += 1
+        if sender == "A":
+            envelope = bytes(effect.frames[0])
+            if envelope in self.unsent:
+                raise self.failure(f"unsent is never delivered: {envelope!r} was delivered afterwards")
+            self.delivered.add(envelope)
 
     def _transmit(self, side: str, frames: list[Any]) -> None:
         connection = self.connection

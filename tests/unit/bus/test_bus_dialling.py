@@ -200,6 +200,21 @@ def test_an_idle_link_closes_unless_it_is_busy_or_kept_open() -> None:
     assert dialer.send(99.0, Kind.REQUEST, BODY) == [Connect(A)]
 
 
+def test_only_messages_that_were_never_written_are_reported_as_unsent() -> None:
+    dialer = connected_dialer()
+    assert dialer.session is not None
+    dialer.session.is_paced = True
+    dialer.send(1.0, Kind.REQUEST, [b"written", b""])
+    dialer.send(1.0, Kind.REQUEST, [b"partly written", bytes(4_000_000)])
+    dialer.handle_failure(1.0, "connection closed")
+    dialer.send(1.0, Kind.REQUEST, [b"queued", b""])
+    dialer.handle_deadline(1.5)
+    refusals = [dialer.handle_failure(1.5, "cannot connect", refused=True) for _ in dialer.addresses]
+    down = only([*refusals[-1]], Down)
+    assert down.reached and b"written" in down.envelopes
+    assert down.unsent == (b"partly written", b"queued")
+
+
 def test_a_stopped_link_reports_the_reason_and_its_losses() -> None:
     dialer = connected_dialer()
     effects = dialer.stop(1.0, END_REJECTED, "it is no peer any more")

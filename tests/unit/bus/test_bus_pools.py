@@ -268,6 +268,11 @@ def test_a_request_goes_elsewhere_only_if_it_cannot_have_reached_a_failed_node(b
     balancing.check_invariants()
 
 
+def test_a_request_that_a_failed_link_never_wrote_goes_elsewhere(balancing: Router) -> None:
+    assert routes(balancing.link_down(2, "reset", reached=True, unsent=[(CALLER, 1)])) == [(3, "jobs@any", 1)]
+    balancing.check_invariants()
+
+
 def test_the_service_is_searched_again_when_all_known_workers_have_left(balancing: Router) -> None:
     decline(balancing, 2, 1)
     assert [envelope_of(output).topic for output in decline(balancing, 3, 1)] == ["bus.status"] * 2
