@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from .bus.rpc.services.service import Requests as Requests
     from .bus.rpc.services.service import Service as Service
     from .bus.rpc.services.service import verb as verb
+    from .bus.rpc.streams.reader import Stream as Stream
     from .bus.rpc.timing.retry_delay import RetryDelay as RetryDelay
     from .bus.rpc.typed.interface import Interface as Interface
     from .bus.server.grant_lookup import fetch_grant as fetch_grant
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from .components.client.blocking.operations import SyncNodes as SyncNodes
     from .components.client.blocking.queues import SyncJob as SyncJob
     from .components.client.blocking.queues import SyncQueue as SyncQueue
+    from .components.client.blocking.streams import SyncStream as SyncStream
     from .components.client.connection import Connection as Connection
     from .components.client.connection import connect as connect
     from .components.client.context import ComponentContext as ComponentContext
@@ -153,6 +155,8 @@ _HOMES: dict[str, str] = {
     "headers": "bus.rpc.header_context",
     **dict.fromkeys(("Message", "Middleware"), "bus.rpc.middleware"),
     "RetryDelay": "bus.rpc.timing.retry_delay",
+    "Stream": "bus.rpc.streams.reader",
+    "SyncStream": "components.client.blocking.streams",
     **dict.fromkeys(("Event", "Subscription"), "bus.rpc.events.subscription"),
     **dict.fromkeys(("Connection", "connect"), "components.client.connection"),
     "Cluster": "components.client.operations.cluster",

@@ -54,6 +54,8 @@ class BusCapability:
     """A client can ask for bodies without compression."""
     BINDING = Feature("0.6.0", "cluster")
     """A client can bind its connection to one cluster."""
+    STREAMS = Feature("0.8.0", "streams")
+    """The broker passes on the start of a stream, and routes its pulls to the client that provides it."""
 
     READ_ONLY = Capability("0.2.0")
     """A client can ask for the read-only role."""

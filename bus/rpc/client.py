@@ -60,6 +60,7 @@ from ..messages import (
     Welcome,
     WorkerOptions,
 )
+from ..streams import START_SUFFIX
 from ..transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
 from ..transport.inproc import Pipe, listener_at
 from ..transport.ipc import IpcConnection
@@ -71,13 +72,14 @@ from .calls.pending_calls import PendingCalls
 from .events.subscription import Subscription, Subscriptions, wildcard_hint
 from .header_context import clear_headers, current_headers, explicit_headers, housekeeping, skips_middleware
 from .local_endpoint import find_endpoint
-from .middleware import Message, Middleware, notify_closed, select_middleware
+from .middleware import Message, Middleware, Wrapping, notify_closed, select_middleware
 from .services.execution import executions, remaining_seconds
 from .services.inbox import Inbox
 from .services.progress import Progress
 from .services.registrar import Registrar
 from .services.request_dispatch import RequestDispatcher
 from .services.service import Service, Sharing, arguments_named, current_cause
+from .streams.reader import Stream, StreamSource
 from .wrapped_sending import send_wrapped
 
 if TYPE_CHECKING:
@@ -352,6 +354,40 @@ class Client:
         result = await self.call(service, verb, arguments, **keywords)
         return models.convert(result, annotation, f"the result of '{service}.{verb}'")
 
+    def stream(
+        self,
+        service: str,
+        verb: str,
+        arguments: Mapping[str, Any] | BaseModel | None = None,
+        /,
+        *,
+        node: int | str | None = None,
+        timeout: float | None = DEFAULT_TIMEOUT_SECONDS,
+        request_id: str = "",
+        cause: str = "",
+        cluster: str = "",
+        **keywords: Any,
+    ) -> Stream[Any]:
+        """Return the items of a generator method, for `async with` and then `async for`.
+
+        Arguments and options are those of `call`, but `timeout` limits only the start. Leaving the block closes the
+        generator. If the stream breaks, the iteration raises the error after the items that have arrived.
+        """
+        if BusCapability.STREAMS.name not in self._features:
+            raise not_run(Refused("this node is too old for streams", "upgrade and restart its daemon"))
+        topic = f"{service}.{verb}"
+        message = self._describe_request("call", topic, self._destination(service, node), arguments, keywords)
+        keywords = dict(keywords, node=node, request_id=request_id, cause=cause, cluster=cluster)
+        request = partial(Client.call, self, service, verb + START_SUFFIX, arguments, **keywords)
+        source = StreamSource(
+            topic,
+            MAX_TIMEOUT_SECONDS if timeout is None else timeout,
+            wrapping=partial(Wrapping, () if skips_middleware.get() else self._outgoing, "outgoing", message),
+            start=partial(send_wrapped, self, (), message, request),
+            call=partial(Client.call, self),
+        )
+        return Stream(source)
+
     async def send(
         self,
         service: str,
@@ -525,7 +561,7 @@ class Client:
             drain = DEFAULT_DRAIN_SECONDS if shared else 0.0
         if not (isinstance(drain, int | float) and drain >= 0):
             raise UsageError(f"drain must be a number of seconds, not {drain!r}")
-        service = Service(name, verbs, shared, concurrency)
+        service = Service(name, verbs, shared, concurrency, self._dispatcher.streams.run)
         service.middleware = self._incoming
         if shared == "cluster" and BusCapability.WORKERS.name not in self._features:
             log.warning("this node is too old to balance '%s' across nodes; it is shared on this node only", name)
@@ -746,6 +782,7 @@ class Client:
                 if welcome.channel and not self._is_component:  # Components tolerate the loss of their messages.
                     self._outbox.unconfirmed_sends.watch(self._outbox.connection)
             self._dispatcher.cluster_id = welcome.node.cluster_id
+            self._dispatcher.streams.welcome = welcome
             self.welcomed.set()
             self._subscriptions.configure(welcome.node.number, welcome.node.cluster_id)
             self._follow_cluster(welcome)
@@ -792,6 +829,7 @@ class Client:
     def _reregister(self) -> None:
         """Register with a broker that does not know this client."""
         self._registrar.connection_ended()
+        self._dispatcher.streams.break_all()
         self._is_registered = False  # The broker's welcome sets it again.
         self._subscriptions.loss_totals = (0, 0, 0)
         self._reported_losses = (0, 0, 0)
@@ -831,6 +869,7 @@ class Client:
         self._inbox.finish()
         self._disconnected = True
         self._registrar.connection_ended()
+        self._dispatcher.streams.break_all()
         self._outbox.discard()
         self._outbox.unconfirmed_sends.report("the broker disconnected")
         self._calls.fail_all("the broker disconnected")

@@ -14,9 +14,12 @@ from ..messages import (
     Envelope,
     Kind,
 )
+from ..streams import PROVIDER_PREFIX
 from .routing.directory import Directory
 
 CONTROL = Kind.CONTROL  # Looking up an enum member costs as much as a function call.
+
+_UNCAPTURED_PREFIXES = (TAP_TOPIC_PREFIX, PROVIDER_PREFIX)
 
 Noted = tuple[str, Envelope, bytes, str, Any, float, str]
 """A message's direction, envelope, encoded envelope, source, body and time, and why it was not delivered."""
@@ -32,10 +35,15 @@ class Capture:
         self._directory = directory
 
     def store_noted(self) -> None:
-        """Pass on the noted messages, except those of the taps themselves."""
+        """Pass on the noted messages, except those of the taps themselves, and the calls that read streams."""
         noted, self.noted = self.noted, []
         for direction, envelope, envelope_frame, source, body, now, undelivered in noted:
-            if envelope.kind is CONTROL or (envelope.topic.startswith(TAP_TOPIC_PREFIX) and not envelope.abouts):
+            if envelope.kind is CONTROL:
+                continue
+            # A mixed batch can have other items too, unless it goes to a stream's provider, and then it has tokens.
+            if envelope.topic.startswith(_UNCAPTURED_PREFIXES) and (
+                not envelope.abouts or envelope.destination.startswith(PROVIDER_PREFIX)
+            ):
                 continue
             self.recorder.record(now, direction, envelope, envelope_frame, source, body, undelivered)
             if self.taps:

@@ -12,6 +12,7 @@ from functools import lru_cache
 
 from ..counters import FORGOTTEN_SERVICES, TrafficCounters
 from ..messages import SubnetRoute
+from ..streams import PROVIDER_PREFIX
 from .counted_names import CountedNames
 from .prefix_table import Prefixes
 
@@ -132,6 +133,8 @@ class Traffic:
 def service_of(topic: str) -> str:
     """Return a topic's service, such as `registry` for `registry.put`, or "" for a control message."""
     service, dot, _ = topic.partition(".")
+    if service.startswith(PROVIDER_PREFIX):
+        service = BUS_SERVICE  # The rest of this name is different for each client.
     return BULK if topic.endswith(BULK_TOPIC_SUFFIXES) else service if dot else ""
 
 

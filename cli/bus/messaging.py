@@ -42,6 +42,7 @@ class _CallCommand(Command):
     examples=[
         "covey call registry describe",
         "covey call greeter greet name=world times=2 --node any",
+        "covey call files read path=/srv/model.bin > model.bin",
         "covey call dcm version --node all",
         "covey call cache flush --label role=web",
     ],
@@ -57,6 +58,9 @@ def call(service: str, verb: str, pairs: tuple[str, ...], node: str | None, labe
 
     Each VALUE is passed as JSON if it is valid JSON, and as a string otherwise. To pass digits as a string, quote them:
     version='"1.10"'. The method `describe` lists a service's methods and their arguments.
+
+    If the method returns a stream, each item is printed on a line as it arrives, and --timeout limits only the start.
+    Items that are bytes are written to a pipe or a file unchanged. With -o json, each line is `{"item": ITEM}`.
 
     With --node all or --label, the nodes are called at the same time, and each one's result or error is printed. The
     exit code is then 1 if any node has failed, is down or has not responded by --timeout, and 4 if no node matches.
@@ -111,7 +115,11 @@ def _call_node(service: str, verb: str, arguments: dict[str, Any], node: str | N
     except CoveyError as error:
         error.failed_call = f"{service}.{verb}"
         error.may_have_run = may_have_run
-        raise
+        if may_have_run or not error.details.get("stream"):
+            raise
+    from .streams import print_stream
+
+    return print_stream(service, verb, arguments, node)
 
 
 def _render(result: Any) -> list[Block]:

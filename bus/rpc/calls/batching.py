@@ -382,9 +382,9 @@ class Outbox:
                     self.connection.put(*entry.encode())
         self._is_idle = self._singles_in_a_row >= IDLE_AFTER_SINGLES
 
-    def add_control(self, topic: str, body: bytes, ids: tuple[int, ...] = ()) -> None:
+    def add_control(self, topic: str, body: bytes, ids: tuple[int, ...] = (), destination: str = "") -> None:
         """Queue a control message after everything queued so far."""
-        self._open_batches[ControlMessage(Envelope(Kind.CONTROL, ids, topic=topic), body)] = {}
+        self._open_batches[ControlMessage(Envelope(Kind.CONTROL, ids, "", destination, topic), body)] = {}
         self._schedule_flush()
 
     def republish_retained(self) -> None:

@@ -43,6 +43,14 @@ def describe_result(handler: Callable[..., Any], handles_batches: bool) -> dict[
         return {}
 
 
+def describe_items(generator: Callable[..., Any]) -> dict[str, Any]:
+    """Return the schema of the items that a method yields, or the empty schema if their type is unknown."""
+    try:
+        return _make_schema(get_args(evaluate_annotation(generator, "return"))[0])
+    except Exception:  # Serving never evaluates this annotation, so it can be any expression.
+        return {}
+
+
 def _describable_field(field: msgspec.structs.FieldInfo) -> tuple[str, Any, Any]:
     """Return a field's definition for `msgspec.defstruct`, without the parts that JSON Schema cannot express.
 

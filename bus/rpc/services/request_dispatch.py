@@ -29,12 +29,14 @@ from ....errors import (
 )
 from ... import codec
 from ...messages import Envelope, Kind, Role
+from ...streams import PROVIDER_PREFIX
 from ...transport.priorities import is_for_user, serves_cluster, without_user_label
 from ..calls.batching import Outbox
 from ..calls.long_polls import LongPolls
 from ..calls.lost_sends import LostSends
 from ..header_context import NO_HEADERS, current_headers
 from ..middleware import Message, Wrapping
+from ..streams.provider import ProvidedStreams
 from ..timing.deadlines import Deadlines
 from .execution import Execution, executions
 from .forked_children import await_ending_children, call_ending_children
@@ -101,6 +103,7 @@ class RequestDispatcher:
         self._waiting = WaitingRequests()
         self._lost_sends = LostSends()
         self._deadlines = Deadlines(self._loop, self._running, self._on_expired)
+        self.streams = ProvidedStreams(outbox, self._find_request_of, self._error_for_caller)
 
     def dispatch(self, envelope: Envelope, body: bytes | memoryview) -> None:
         """Handle a request message. Invalid calls get an error but are not logged, since anyone can send them."""
@@ -108,6 +111,9 @@ class RequestDispatcher:
         service = self.services.get(name)
         try:
             if service is None:
+                if name.startswith(PROVIDER_PREFIX):
+                    self.streams.handle(envelope, body)
+                    return
                 raise NoService(f"service '{name}' has stopped")
             service.received_messages += 1
             verb = find_verb(service, envelope, self.cluster_id, self._is_component)
@@ -159,6 +165,16 @@ class RequestDispatcher:
 
     def _find_request(self, source: str, call_id: int) -> int | None:
         return next((number for number, running in self._running.items() if _is_call(source, call_id, running)), None)
+
+    def _find_request_of(self, task: asyncio.Future[Any]) -> tuple[Envelope, int] | None:
+        """Return the envelope and the index of the single request that a task handles."""
+        for running in reversed(self._running.values()):
+            if running.future is task and isinstance(running.position, int):
+                return running.envelope, running.position
+        return None
+
+    def _error_for_caller(self, envelope: Envelope, error: CoveyError) -> CoveyError:
+        return error_for_caller(envelope, error, self.relays_errors)
 
     def is_idle(self, name: str) -> bool:
         """Whether no request for a service is running or waiting."""
@@ -434,6 +450,9 @@ class RequestDispatcher:
             self._outbox.flush()
 
     def _on_expired(self, number: int) -> None:
+        execution = executions.get(self._running[number].future)
+        if execution and execution.deadline == math.inf:  # A stream has started, which lifts the timeout.
+            return
         envelope = self._running[number].envelope
         message = f"'{without_user_label(envelope.topic)}' did not finish within {envelope.budget:.3g} s"
         self._abort(number, Timeout(message, "the request may still take effect"))
@@ -466,7 +485,7 @@ class RequestDispatcher:
             return
         try:
             if isinstance(result, CoveyError):
-                failure = error_for_caller(envelope, result, self.relays_errors)
+                failure = self._error_for_caller(envelope, result)
                 kind, item = ERROR, codec.encode_error(failure, may_have_run=not is_declined(failure))
             elif envelope.ids and envelope.ids[position]:
                 kind, item = REPLY, codec.encode_item(result)

@@ -21,10 +21,11 @@ from ... import models
 from ...annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
 from ...codec import DECODE_ERRORS, check_body, split_items
 from ...messages import MAX_CONCURRENT_REQUESTS, Envelope, Role, split_address
+from ...streams import START_SUFFIX
 from ..header_context import NO_HEADERS, FrozenHeaders, context_without_headers
 from ..middleware import Middleware
 from .execution import take_slot
-from .method_schemas import describe_arguments, describe_result
+from .method_schemas import describe_arguments, describe_items, describe_result
 
 MAX_CACHED_METHODS = 1024
 """Methods and classes whose analysis is cached. A program may define a new class for each job."""
@@ -238,6 +239,10 @@ class Verb:
         method = getattr(function, "__func__", None)
         # The dispatcher also sets this when a plain function returns an awaitable.
         self.is_async = inspect.iscoroutinefunction(function) if method is None else _is_async(method)
+        # A decorator can turn a generator into a list, so this does not look through wrappers.
+        is_async_stream = inspect.isasyncgenfunction(annotated_function(function))
+        self.is_stream = is_async_stream or inspect.isgeneratorfunction(annotated_function(function))
+        self.is_async |= is_async_stream
 
     @property
     def summary(self) -> str:
@@ -306,14 +311,17 @@ class Verb:
         return f"{self.name}({', '.join(field.name if field.required else f'{field.name}=…' for field in fields)})"
 
     def describe(self) -> dict[str, Any]:
-        """Return name, summary, role and the JSON Schemas of the arguments and the result."""
-        return {
+        """Return name, summary, role and the JSON Schemas of the arguments and the result, or a stream's items."""
+        function = annotated_function(self.function)
+        description = {
             "verb": self.name,
             "summary": self.summary,
             "role": self.role.name.lower(),
             "arguments": describe_arguments(self.signature.arguments),
-            "result": describe_result(annotated_function(self.function), self.handles_batches),
         }
+        if self.is_stream:
+            return description | {"result": describe_items(function), "stream": True}
+        return description | {"result": describe_result(function, self.handles_batches)}
 
 
 class Offloaded(NamedTuple):
@@ -372,6 +380,7 @@ class Service:
 
     `verbs` is an object with `@verb` methods or a dict of functions. Either may be wrapped in `Offloaded`, so that its
     blocking handlers do not run in the event loop. `Client.serve` describes `shared` and `concurrency`.
+    A generator method is called through `await run_stream(offload, function, *arguments)`.
     """
 
     def __init__(
@@ -380,6 +389,7 @@ class Service:
         verbs: Mapping[str, Callable[..., Any]] | object,
         shared: Sharing = False,
         concurrency: int | None = None,
+        run_stream: Callable[..., Awaitable[Any]] | None = None,
     ) -> None:
         if isinstance(shared, str) and shared != "cluster":
             raise UsageError(f'shared must be True, False or "cluster", not {shared!r}')
@@ -414,8 +424,11 @@ class Service:
         has_one_thread = offload is not None and not any(method.is_async for method in own.values())
         self.concurrency = concurrency or (1 if has_one_thread else None)
         """How many handlers can run at once, if that is limited."""
-        if offload:
-            self.verbs |= {key: _WrappedVerb(method, offload) for key, method in own.items() if not method.is_async}
+        for key, method in own.items():
+            if method.is_stream and run_stream:
+                self.verbs[key] = _WrappedVerb(method, partial(run_stream, offload))
+            elif offload and not method.is_async:
+                self.verbs[key] = _WrappedVerb(method, offload)
         if concurrency:
             limited = partial(_run_limited, asyncio.Semaphore(concurrency))
             self.verbs |= {key: _WrappedVerb(self.verbs[key], limited) for key in own}
@@ -425,7 +438,9 @@ class Service:
                 if not (inspect.ismethod(method.function) and hasattr(method.function, "__covey_role__")):
                     _ = method.signature
         self._description: list[dict[str, Any]] | None = None
-        self._verbs_by_topic = {f"{name}.{key}": method for key, method in self.verbs.items()}
+        self._verbs_by_topic = {
+            f"{name}.{key}{START_SUFFIX if method.is_stream else ''}": method for key, method in self.verbs.items()
+        }
 
     @property
     def is_draining(self) -> bool:
@@ -447,10 +462,7 @@ def find_verb(service: Service, envelope: Envelope, cluster_id: str = "", is_com
     """Return the requested method; raises NoVerb, Denied, WrongCluster. `cluster_id` is the local node's."""
     method = service._verbs_by_topic.get(envelope.topic)
     if method is None:
-        name = envelope.topic.removeprefix(f"{service.name}.").partition(".")[0]
-        method = service.verbs.get(name)
-        if method is None:
-            raise NoVerb(f"'{service.name}' has no verb '{name}'", f"available verbs: {', '.join(service.verbs)}")
+        method = _find_verb_by_name(service, envelope.topic)
     if envelope.role < method.role and method.name not in service.checks_callers_of:
         if service.on_denied:
             service.on_denied(envelope, method.name)
@@ -462,6 +474,19 @@ def find_verb(service: Service, envelope: Envelope, cluster_id: str = "", is_com
     own_cluster = service.cluster_id or cluster_id
     if own_cluster and envelope.cluster not in ("", own_cluster) and not method.anywhere:
         raise WrongCluster(f"this node is in cluster {own_cluster}, the request is for {envelope.cluster}")
+    return method
+
+
+def _find_verb_by_name(service: Service, topic: str) -> Verb:
+    """Return the method of a topic that has a label; raises NoVerb, or UsageError for the wrong kind of request."""
+    name = topic.removeprefix(f"{service.name}.").partition(".")[0].removesuffix(START_SUFFIX)
+    method = service.verbs.get(name)
+    if method is None:
+        raise NoVerb(f"'{service.name}' has no verb '{name}'", f"available verbs: {', '.join(service.verbs)}")
+    if method.is_stream:
+        raise UsageError(f"'{service.name}.{name}' returns a stream", "read it with bus.stream", stream=True)
+    if topic.endswith(START_SUFFIX):
+        raise UsageError(f"'{service.name}.{name}' does not return a stream", "use bus.call, or make it a generator")
     return method
 
 

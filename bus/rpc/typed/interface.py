@@ -8,11 +8,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast
+from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast, get_args, get_origin
 
 from ... import models
 from ...annotations import evaluate_annotation, read_parameters
 from ..calls.large_results import fetch_complete
+from ..streams.reader import BaseStream
 
 Methods = TypeVar("Methods")
 Result = TypeVar("Result")
@@ -70,6 +71,8 @@ class Interface(Generic[Methods]):
 
     The result is converted to the return annotation, as with `Client.call_as`. If it does not fit, the call raises
     Malformed, and the method has run.
+
+    A generator method is declared as a plain `def` that returns `Stream[ITEM]`, or `SyncStream[ITEM]` for blocking use.
     """
 
     def __init__(self, service: str, methods: Callable[..., Methods]) -> None:
@@ -85,6 +88,15 @@ class _Method(NamedTuple):
     verb: str
     parameters: tuple[str, ...]
     result: Any
+    item_type: Any | None
+
+
+def stream_item_type(result: Any) -> Any | None:
+    """Return the type of the items if a declared result is a stream."""
+    cls = get_origin(result) or result
+    if not (inspect.isclass(cls) and issubclass(cls, BaseStream)):
+        return None
+    return next(iter(get_args(result)), Any)
 
 
 @cache
@@ -92,7 +104,7 @@ def _read_declaration(methods: type, name: str) -> _Method:
     function = getattr(methods, name)
     _self, *parameters = read_parameters(function)
     result = evaluate_annotation(function, "return")
-    return _Method(name.removesuffix("_"), tuple(parameters), result)
+    return _Method(name.removesuffix("_"), tuple(parameters), result, stream_item_type(result))
 
 
 class _Stub:
@@ -106,6 +118,8 @@ class _Stub:
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = _read_declaration(self._methods, name)
+        if method.item_type is not None:
+            return partial(self._stream, method)
         if not isinstance(self._caller, BlockingCaller):
             return partial(self._call, method)
         blocking = partial(self._call_blocking, self._caller, method)
@@ -114,6 +128,12 @@ class _Stub:
                 asyncio.get_running_loop()
                 return partial(asyncio.to_thread, blocking)  # It is declared as a coroutine, and can be awaited here.
         return blocking
+
+    def _stream(self, method: _Method, /, *positional: Any, **arguments: Any) -> Any:
+        arguments = dict(zip(method.parameters[: len(positional)], positional, strict=True), **arguments)
+        stream = cast(Any, self._caller).stream(self._service, method.verb, arguments, **self._options)
+        stream.item_type = method.item_type
+        return stream
 
     def _call_blocking(self, caller: BlockingCaller, method: _Method, /, *positional: Any, **arguments: Any) -> Any:
         stub = partial(_Stub, self._methods, service=self._service, options=self._options)

@@ -11,7 +11,7 @@ import msgspec
 from ...annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
 from ...messages import Role
 from ..services.service import Verb
-from .interface import Interface
+from .interface import Interface, stream_item_type
 
 
 def check_interface(interface: Interface[Any], *classes: type) -> None:
@@ -52,6 +52,11 @@ def _compare(declared: Callable[..., Any], handler: Callable[..., Any]) -> Itera
         if field.required and field.name not in always_passed:
             yield f"the handler requires `{field.name}`"
     result = evaluate_annotation(handler, "return", include_extras=False)
+    if verb.is_stream:
+        item_type = next(iter(get_args(result)), Any)
+        if item_type != stream_item_type(hints.get("return")):
+            yield f"the handler returns a stream of {item_type}, not {hints.get('return', Any)}"
+        return
     if get_origin(result) in (Awaitable, Coroutine):
         result = get_args(result)[-1]
     if not verb.handles_batches and result != hints.get("return", Any):

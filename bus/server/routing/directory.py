@@ -7,6 +7,7 @@ from collections.abc import Hashable, Iterable
 from ....config.utilities.node_names import NodeFormatter
 from ....errors import (
     NoService,
+    ServiceDied,
     UnknownNode,
     Unreachable,
     UsageError,
@@ -25,6 +26,7 @@ from ...peers.endpoints import (
     LinkKey,
     LocalClient,
 )
+from ...streams import PROVIDER_PREFIX
 from ...transport.traffic import BULK, service_of
 
 MAX_ROUTES = 10_000
@@ -103,6 +105,13 @@ class Directory:
             topic = topic.rpartition(".")[0]
         return bool(topic)
 
+    def _find_stream_provider(self, name: str) -> LocalClient:
+        """Return a client by its name, even if it drains; raises ServiceDied."""
+        for client in self.clients.values():
+            if client.name == name and client.served:  # Only then are the cached routes cleared when it leaves.
+                return client
+        raise ServiceDied(f"the stream's provider on {self.own_label} stopped before the end")
+
     def find_target(self, origin: Endpoint, envelope: Envelope, *, may_cache: bool) -> Endpoint:
         """Return the local client or the link that a request goes to, and cache the route where that is safe.
 
@@ -120,7 +129,9 @@ class Directory:
                 raise Unreachable(f"{self.own_label} got a request for node {intended}: the address table is stale")
             is_local = True
         target: Endpoint
-        if is_local:
+        if is_local and service.startswith(PROVIDER_PREFIX):
+            target = self._find_stream_provider(service.removeprefix(PROVIDER_PREFIX))
+        elif is_local:
             provider = self.services.get(service)
             if provider is None:
                 available = ", ".join(sorted(self.services)) or "none"

@@ -12,6 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
+from ...streams import PROVIDER_PREFIX, START_SUFFIX
 from ...transport.counted_names import CountedNames
 from ...transport.priorities import without_user_label
 from ..interface import LatencyHistogram, Side
@@ -112,6 +113,8 @@ class Latencies:
 
     def _ensure_cached_histogram(self, route: Route, topic: str) -> Histogram:
         """Return and cache a topic's histogram. If there are too many topics, return the shared histogram `OTHER`."""
+        if topic.startswith(PROVIDER_PREFIX) or topic.endswith(START_SUFFIX):
+            return Histogram()  # Neither a stream's duration nor the wait for its items is a latency.
         name = without_user_label(topic)
         if not self._names.admit(name):
             return self._ensure_histogram(route, OTHER)

@@ -57,11 +57,13 @@ from ..grants import Grants
 from . import suspension
 from .connections import Connections
 from .directory import Directory
+from ...streams import STARTED
 from .early_lookups import EarlyLookups
 from .exchange import Exchange
 from .jobs import JobKey
 from .publishing import Publishing
 from .requests import MAX_IN_FLIGHT
+from .stream_starts import forward_start
 from .subscriptions import Subscriptions
 
 TRAFFIC_COUNTERS = frozenset({"requests", "replies", "events", "events_delivered", "events_told_again"})
@@ -185,6 +187,8 @@ class Router:
             return self.connections.resolve_name(client, body)
         if envelope.topic == CANCEL:
             return [output for number in envelope.ids for output in self.exchange.cancel(client.source, number)]
+        if envelope.topic == STARTED:
+            return self._forward_start(client.connection, envelope, body)
         if envelope.topic == BACKLOG:
             with suppress(*codec.DECODE_ERRORS):
                 client.backlogs = _backlogs_decoder.decode(body[:MAX_BACKLOGS_BYTES])
@@ -193,6 +197,10 @@ class Router:
             return self.connections.remove_client(client.connection.key, "goodbye")
         self.counters["unexpected"] += 1
         return []
+
+    def _forward_start(self, sender: Connection, envelope: Envelope, body: Any) -> list[Output]:
+        exchange = self.exchange
+        return forward_start(exchange.pending, exchange.latencies, sender, envelope, body, exchange.clock())
 
     def _handle_ack(self, client: LocalClient, envelope: Envelope) -> list[Output]:
         # The ids carry the totals of messages and bytes read, followed by three loss totals if there were losses.
@@ -275,6 +283,8 @@ class Router:
             return []
         if envelope.kind is REPLY or (envelope.kind is ERROR and envelope.ids):
             return self._responses.forward_from_link(link_connection(key), envelope, body, now, try_send)
+        if envelope.kind is CONTROL and envelope.topic == STARTED:
+            return self._forward_start(link_connection(key), envelope, body)
         node = node_of(key)
         if node is not None and envelope.kind is Kind.EVENT:
             if not 0 < len(envelope.topic) <= MAX_NAME_LENGTH:

@@ -29,6 +29,7 @@ from ....bus.rpc.services.exit_signal import draining_workers_on_exit_blocking
 from ....bus.rpc.services.forked_children import before_child_exits
 from ....bus.rpc.services.handler_threads import HandlerThreads
 from ....bus.rpc.services.service import Offloaded, Service, Sharing, check_concurrency
+from ....bus.rpc.streams.reader import Stream
 from ....bus.rpc.typed.interface import BlockingCaller
 from ....errors import ConnectionLost, CoveyError, Overloaded
 from ..connection import Connection, check_hosted_node, make_connection
@@ -40,6 +41,7 @@ from .loop_thread import LoopThread
 from .methods import Forwarded, SyncForm, SyncPart, make_blocking, make_iterating
 from .queues import SyncQueue
 from .send_queue import SendQueue
+from .streams import SyncStream
 
 if TYPE_CHECKING:
     from .operations import SyncCluster, SyncNodes
@@ -176,6 +178,19 @@ def _make_sending(
     return sending
 
 
+def _make_streaming(
+    method: Callable[Concatenate[Connection, P], Stream[Any]],
+) -> Callable[Concatenate[SyncConnection, P], SyncStream[Any]]:
+    """Return the blocking form of a method that returns a stream."""
+
+    @wraps(method)
+    def streaming(self: SyncConnection, /, *arguments: P.args, **keywords: P.kwargs) -> SyncStream[Any]:
+        loop, bus = self._current()
+        return SyncStream(loop, method(bus, *arguments, **keywords))
+
+    return streaming
+
+
 class _Session:
     """What a connection shares with its `registry` and `resources`. A reference cycle would delay its closing."""
 
@@ -220,6 +235,7 @@ class SyncConnection(SyncForm, BlockingCaller):
     call = _make_calling(Connection.call)
     call_as = _make_calling(Connection.call_as)
     call_all = make_blocking(Connection.call_all)
+    stream = _make_streaming(Connection.stream)
     send = _make_sending(Connection.send, prepare_send)
     publish = _make_sending(Connection.publish, prepare_publish)
     flush = make_blocking(Connection.flush)

@@ -1,0 +1,163 @@
+"""The streams that one client provides: confirms their starts, and passes the readers' calls to them by token."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from ....config.capabilities import BusCapability
+from ....errors import (
+    BadArguments,
+    Cancelled,
+    ConnectionLost,
+    CoveyError,
+    NoVerb,
+    Refused,
+    ServiceDied,
+    UsageError,
+    declined,
+)
+from ... import codec
+from ...messages import Envelope, Kind, Welcome
+from ...streams import CLOSE, PROVIDER_PREFIX, PULL, RENEW, SILENCE_SECONDS, STARTED, Started, StreamCall
+from ..calls.batching import Outbox
+from ..services.execution import Execution, executions
+from .producer import Offload, Producer
+
+SWEEP_SECONDS = 1.0
+"""Seconds between a stream's checks for a pull that has waited long enough, and for a silent reader."""
+
+Task = asyncio.Future[Any]
+
+_call_decoder = msgspec.msgpack.Decoder(StreamCall)
+
+
+class _Stream(msgspec.Struct, frozen=True):
+    """A stream whose start was confirmed. `task` handles its request, including the middleware."""
+
+    producer: Producer
+    task: Task
+
+
+class ProvidedStreams:
+    """`find_request(task)` returns the envelope and the index of the request that a task handles, if it still does.
+
+    `error_for_caller(request, error)` returns what the caller of a failed handler is told.
+    """
+
+    def __init__(
+        self,
+        outbox: Outbox,
+        find_request: Callable[[Task], tuple[Envelope, int] | None],
+        error_for_caller: Callable[[Envelope, CoveyError], CoveyError],
+    ) -> None:
+        self.welcome: Welcome | None = None
+        """The broker's last welcome, which has this client's address."""
+        self._outbox = outbox
+        self._find_request = find_request
+        self._error_for_caller = error_for_caller
+        self._streams: dict[str, _Stream] = {}  # By token.
+
+    async def run(self, offload: Offload | None, create_generator: Callable[..., Any], *arguments: Any) -> Any:
+        """Handle a request that starts a stream, until the stream ends. A plain generator runs through `offload`."""
+        await asyncio.sleep(0)  # The request of a task that starts eagerly is not tracked yet.
+        task = asyncio.current_task()
+        found = self._find_request(task) if task else None
+        if task is None or found is None:
+            raise Cancelled("the request has ended before its stream started")
+        request, index = found
+        if request.is_one_way:
+            raise declined(UsageError("a one-way request cannot start a stream", "use bus.stream"))
+        if self.welcome is None or BusCapability.STREAMS.name not in (self.welcome.features or ()):
+            raise declined(Refused("the provider's node is too old for streams", "upgrade and restart its daemon"))
+        execution = executions.setdefault(task, Execution(math.inf))
+        stream = _Stream(Producer(request, execution, self._respond), task)
+        confirm_start = partial(self._confirm_start, stream, request, request.ids[index], self.welcome)
+        return await stream.producer.run(create_generator(*arguments), offload, confirm_start)
+
+    def handle(self, envelope: Envelope, body: bytes | memoryview) -> None:
+        """Handle a message with calls of readers; raises Malformed. The token is their only permission."""
+        for call, item in codec.split_message(envelope, body):
+            try:
+                self._handle_call(call, item)
+            except CoveyError as error:
+                self._respond(call, error)
+
+    def break_all(self) -> None:
+        """End all streams, because the broker no longer knows their requests."""
+        for stream in list(self._streams.values()):
+            stream.producer.stop(ConnectionLost("the stream's provider lost the connection to its broker"))
+
+    def _confirm_start(self, stream: _Stream, request: Envelope, call_id: int, welcome: Welcome) -> None:
+        execution = executions.get(stream.task)
+        if execution is None:
+            raise Cancelled("the request has ended before its stream started")
+        execution.deadline = math.inf  # The caller's timeout limits only the start.
+        token = os.urandom(16).hex()  # `secrets` would slow down the start of every command.
+        self._streams[token] = stream
+        stream.producer.outflow.renew(asyncio.get_running_loop().time())  # It may have waited for a thread.
+        stream.task.add_done_callback(partial(self._on_done, stream.producer, request))
+        started = Started(token, PROVIDER_PREFIX + welcome.name, welcome.node.number)
+        self._outbox.add_control(STARTED, codec.encode(started), (call_id,), request.source)
+        self._outbox.flush()
+        self._sweep(token)
+
+    def _on_done(self, producer: Producer, request: Envelope, task: Task) -> None:
+        """Give the reader the outcome of the request, as the middleware has left it."""
+        error = None
+        if task.cancelled() or task.exception():
+            error = ServiceDied("the stream's provider stopped before the end")
+        elif isinstance(task.result(), CoveyError):
+            error = self._error_for_caller(request, task.result())
+        producer.outflow.finish(error)
+        producer.advance()
+
+    def _sweep(self, token: str) -> None:
+        """Check a stream's timers until its reader has the outcome, or is gone."""
+        loop = asyncio.get_running_loop()
+        producer = self._streams[token].producer
+        producer.stop_if_abandoned()
+        producer.advance()
+        if producer.outflow.is_over or producer.outflow.is_abandoned(loop.time()):
+            del self._streams[token]
+        else:
+            loop.call_later(SWEEP_SECONDS, self._sweep, token)
+
+    def _handle_call(self, call: Envelope, item: Any) -> None:
+        try:
+            arguments = _call_decoder.decode(item)
+        except codec.DECODE_ERRORS:
+            raise BadArguments("a stream's methods take `token`, a string, and `position`, an integer") from None
+        stream = self._streams.get(arguments.token)
+        if stream is None:
+            hint = f"a stream is closed if its reader is silent for {SILENCE_SECONDS:g} s, as when its loop is blocked"
+            raise Cancelled("the provider no longer has this stream", hint)
+        producer = stream.producer
+        now = asyncio.get_running_loop().time()
+        method = call.topic.rpartition(".")[2]
+        if method == PULL and call.ids:
+            producer.outflow.pull(call, arguments.position, now)
+            producer.advance()
+        elif method == RENEW:
+            producer.outflow.renew(now)
+            self._respond(call, None)
+        elif method == CLOSE:
+            producer.stop_for_reader()
+            stream.task.add_done_callback(lambda _: self._respond(call, None))
+        else:
+            raise NoVerb(f"a stream has no verb '{method}'", f"available verbs: {PULL}, {RENEW}, {CLOSE}")
+
+    def _respond(self, call: Envelope, result: Any) -> None:
+        if not call.ids:
+            return
+        if isinstance(result, CoveyError):
+            self._outbox.add(Kind.ERROR, call.source, call.topic, codec.encode_error(result), call.ids[0])
+        else:
+            self._outbox.add(Kind.REPLY, call.source, call.topic, codec.encode(result), call.ids[0])
+        self._outbox.flush()  # The generator's next step may keep the loop for a long time.

@@ -1,0 +1,40 @@
+"""`covey call` for a method that returns a stream."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from typing import Any
+
+from ..core.options import settings
+from ..core.output import Stream, binary_field, to_json, to_plain, write, write_bytes
+from ..core.session import Session, run_in_session
+
+
+def print_stream(service: str, verb: str, arguments: dict[str, Any], node: str | None) -> int:
+    """Print a stream's items as they arrive, and return the exit code."""
+    output = Stream(settings())
+    is_structured = settings().output in ("json", "yaml")
+
+    def print_items(items: list[Any]) -> None:
+        for item in items:
+            if is_structured:
+                output.line({"item": item} | binary_field("item", item), "")
+            elif isinstance(item, bytes) and not sys.stdout.isatty():
+                write_bytes(item)
+            else:
+                write(item if isinstance(item, str) else to_json(to_plain(item)))
+                sys.stdout.flush()
+
+    async def follow(session: Session) -> int:
+        bus = session.bus
+        cluster = bus.node.cluster_id if settings().cluster is not None else ""
+        timeout = session.remaining_seconds
+        async with bus.stream(service, verb, arguments, node=node, timeout=timeout, cluster=cluster) as stream:
+            while await stream.wait_for_items():
+                items = list(stream.arrived)
+                stream.arrived.clear()
+                await asyncio.to_thread(print_items, items)  # A full pipe must not hold up the stream's renewals.
+        return 0
+
+    return run_in_session(follow, endless=True)

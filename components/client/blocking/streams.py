@@ -1,0 +1,36 @@
+"""The blocking form of a stream."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Self, TypeVar
+
+from ....bus.rpc.streams.reader import BaseStream, Stream
+from .loop_thread import LoopThread
+
+T = TypeVar("T")
+
+
+class SyncStream(BaseStream[T]):
+    """The blocking form of `covey.Stream`, for use by one thread. Enter it with `with`, and read it with `for`."""
+
+    # This is no `SyncIterator`, which ends quietly when its connection closes. A stream must raise then.
+    def __init__(self, loop: LoopThread, stream: Stream[T]) -> None:
+        self._loop = loop
+        self._stream = stream
+        self._cleanup = ExitStack()
+
+    def __enter__(self) -> Self:
+        self._cleanup.enter_context(self._loop.entered(self._stream))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._cleanup.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        if not (self._stream.arrived or self._loop.run(self._stream.wait_for_items)):
+            raise StopIteration
+        return self._convert(self._stream.arrived.popleft())
