@@ -100,20 +100,26 @@ class Producer:
         return {"items": self.outflow.sent}
 
     async def _produce(self, generator: AsyncGenerator[Any, None]) -> None:
+        task = asyncio.current_task()
+        assert task is not None
         async with aclosing(generator):
             try:
                 async with asyncio.timeout(None) as interruption:
                     self._interruption = interruption
-                    await self._put_all(generator)
+                    await self._put_all(generator, task)
             except TimeoutError:
                 if not interruption.expired():
                     raise
             finally:
                 self._interruption = None
+        if task.cancelling():  # A generator that returns when it is cancelled has not produced all of its items.
+            raise asyncio.CancelledError
 
-    async def _put_all(self, generator: AsyncGenerator[Any, None]) -> None:
+    async def _put_all(self, generator: AsyncGenerator[Any, None], task: asyncio.Task[Any]) -> None:
         turn_ends_at = 0.0
         async for item in generator:
+            if self.is_stopped or task.cancelling():  # The generator has suppressed its cancellation.
+                return
             self._put(self._encode(item))
             if self.outflow.is_full:
                 await self._wait_for_capacity()
@@ -121,8 +127,6 @@ class Producer:
                 # Unlike `sleep(0)`, a timer lets the loop read a pull before the generator continues.
                 await asyncio.sleep(1e-9)
                 turn_ends_at = time.monotonic() + TURN_SECONDS
-            if self.is_stopped:  # The generator may have suppressed its cancellation.
-                return
 
     def _produce_blocking(self, generator: Generator[Any, None, None], confirm_start: Callable[[], None]) -> None:
         # The start's timeout must be lifted before the generator makes a call, which would inherit it.

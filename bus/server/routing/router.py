@@ -52,12 +52,12 @@ from ...peers.endpoints import (
     link_connection,
     node_of,
 )
+from ...streams import STARTED
 from ..events.fanout import Fanout
 from ..grants import Grants
 from . import suspension
 from .connections import Connections
 from .directory import Directory
-from ...streams import STARTED
 from .early_lookups import EarlyLookups
 from .exchange import Exchange
 from .jobs import JobKey

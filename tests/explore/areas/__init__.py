@@ -35,6 +35,7 @@ from .replicas import Replicas
 from .rollouts import Rollouts
 from .services import Services
 from .short_pauses import ShortPauses
+from .streams import Streams
 from .waiting import Waiting
 
 AREAS = (
@@ -66,6 +67,7 @@ AREAS = (
     Calls,
     Waiting,
     Headers,
+    Streams,
     HungWorkers,
     Floods,
     Locks,

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import threading
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -14,8 +14,12 @@ from typing import Any, Protocol
 import covey
 import pytest
 from covey import errors
+from covey.bus.messages import Envelope, Kind
+from covey.bus.peers.flows import flow_of
 from covey.bus.rpc.streams import outflow, provider, reader
 from covey.bus.rpc.typed.interface_check import check_interface
+from covey.bus.streams import PULL, RENEW
+from covey.bus.transport.priorities import Priority
 from support.bus.brokers import Brokers, cluster
 from support.bus.threads import serve_blocking
 from support.waiting import wait_until
@@ -244,7 +248,9 @@ async def test_a_stream_keeps_its_worker_and_its_slot(folder: Path, shared: Any)
 @pytest.mark.parametrize("finishes", [True, False])
 async def test_a_drain_waits_for_a_stream_or_breaks_it(folder: Path, finishes: bool) -> None:
     async with cluster(folder, 1) as (bus,), AsyncExitStack() as serving:
-        numbers = await serving.enter_async_context(serve(folder / "1", "a", shared=True, drain=60 if finishes else 0.1))
+        numbers = await serving.enter_async_context(
+            serve(folder / "1", "a", shared=True, drain=60 if finishes else 0.1)
+        )
 
         async def has_left() -> bool:
             return not (await bus.call("bus", "status"))["pools"]
@@ -261,6 +267,43 @@ async def test_a_drain_waits_for_a_stream_or_breaks_it(folder: Path, finishes: b
                     await anext(stream)
             await stopping
         await wait_until(lambda: numbers.open == 0)
+
+
+@pytest.mark.parametrize("continues", [False, True])
+async def test_a_generator_that_suppresses_its_cancellation_does_not_look_finished(
+    folder: Path, continues: bool
+) -> None:
+    closed = asyncio.Event()
+
+    async def stubborn() -> AsyncIterator[int]:
+        try:
+            while True:
+                yield 1
+                with suppress(asyncio.CancelledError):
+                    await asyncio.Future()
+                if not continues:
+                    return
+        finally:
+            closed.set()
+
+    async with cluster(folder, 1) as (bus,), AsyncExitStack() as serving:
+        await serving.enter_async_context(bus.serve("numbers", {"stubborn": stubborn}))
+        async with bus.stream("numbers", "stubborn") as stream:
+            await anext(stream)
+            await bus.call("bus", "ping")
+            await serving.aclose()
+            with pytest.raises(errors.ServiceDied):
+                await anext(stream)
+            await closed.wait()
+
+
+def test_batches_have_the_priority_of_bulk_transfers_but_renewals_do_not() -> None:
+    def priority(kind: Kind, method: str) -> Priority:
+        envelope = Envelope(kind, (1,), "client-1@1", "client-2@2", f"stream/client-1.{method}")
+        return flow_of(envelope, 100).priority
+
+    assert priority(Kind.REPLY, PULL) is Priority.STREAM
+    assert {priority(Kind.REQUEST, RENEW), priority(Kind.REPLY, RENEW)} == {Priority.CALL}
 
 
 @pytest.mark.parametrize("stopped", [1, 2])

@@ -81,6 +81,20 @@ async def test_the_caller_does_not_repeat_a_call_that_may_have_run(folder: Path,
         assert await caller.wait() == 1
 
 
+@pytest.mark.parametrize(("fails", "ending"), [(False, b""), (True, b"core.not_found: no more\n")])
+async def test_the_reader_prints_a_stream_and_its_error(folder: Path, start: Start, fails: bool, ending: bytes) -> None:
+    async def count(up_to: int) -> AsyncIterator[int]:
+        for number in range(up_to):
+            yield number
+        if fails:
+            raise covey.NotFound("no more")
+
+    async with cluster(folder, 2) as (_, remote), remote.serve("numbers", {"count": count}):
+        reader = await start("stream.js", folder / "1", "numbers.count@any", '{"up_to": 5000}')
+        assert await reader.stdout.read() == b"".join(b"%d\n" % number for number in range(5000)) + ending
+        assert await reader.wait() == fails
+
+
 @pytest.fixture
 async def brokers(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Brokers]:
     monkeypatch.setattr(broker, "SWEEP_SECONDS", 0.1)
