@@ -110,7 +110,7 @@ class ProvidedStreams:
 
     def _on_done(self, producer: Producer, request: Envelope, task: Task) -> None:
         """Give the reader the outcome of the request, as the middleware has left it."""
-        error = None
+        error: CoveyError | None = None
         if task.cancelled() or task.exception():
             error = ServiceDied("the stream's provider stopped before the end")
         elif isinstance(task.result(), CoveyError):

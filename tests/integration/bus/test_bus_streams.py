@@ -18,9 +18,11 @@ from covey.bus.messages import Envelope, Kind
 from covey.bus.peers.flows import flow_of
 from covey.bus.rpc.streams import outflow, provider, reader
 from covey.bus.rpc.typed.interface_check import check_interface
+from covey.bus.server.grants import Grant
 from covey.bus.streams import PULL, RENEW
 from covey.bus.transport.priorities import Priority
 from support.bus.brokers import Brokers, cluster
+from support.bus.other_users import AS_USER, UID, other_users
 from support.bus.threads import serve_blocking
 from support.waiting import wait_until
 
@@ -141,6 +143,7 @@ async def test_an_error_follows_the_items(folder: Path, method: str, blocking: b
         assert numbers.open == 0
 
 
+@pytest.mark.slow
 @kinds
 async def test_a_slow_reader_pauses_the_generator_and_leaving_closes_it(
     folder: Path, method: str, blocking: bool, short_silence: None
@@ -165,6 +168,7 @@ async def test_leaving_closes_an_idle_generator_before_the_block_ends(folder: Pa
         assert numbers.open == 0
 
 
+@pytest.mark.slow
 async def test_leaving_interrupts_a_blocking_generator_that_waits_on_the_bus(folder: Path) -> None:
     closed = threading.Event()
 
@@ -185,6 +189,7 @@ async def test_leaving_interrupts_a_blocking_generator_that_waits_on_the_bus(fol
         await wait_until(closed.is_set)
 
 
+@pytest.mark.slow
 @kinds
 async def test_a_silent_reader_loses_its_stream(folder: Path, method: str, blocking: bool, short_silence: None) -> None:
     async with cluster(folder, 1) as (bus,), serve(folder / "1", blocking=blocking) as numbers:
@@ -209,6 +214,26 @@ async def test_a_pull_needs_the_token_and_the_right_position(folder: Path) -> No
         assert (await other.call(started["service"], "next_part", token=started["token"]))["items"] == [7]
         with pytest.raises(errors.UsageError, match="0 items"):
             await other.call(started["service"], "next_part", token=started["token"])
+
+
+async def test_a_grant_is_checked_only_at_the_start(folder: Path) -> None:
+    brokers = Brokers(folder)
+    for number, grant in ((1, Grant(calls=("numbers",))), (2, Grant(services=("numbers",)))):
+        await brokers.start(number)
+        brokers.running[number][0].router.grants.by_uid = {UID: grant}
+    with other_users():
+        async with (
+            covey.connect(folder / "1", name=AS_USER) as bus,
+            covey.connect(folder / "2", name=AS_USER) as server,
+            server.serve("numbers", {"plain": lambda: (yield from range(20_000))}),
+        ):
+            async with bus.stream("numbers", "plain", node="n2") as stream:
+                brokers.running[1][0].router.grants.by_uid = {}
+                assert [item async for item in stream] == list(range(20_000))
+            with pytest.raises(errors.Denied):
+                await read(bus, "plain", node="n2")
+    await brokers.stop(1)
+    await brokers.stop(2)
 
 
 async def test_the_wrong_kind_of_request_does_not_run(folder: Path) -> None:
@@ -306,6 +331,7 @@ def test_batches_have_the_priority_of_bulk_transfers_but_renewals_do_not() -> No
     assert {priority(Kind.REQUEST, RENEW), priority(Kind.REPLY, RENEW)} == {Priority.CALL}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopped", [1, 2])
 async def test_a_broker_that_stops_breaks_the_stream(folder: Path, stopped: int, short_silence: None) -> None:
     brokers = Brokers(folder)
