@@ -6,6 +6,7 @@ import asyncio
 import sys
 from typing import Any
 
+from ...bus.rpc.streams.reader import wait_for_items
 from ..core.options import settings
 from ..core.output import Stream, binary_field, to_json, to_plain, write, write_bytes
 from ..core.session import Session, run_in_session
@@ -31,9 +32,9 @@ def print_stream(service: str, verb: str, arguments: dict[str, Any], node: str |
         cluster = bus.node.cluster_id if settings().cluster is not None else ""
         timeout = session.remaining_seconds
         async with bus.stream(service, verb, arguments, node=node, timeout=timeout, cluster=cluster) as stream:
-            while await stream.wait_for_items():
-                items = list(stream.arrived)
-                stream.arrived.clear()
+            while arrived := await wait_for_items(stream):
+                items = list(arrived)
+                arrived.clear()
                 await asyncio.to_thread(print_items, items)  # A full pipe must not hold up the stream's renewals.
         return 0
 

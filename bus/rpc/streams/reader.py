@@ -60,8 +60,7 @@ class Stream(BaseStream[T]):
     """
 
     def __init__(self, source: StreamSource) -> None:
-        self.arrived: deque[Any] = deque()
-        """The items that can be read without waiting."""
+        self._arrived: deque[Any] = deque()  # The items that can be read without waiting.
         self._source = source
         self._next_batch: list[Any] = []
         self._task: asyncio.Task[None] | None = None
@@ -89,7 +88,7 @@ class Stream(BaseStream[T]):
 
     async def __aexit__(self, *_: object) -> None:
         self._has_left.set()
-        self.arrived.clear()
+        self._arrived.clear()
         self._next_batch = []
         if self._task is not None:
             await asyncio.wait([self._task])  # If this is cancelled, the task still closes the stream.
@@ -98,24 +97,24 @@ class Stream(BaseStream[T]):
         return self
 
     async def __anext__(self) -> T:
-        if not (self.arrived or await self.wait_for_items()):
+        if not (self._arrived or await self._wait_for_items()):
             raise StopAsyncIteration
-        return self._convert(self.arrived.popleft())
+        return self._convert(self._arrived.popleft())
 
-    async def wait_for_items(self) -> bool:
-        """Wait until `arrived` has an item. Return False at the end of a complete stream, or raise its error."""
+    async def _wait_for_items(self) -> bool:
+        """Wait until an item can be read. Return False at the end of a complete stream, or raise its error."""
         if self._task is None:
             raise UsageError("a stream must be entered before it is read", "use it in a `with` or `async with`")
-        await self._wait_until(lambda: bool(self.arrived or self._next_batch))
+        await self._wait_until(lambda: bool(self._arrived or self._next_batch))
         if self._has_left.is_set() or self._task.cancelled():
             raise Cancelled("the stream was closed")
-        if self._next_batch and not self.arrived:
-            self.arrived.extend(self._next_batch)
+        if self._next_batch and not self._arrived:
+            self._arrived.extend(self._next_batch)
             self._next_batch = []
             self._wants_batch.set()
-        if not self.arrived:
+        if not self._arrived:
             self._task.result()
-        return bool(self.arrived)
+        return bool(self._arrived)
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         """Wait for a condition, or for the end of the task."""
@@ -200,3 +199,9 @@ class Stream(BaseStream[T]):
                 raise
             except CoveyError:
                 pass  # The stream may have ended well, with its last batch still on the line. The pull will tell.
+
+
+async def wait_for_items(stream: Stream[T]) -> deque[T]:
+    """Return a stream's own queue of unread items, from which the caller takes them. It is empty only at the end."""
+    await stream._wait_for_items()
+    return stream._arrived

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
 from contextlib import ExitStack
 from typing import Self, TypeVar
 
-from ....bus.rpc.streams.reader import BaseStream, Stream
+from ....bus.rpc.streams.reader import BaseStream, Stream, wait_for_items
 from .loop_thread import LoopThread
 
 T = TypeVar("T")
@@ -18,6 +19,7 @@ class SyncStream(BaseStream[T]):
     def __init__(self, loop: LoopThread, stream: Stream[T]) -> None:
         self._loop = loop
         self._stream = stream
+        self._arrived: deque[T] = deque()
         self._cleanup = ExitStack()
 
     def __enter__(self) -> Self:
@@ -31,6 +33,8 @@ class SyncStream(BaseStream[T]):
         return self
 
     def __next__(self) -> T:
-        if not (self._stream.arrived or self._loop.run(self._stream.wait_for_items)):
+        if not self._arrived:
+            self._arrived = self._loop.run(wait_for_items, self._stream)
+        if not self._arrived:
             raise StopIteration
-        return self._convert(self._stream.arrived.popleft())
+        return self._convert(self._arrived.popleft())
