@@ -5,7 +5,7 @@ Every error is raised by the first step, so that the second loses a message only
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ...errors import CoveyError
@@ -68,12 +68,13 @@ def prepare_publish(bus: Client, topic: str, body: Any, *, cause: str = "") -> O
     return message
 
 
-def send_prepared(bus: Client, messages: Iterable[OneWay]) -> bool:
-    """Send messages in order, on the client's loop. Return False if they are lost because the connection has ended."""
+def send_prepared(bus: Client, messages: Sequence[OneWay]) -> int:
+    """Send messages in order, on the client's loop. Return how many are lost, and not logged yet."""
     if bus.closed:
-        return False
+        return len(messages)
     # Lost events still take their sequence numbers, from which subscribers learn of the loss.
     bus._outbox.send_in_order(messages)
-    if bus._disconnected:
-        bus._outbox.unconfirmed_sends.report("the broker disconnected")
-    return not bus._disconnected
+    if not bus._disconnected:
+        return 0
+    bus._outbox.unconfirmed_sends.report("the broker disconnected")
+    return sum(message.kind is EVENT for message in messages)

@@ -88,5 +88,5 @@ class SendQueue:
     def _send_queued(self) -> None:
         self._turns += 1
         messages = [self._messages.popleft() for _ in range(len(self._messages))]
-        if messages and not send_prepared(self._bus, messages):
-            log.warning("%d messages are lost: the connection to the broker has ended", len(messages))
+        if messages and (lost := send_prepared(self._bus, messages)):
+            log.warning("%d messages are lost: the connection to the broker has ended", lost)

@@ -203,6 +203,9 @@ class Queue:
         finish. The others are cancelled, and return to the queue without using an attempt.
 
         `attempts` and `timeout` apply to the jobs whose `put` has not set them.
+
+        With `isolate`, each attempt runs in a new process, which a timeout or a cancellation kills. The handler must
+        then be a plain function that another process can import; otherwise this raises UsageError.
         """
         check_concurrency(concurrency)
         if not (isinstance(drain, int | float) and drain >= 0):

@@ -36,6 +36,9 @@ Lane = tuple[str, str]
 Subject = str | JobKey
 """What a long poll waits for: a queue to have a ready job, or a job to finish."""
 
+WITHHELD_POLL_SECONDS = 0.25
+"""The delay of a poll while its worker may get none of the ready jobs. It would otherwise ask without a pause."""
+
 
 class Dispatcher:
     """One term as the queues' writer. It ends with the first commit that fails."""
@@ -101,6 +104,8 @@ class Dispatcher:
                 self._polls[subject].remove(event)
                 if not self._polls[subject]:
                     del self._polls[subject]
+        elif isinstance(subject, str) and self._machine.may_withhold(subject):
+            await asyncio.sleep(min(seconds, WITHHELD_POLL_SECONDS))
         return self._can_end_poll(subject)
 
     async def run(self) -> None:

@@ -208,7 +208,8 @@ class QueueMachine:
         oldest = queue.by_state["ready"].first(count)
         if not any(map(runs_alone, oldest)):
             return oldest
-        if runs_alone(oldest[0]):
+        # Other queues' workers in the same process carry on, but two suspects there could not be told apart.
+        if runs_alone(oldest[0]) and not any(self.table.jobs[key].runs_alone for key in self.table.jobs_beside(worker)):
             if not assigned_ids:
                 return oldest[:1]
             # Under a steady load, no worker would ever be idle. So one takes no more jobs, and the others carry on.
@@ -332,10 +333,18 @@ class QueueMachine:
             if deadline <= self.table.uptime:
                 self._revoke((queue, job_id), JobError(covey.Timeout.code, "the job exceeded its timeout"), delay=None)
         if lease.expiry <= self.table.uptime:
+            if lease.deadlines:
+                self._share_blame(lease, worker)
             error = JobError(covey.WorkerLost.code, f"the worker {worker} stopped responding")
             for job_id in list(lease.deadlines):
                 self._revoke((queue, job_id), error, delay=0.0)
             del self.table.queues[queue].workers[worker]
+
+    def _share_blame(self, lease: Worker, worker: str) -> None:
+        """Note that a silent worker's process has other jobs. Its other workers' leases end a little later."""
+        for key in self.table.jobs_beside(worker):
+            lease.is_shared = True
+            self.table.queues[key[0]].workers[self.table.jobs[key].worker].is_shared = True
 
     # --- operators ---
 
@@ -405,6 +414,12 @@ class QueueMachine:
         if self.is_held or queue not in self.table.queues:
             return False
         return bool(self.table.queues[queue].by_state["ready"])
+
+    def may_withhold(self, queue: str) -> bool:
+        """Whether a worker with a free slot may get none of the ready jobs, because of a job that runs alone."""
+        index = self.table.queues.get(queue, Queue())
+        sole_jobs = [next(iter(each.deadlines)) for each in index.workers.values() if len(each.deadlines) == 1]
+        return any(self.table.jobs[queue, each].runs_alone for each in (*index.by_state["ready"].first(1), *sole_jobs))
 
     def list_jobs(self, queue: str, state: State | None, limit: int, newest_first: bool = False) -> JobList:
         """Return up to `limit` jobs of a queue, ordered by state and then oldest first. None matches any `state`.

@@ -30,7 +30,7 @@ class Worker:
     has_left: bool = False
     deadlines: dict[str, float] = field(default_factory=dict)
     is_shared: bool = False
-    """Whether the worker had several jobs after its last exchange, so that any of them may be why it is silent."""
+    """Whether its process had several jobs after its last exchange, so that any of them may be why it is silent."""
 
 
 @dataclass
@@ -53,6 +53,11 @@ class Queue:
     def find_least_busy_worker(self) -> str:
         """Return the id of the worker that has the fewest jobs. There must be one that has not left."""
         return min((len(worker.deadlines), name) for name, worker in self.workers.items() if not worker.has_left)[1]
+
+
+def _process_of(worker: str) -> str:
+    """Return `NODE:PID` for the id `NODE:PID:RANDOM`. A worker with another kind of id has a process to itself."""
+    return worker.rpartition(":")[0] if worker.count(":") == 2 else worker
 
 
 class JobTable:
@@ -89,6 +94,17 @@ class JobTable:
             lease.sequence = max(lease.sequence, record.claim)
             lease.deadlines[job_id] = self.uptime + (record.timeout or math.inf) + TIMEOUT_GRACE_SECONDS
             lease.is_shared = len(lease.deadlines) > 1
+
+    def jobs_beside(self, worker: str) -> list[JobKey]:
+        """Return the running jobs of the other workers in a worker's process."""
+        process = _process_of(worker)
+        return [
+            (name, job_id)
+            for name, queue in self.queues.items()
+            for other, lease in queue.workers.items()
+            if other != worker and _process_of(other) == process
+            for job_id in lease.deadlines
+        ]
 
     def schedule(self, key: JobKey, record: Record, delay: float) -> None:
         """Make a job ready, now or after `delay` seconds."""

@@ -146,6 +146,32 @@ def test_jobs_that_lose_two_workers_run_alone_and_only_then_use_attempts(timeout
     assert machine.find("q", "b").attempt == 1
 
 
+def test_a_job_that_kills_a_process_costs_the_jobs_of_its_other_queues_no_attempt():
+    machine = QueueMachine()
+    put(machine, "killer", "first", attempts=2)
+    put(machine, "healthy", "second", attempts=1)
+    for pid in range(4):
+        started = [job.id for job in machine.exchange("first", f"n1:{pid}:a", 1, take=1).jobs]
+        machine.tick(1)
+        started += [job.id for job in machine.exchange("second", f"n1:{pid}:b", 1, take=1).jobs]
+        assert started == (["killer", "healthy"] if pid < 2 else ["killer"])
+        machine.tick(LEASE_SECONDS - 1)
+        machine.tick(1)
+    assert machine.find("first", "killer").state == "failed"
+    assert [job.attempt for job in machine.exchange("second", "n1:9:b", 1, take=1).jobs] == [1]
+
+
+def test_a_queue_withholds_jobs_only_while_one_that_runs_alone_is_next_or_running():
+    machine = with_suspects("ab")
+    machine.remove("q", "b", None)
+    put(machine, "healthy")
+    assert machine.may_withhold("q")
+    assert take(machine, "third") == ["a"]
+    assert machine.may_withhold("q")
+    machine.exchange("q", "third", 2, outcomes=[Outcome("a", 1)])
+    assert not machine.may_withhold("q")
+
+
 def test_one_busy_worker_waits_for_a_job_that_runs_alone_and_the_others_carry_on():
     machine = with_suspects("ab")
     for name in "cde":
