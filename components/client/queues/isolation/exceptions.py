@@ -119,7 +119,8 @@ class PackedError(msgspec.Struct, frozen=True, kw_only=True):
         error.__context__ = self.context.unpack() if self.context else None
         if self.cause:
             error.__cause__ = self.cause.unpack()
-        return error.with_traceback(self.traceback and tblib.Traceback.from_dict(self.traceback).as_traceback())
+        error.__traceback__ = tblib.Traceback.from_dict(self.traceback).as_traceback() if self.traceback else None
+        return error
 
     def _rebuild(self) -> BaseException:
         if self.members:
