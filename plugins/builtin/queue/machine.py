@@ -288,7 +288,9 @@ class QueueMachine:
             self._release(key)
             return
         record = self.table.jobs[key]
-        is_to_blame = record.runs_alone or not self.table.queues[key[0]].workers[record.worker].is_shared
+        was_alone = not self.table.queues[key[0]].workers[record.worker].is_shared
+        # Other queues of its process may never be idle, and a job that stops workers must still fail in the end.
+        is_to_blame = was_alone or len(record.lost_claims) >= MAX_LOST_CLAIMS
         attempt = record.attempt if is_to_blame else record.attempt - 1
         lost_claims = (*record.lost_claims, LostClaim(record.worker, record.claim, record.attempt))[-MAX_LOST_CLAIMS:]
         self._fail(key, replace(record, attempt=attempt, worker="", claim=0, lost_claims=lost_claims), error, delay)

@@ -161,6 +161,18 @@ def test_a_job_that_kills_a_process_costs_the_jobs_of_its_other_queues_no_attemp
     assert [job.attempt for job in machine.exchange("second", "n1:9:b", 1, take=1).jobs] == [1]
 
 
+def test_a_job_beside_busy_queues_uses_attempts_only_after_four_lost_workers():
+    machine = QueueMachine()
+    put(machine, attempts=1)
+    for pid in range(rules.MAX_LOST_CLAIMS + 1):
+        assert status(machine) == ("ready", 0)
+        put(machine, "neighbour", f"other-{pid}")
+        assert take(machine, f"n1:{pid}:a") == ["a"]
+        assert machine.exchange(f"other-{pid}", f"n1:{pid}:b", 1, take=1).jobs
+        machine.tick(LEASE_SECONDS)
+    assert status(machine) == ("failed", 1)
+
+
 def test_a_queue_withholds_jobs_only_while_one_that_runs_alone_is_next_or_running():
     machine = with_suspects("ab")
     machine.remove("q", "b", None)
