@@ -79,6 +79,7 @@ from .services.progress import Progress
 from .services.registrar import Registrar
 from .services.request_dispatch import RequestDispatcher
 from .services.service import Service, Sharing, arguments_named, current_cause
+from .streams.provider import ProvidedStreams
 from .streams.reader import Stream, StreamSource
 from .wrapped_sending import send_wrapped
 
@@ -189,6 +190,8 @@ class Client:
         self._calls = PendingCalls(lambda count: self._subscriptions.count_losses(undecodable=count))
         progress = None if self._is_component else Progress(self._report_progress)  # Components are not probed.
         self._dispatcher = RequestDispatcher(self._outbox, self._is_component, progress)
+        self._streams = ProvidedStreams(self._outbox, self._dispatcher)
+        self._dispatcher.on_stream_calls = self._streams.handle
         self._registrar = Registrar(self._dispatcher, self._send_hello, lambda: not self._disconnected)
         self._subscriptions = Subscriptions(self._send_control, self._send_ack)
         _open_clients.add(self)
@@ -561,7 +564,7 @@ class Client:
             drain = DEFAULT_DRAIN_SECONDS if shared else 0.0
         if not (isinstance(drain, int | float) and drain >= 0):
             raise UsageError(f"drain must be a number of seconds, not {drain!r}")
-        service = Service(name, verbs, shared, concurrency, self._dispatcher.streams.run)
+        service = Service(name, verbs, shared, concurrency, self._streams.run)
         service.middleware = self._incoming
         if shared == "cluster" and BusCapability.WORKERS.name not in self._features:
             log.warning("this node is too old to balance '%s' across nodes; it is shared on this node only", name)
@@ -782,7 +785,7 @@ class Client:
                 if welcome.channel and not self._is_component:  # Components tolerate the loss of their messages.
                     self._outbox.unconfirmed_sends.watch(self._outbox.connection)
             self._dispatcher.cluster_id = welcome.node.cluster_id
-            self._dispatcher.streams.welcome = welcome
+            self._streams.welcome = welcome
             self.welcomed.set()
             self._subscriptions.configure(welcome.node.number, welcome.node.cluster_id)
             self._follow_cluster(welcome)
@@ -829,7 +832,7 @@ class Client:
     def _reregister(self) -> None:
         """Register with a broker that does not know this client."""
         self._registrar.connection_ended()
-        self._dispatcher.streams.break_all()
+        self._streams.break_all()
         self._is_registered = False  # The broker's welcome sets it again.
         self._subscriptions.loss_totals = (0, 0, 0)
         self._reported_losses = (0, 0, 0)
@@ -869,7 +872,7 @@ class Client:
         self._inbox.finish()
         self._disconnected = True
         self._registrar.connection_ended()
-        self._dispatcher.streams.break_all()
+        self._streams.break_all()
         self._outbox.discard()
         self._outbox.unconfirmed_sends.report("the broker disconnected")
         self._calls.fail_all("the broker disconnected")

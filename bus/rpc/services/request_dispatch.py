@@ -36,7 +36,6 @@ from ..calls.long_polls import LongPolls
 from ..calls.lost_sends import LostSends
 from ..header_context import NO_HEADERS, current_headers
 from ..middleware import Message, Wrapping
-from ..streams.provider import ProvidedStreams
 from ..timing.deadlines import Deadlines
 from .execution import Execution, executions
 from .forked_children import await_ending_children, call_ending_children
@@ -93,6 +92,8 @@ class RequestDispatcher:
         self.services: dict[str, Service] = {}
         self.cluster_id = ""
         """The local cluster. Requests for another are rejected."""
+        self.on_stream_calls: Callable[[Envelope, bytes | memoryview], None] | None = None
+        """Handles the calls with which readers pull this client's streams."""
         self._outbox = outbox
         self._record_progress = progress.record if progress else lambda: None
         self._loop = asyncio.get_running_loop()
@@ -103,7 +104,6 @@ class RequestDispatcher:
         self._waiting = WaitingRequests()
         self._lost_sends = LostSends()
         self._deadlines = Deadlines(self._loop, self._running, self._on_expired)
-        self.streams = ProvidedStreams(outbox, self._find_request_of, self._error_for_caller)
 
     def dispatch(self, envelope: Envelope, body: bytes | memoryview) -> None:
         """Handle a request message. Invalid calls get an error but are not logged, since anyone can send them."""
@@ -111,8 +111,8 @@ class RequestDispatcher:
         service = self.services.get(name)
         try:
             if service is None:
-                if name.startswith(PROVIDER_PREFIX):
-                    self.streams.handle(envelope, body)
+                if self.on_stream_calls and name.startswith(PROVIDER_PREFIX):
+                    self.on_stream_calls(envelope, body)
                     return
                 raise NoService(f"service '{name}' has stopped")
             service.received_messages += 1
@@ -166,14 +166,15 @@ class RequestDispatcher:
     def _find_request(self, source: str, call_id: int) -> int | None:
         return next((number for number, running in self._running.items() if _is_call(source, call_id, running)), None)
 
-    def _find_request_of(self, task: asyncio.Future[Any]) -> tuple[Envelope, int] | None:
+    def find_request_of(self, task: asyncio.Future[Any]) -> tuple[Envelope, int] | None:
         """Return the envelope and the index of the single request that a task handles."""
         for running in reversed(self._running.values()):
             if running.future is task and isinstance(running.position, int):
                 return running.envelope, running.position
         return None
 
-    def _error_for_caller(self, envelope: Envelope, error: CoveyError) -> CoveyError:
+    def error_for_caller(self, envelope: Envelope, error: CoveyError) -> CoveyError:
+        """Return the error to send to the caller when a handler has raised `error`."""
         return error_for_caller(envelope, error, self.relays_errors)
 
     def is_idle(self, name: str) -> bool:
@@ -485,7 +486,7 @@ class RequestDispatcher:
             return
         try:
             if isinstance(result, CoveyError):
-                failure = self._error_for_caller(envelope, result)
+                failure = self.error_for_caller(envelope, result)
                 kind, item = ERROR, codec.encode_error(failure, may_have_run=not is_declined(failure))
             elif envelope.ids and envelope.ids[position]:
                 kind, item = REPLY, codec.encode_item(result)

@@ -28,6 +28,7 @@ from ...messages import Envelope, Kind, Welcome
 from ...streams import CLOSE, PROVIDER_PREFIX, PULL, RENEW, SILENCE_SECONDS, STARTED, Started, StreamCall
 from ..calls.batching import Outbox
 from ..services.execution import Execution, executions
+from ..services.request_dispatch import RequestDispatcher
 from .producer import Offload, Producer
 
 SWEEP_SECONDS = 1.0
@@ -46,29 +47,20 @@ class _Stream(msgspec.Struct, frozen=True):
 
 
 class ProvidedStreams:
-    """`find_request(task)` returns the envelope and the index of the request that a task handles, if it still does.
+    """The streams whose requests `dispatcher` runs."""
 
-    `error_for_caller(request, error)` returns what the caller of a failed handler is told.
-    """
-
-    def __init__(
-        self,
-        outbox: Outbox,
-        find_request: Callable[[Task], tuple[Envelope, int] | None],
-        error_for_caller: Callable[[Envelope, CoveyError], CoveyError],
-    ) -> None:
+    def __init__(self, outbox: Outbox, dispatcher: RequestDispatcher) -> None:
         self.welcome: Welcome | None = None
         """The broker's last welcome, which has this client's address."""
         self._outbox = outbox
-        self._find_request = find_request
-        self._error_for_caller = error_for_caller
+        self._dispatcher = dispatcher
         self._streams: dict[str, _Stream] = {}  # By token.
 
     async def run(self, offload: Offload | None, create_generator: Callable[..., Any], *arguments: Any) -> Any:
         """Handle a request that starts a stream, until the stream ends. A plain generator runs through `offload`."""
         await asyncio.sleep(0)  # The request of a task that starts eagerly is not tracked yet.
         task = asyncio.current_task()
-        found = self._find_request(task) if task else None
+        found = self._dispatcher.find_request_of(task) if task else None
         if task is None or found is None:
             raise Cancelled("the request has ended before its stream started")
         request, index = found
@@ -114,7 +106,7 @@ class ProvidedStreams:
         if task.cancelled() or task.exception():
             error = ServiceDied("the stream's provider stopped before the end")
         elif isinstance(task.result(), CoveyError):
-            error = self._error_for_caller(request, task.result())
+            error = self._dispatcher.error_for_caller(request, task.result())
         producer.outflow.finish(error)
         producer.advance()
 

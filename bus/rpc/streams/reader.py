@@ -146,7 +146,8 @@ class Stream(BaseStream[T]):
         try:
             result = await self._source.start(timeout)
         except NoVerb as error:
-            if error.message.endswith(f"{START_SUFFIX}'"):  # The provider took the suffix for a part of the name.
+            # A provider from before `BusCapability.STREAMS` takes the suffix for a part of the method's name.
+            if error.message.endswith(f"{START_SUFFIX}'"):
                 error.message = f"the provider of '{self._source.topic}' does not support streams"
                 error.hint = "streams need covey 0.8.0 in the providing program"
             raise

@@ -10,10 +10,12 @@ import covey
 
 from ..sites import NODES
 from ..steps import step
-from ..world import Area, Unsettled, World
+from ..world import Area, World
 
 SERVICE = "counter"
 COUNT = 40
+END_SECONDS = 60
+"""Covers the wait for a slot, the slowest stream, and the silence of its reader."""
 
 
 class Streams(Area):
@@ -65,6 +67,13 @@ class Streams(Area):
         for _ in range(count if node in self._buses else 0):
             self.world.spawn(self._read(node, target, pause, wanted))
 
-    async def unsettled(self) -> AsyncIterator[Unsettled]:
-        if self._open_generators:
-            yield Unsettled("leak/generator", f"{self._open_generators} generators of streams are still open")
+    async def wind_down(self) -> None:
+        """Wait for the generators before stopping their programs, which would close them in any case."""
+        for _ in range(END_SECONDS):
+            if not self._open_generators:
+                break
+            await asyncio.sleep(1)
+        else:
+            self.world.report("leak/generator", f"{self._open_generators} generators of streams are still open")
+        with suppress(covey.CoveyError):
+            await self._programs.aclose()
