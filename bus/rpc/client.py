@@ -386,13 +386,24 @@ class Client:
         send = partial(Client.send, self, service, verb, arguments, node=node, about=about, cause=cause, **keywords)
         await send_wrapped(self, self._outgoing, message, send, DEFAULT_TIMEOUT_SECONDS)
 
-    async def publish(self, topic: str, body: Any, *, cause: str = "") -> None:
+    async def publish(
+        self, topic: str, body: Any, *, cause: str = "", durable: bool = False, id: str | None = None
+    ) -> None:
         """Publish an event on this node.
 
         Requires the operator role; topics such as `registry.*` are reserved for components. Events are not
         acknowledged: a rejection is logged and counted. Raises Overloaded if the broker is not reading. A publisher in
         a tight loop should yield to the event loop regularly.
+
+        With `durable`, first wait until the event is stored as a job in every queue that has subscribed to its topic.
+        A queue that still has this topic's event `id` does not get it again. The errors are those of `Queue.put`: to
+        try again safely, pass the error's `details["id"]` as `id`.
         """
+        if durable:
+            await self._publish_durably(topic, body, cause, id)
+            return
+        if id is not None:
+            raise UsageError("only a durable event has an `id`", "pass durable=True")
         if self._outgoing and not skips_middleware.get():
             await self._publish_wrapped(topic, body, cause)
             return
@@ -419,6 +430,10 @@ class Client:
             if not self._waits_after(error):
                 raise
             await self._publish_wrapped(topic, body, cause)
+
+    async def _publish_durably(self, topic: str, body: Any, cause: str, id: str | None) -> None:
+        """`covey.Connection` overrides this, because the bus itself knows no queues."""
+        raise UsageError("a durable event needs a connection from `covey.connect`")
 
     async def _publish_wrapped(self, topic: str, body: Any, cause: str) -> None:
         message = Message("event", topic, dict(explicit_headers.get()), body)

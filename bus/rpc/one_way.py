@@ -56,8 +56,12 @@ def prepare_send(
     return message
 
 
-def prepare_publish(bus: Client, topic: str, body: Any, *, cause: str = "") -> OneWay:
-    """Return the message of `Client.publish`, or raise its error."""
+def prepare_publish(
+    bus: Client, topic: str, body: Any, *, cause: str = "", durable: bool = False, id: str | None = None
+) -> OneWay | None:
+    """Return the message of `Client.publish`, or raise its error. Return None if it would do more than send one."""
+    if durable or id is not None:
+        return None
     try:
         item = encode_body(topic, body)
         message = OneWay(EVENT, "", topic, item, cause or current_cause.get(), "", explicit_headers.get())

@@ -190,6 +190,11 @@ class BrokerService:
         self._broker.router.directory.reserve(names)
 
     @verb(Role.COMPONENT)
+    def reserved(self) -> list[str]:
+        """Return the names with which only the topics of components may begin."""
+        return sorted(self._broker.router.directory.reserved | {"controller"})
+
+    @verb(Role.COMPONENT)
     def vouch(self, *, nodes: list[int], seconds: float) -> None:
         """Use slow heartbeats for these nodes for `seconds` (at most 60), during which the caller monitors them."""
         self._broker.peers.vouch(nodes, min(seconds, MAX_VOUCH_SECONDS))

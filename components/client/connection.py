@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from .operations.cluster import Cluster
     from .operations.nodes import Nodes
     from .queues.api import Queue
+    from .queues.events import EventProducer
 
 hosted_nodes: dict[Path, tuple[threading.Thread, asyncio.AbstractEventLoop]] = {}
 """The thread and the loop of each node that a test runs in this process, by state directory."""
@@ -58,6 +59,7 @@ class Connection(Client):
         self.registry = Registry(self)
         self.resources = Resources(self._never_waiting)
         self._renewals: set[Renewal] = set()
+        self._event_producer: EventProducer | None = None
 
     @property
     def cluster(self) -> Cluster:
@@ -129,6 +131,13 @@ class Connection(Client):
         from .queues.api import Queue  # Imported late, so that commands start faster.
 
         return Queue(self._never_waiting, name)
+
+    async def _publish_durably(self, topic: str, body: Any, cause: str, id: str | None) -> None:
+        if self._event_producer is None:
+            from .queues.events import EventProducer  # Imported late, so that commands start faster.
+
+            self._event_producer = EventProducer(self._never_waiting)
+        await self._event_producer.publish(topic, body, cause, id)
 
     def group(self, name: str, state: Any = b"", voted: Iterable[str] = ()) -> Group:
         """Return a group membership for `async with`, which joins on entry and leaves on exit.

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal, Protocol
 import msgspec
 from msgspec import Meta
 
+from ...bus.messages import MAX_NAME_LENGTH
 from ...bus.rpc.typed.interface import Interface
 from ...bus.rpc.typed.results import Maybe, Result, one_of
 from ...config.capabilities import DcmCapability
@@ -33,10 +34,14 @@ MAX_JOBS_PER_CALL = 1000
 MAX_SECONDS = 366 * 86_400
 MAX_TRACEBACK_CHARACTERS = 8000
 DEFAULT_ATTEMPTS = 5
+DURABLE_HEADER = "covey-durable"
+"""Marks the plain copy of a durable event, so that the dispatcher does not report it as a mistake."""
 
 QueueName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$(?!\n)", max_length=100)]
 Identifier = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=128)]
 """The id of a job or a worker, in printable ASCII."""
+Topic = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_LENGTH)]
+"""An event's topic. A subscription can also have `name.*` or `*`."""
 Seconds = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
 Count = Annotated[int, Meta(ge=0, le=MAX_JOBS_PER_CALL)]
 SequenceNumber = Annotated[int, Meta(ge=1, le=2**53)]
@@ -79,6 +84,24 @@ class Added(Result, frozen=True):
     created: bool
 
 
+class NewEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The arguments of `publish`. The caller chooses the id, which is scoped to the topic."""
+
+    topic: Topic
+    id: Identifier
+    body: Any = None
+    job_headers: dict[str, str] = {}
+
+
+NewEvents = Annotated[list[NewEvent], Meta(max_length=MAX_JOBS_PER_CALL)]
+
+
+class Published(Added, frozen=True):
+    """The event is the job `id` in each of the `queues`. `created` is false if none of them lacked it."""
+
+    queues: list[str]
+
+
 class Claim(Result, frozen=True):
     """A worker's right to run the job `id`. `claim` is the `sequence` of the exchange that handed the job out."""
 
@@ -87,13 +110,14 @@ class Claim(Result, frozen=True):
 
 
 class Assignment(Claim, frozen=True):
-    """A job for a worker to start now. `attempt` counts from 1 up to `attempts`."""
+    """A job for a worker to start now. `attempt` counts from 1 up to `attempts`. Only an event has a `topic`."""
 
     body: Any
     headers: dict[str, str]
     attempt: int
     attempts: int
     timeout: float | None
+    topic: Maybe[str] = msgspec.UNSET
 
 
 class JobError(Result, frozen=True):
@@ -150,11 +174,12 @@ class JobSummary(Result, frozen=True):
 
 
 class JobDetails(JobSummary, frozen=True):
-    """A job with its data. Once it is done, it has a result instead of a body and headers."""
+    """A job with its data. Once it is done, it has a result instead of a body and headers. An event has a `topic`."""
 
     body: Any
     headers: dict[str, str]
     result: Any
+    topic: Maybe[str] = msgspec.UNSET
 
 
 class Cutoff(Result, frozen=True):
@@ -183,7 +208,9 @@ class QueueStats(Result, frozen=True):
     """A queue's jobs by state. `oldest_seconds` is how long the next job has been ready, or 0 if there is none.
 
     `stalled_seconds` is for how much of that time no job has started. The totals count the jobs that have become done
-    or failed. They start from 0 with each dispatcher, and after the queue has had neither jobs nor workers.
+    or failed. They start from 0 with each dispatcher, and after the queue has not been listed.
+
+    `topics` has the queue's subscriptions, if there are any.
     """
 
     name: str
@@ -198,10 +225,11 @@ class QueueStats(Result, frozen=True):
     stalled_seconds: Maybe[float] = msgspec.UNSET
     completed_total: Maybe[int] = msgspec.UNSET
     failed_total: Maybe[int] = msgspec.UNSET
+    topics: Maybe[list[str]] = msgspec.UNSET
 
 
 class Stats(Result, frozen=True):
-    """The queues that have jobs or workers. While the cluster is `held`, no job is handed out."""
+    """The queues that have jobs, workers or subscriptions. While the cluster is `held`, no job is handed out."""
 
     queues: list[QueueStats]
     bytes: int
@@ -230,6 +258,24 @@ class QueueMethods(Protocol):
 
         To learn why a job was not added, `put` it alone.
         """
+
+    async def subscribe(self, *, queue: str, topic: str) -> bool:
+        """Make the later durable events of a topic or pattern jobs of the queue. Return whether that is a change.
+
+        Like the other methods for events, it raises Refused until all nodes support them.
+        """
+
+    async def unsubscribe(self, *, queue: str, topic: str | None = ...) -> list[str]:
+        """End one subscription of the queue, or else all, and return those that it had. Its jobs stay."""
+
+    async def publish(self, *, topic: str, id: str, body: Any = ..., job_headers: dict[str, str] = ...) -> Published:
+        """Add an event as a job to each subscribed queue that lacks it. If one is full, none gets it: QueueFull.
+
+        Afterwards, the caller should also send it as a plain event, with the header `DURABLE_HEADER`.
+        """
+
+    async def publish_all(self, *, events: list[NewEvent]) -> list[Published | None]:
+        """Publish several events. A refused one has None: to learn why, `publish` it alone."""
 
     async def exchange(
         self,

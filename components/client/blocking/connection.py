@@ -158,7 +158,8 @@ def _make_calling(
 
 
 def _make_sending(
-    method: Callable[Concatenate[Connection, P], Awaitable[None]], prepare: Callable[Concatenate[Connection, P], OneWay]
+    method: Callable[Concatenate[Connection, P], Awaitable[None]],
+    prepare: Callable[Concatenate[Connection, P], OneWay | None],
 ) -> Callable[Concatenate[SyncConnection, P], None]:
     """Return the blocking form of a method that only sends. `prepare` makes its message for the `SendQueue`."""
 
@@ -166,8 +167,9 @@ def _make_sending(
     def sending(self: SyncConnection, /, *arguments: P.args, **keywords: P.kwargs) -> None:
         loop, bus = self._current()
         queue = self._session.queue
-        if queue.admits_next():
-            queue.put(prepare(bus, *arguments, **keywords))
+        message = prepare(bus, *arguments, **keywords) if queue.admits_next() else None
+        if message is not None:
+            queue.put(message)
         else:
             loop.run(getattr(bus, method.__name__), *arguments, **keywords)
         if _process.is_exiting:  # An exit hook is sending after `deliver_before_exit`.

@@ -33,6 +33,9 @@ class SyncJob(SyncPart):
 class SyncQueue(SyncPart):
     """The blocking form of `covey.Queue`, which documents the options."""
 
+    subscribe = make_blocking(Queue.subscribe)
+    unsubscribe = make_blocking(Queue.unsubscribe)
+
     def __init__(self, current: CurrentConnection, name: str) -> None:
         super().__init__(current, lambda bus: Queue(bus, name))
         self.name = name

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-from collections.abc import Callable
+import warnings
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from datetime import timedelta
 from functools import partial
@@ -15,6 +16,7 @@ import msgspec
 
 from ....bus import models
 from ....bus.rpc.client import DEFAULT_DRAIN_SECONDS, Client
+from ....bus.rpc.events.subscription import wildcard_hint
 from ....bus.rpc.header_context import explicit_headers, housekeeping, skips_middleware
 from ....bus.rpc.middleware import Message, Wrapping, select_middleware
 from ....bus.rpc.services.service import check_concurrency
@@ -32,7 +34,7 @@ from ...interfaces.queue import (
     call_queue,
 )
 from ..queue_start import are_queues_unused, start_queues
-from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage
+from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, require_events, start_component_if_missing
 from .handler import JobHandler
 from .producer import PUT_SECONDS, Producer
 from .worker import Worker
@@ -185,6 +187,30 @@ class Queue:
     def job(self, id: str) -> Job:
         """Return the job with this id, without checking that it exists."""
         return Job(self._bus, self.name, id)
+
+    async def subscribe(self, topic: str) -> None:
+        """Get each later durable event of a topic, or of all that match `prefix.*`, as a job.
+
+        The subscription is stored, and lasts until `unsubscribe`, also while the queue has no workers. Repeating the
+        call changes nothing. Raises Denied, Refused until all nodes are upgraded, or the error of an outage of 20 s.
+        """
+        if isinstance(topic, str) and (hint := wildcard_hint(topic)):
+            warnings.warn(hint, stacklevel=2)
+        await self._change_subscription(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).subscribe, topic)
+
+    async def unsubscribe(self, topic: str) -> None:
+        """End the subscription to exactly this topic or pattern, if there is one. The queue keeps its jobs."""
+        await self._change_subscription(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).unsubscribe, topic)
+
+    async def _change_subscription(self, method: Callable[..., Awaitable[object]], topic: str) -> None:
+        if not isinstance(topic, str):  # None would end all subscriptions.
+            raise UsageError(f"a topic is a string, not {topic!r}")
+
+        async def call() -> None:
+            await require_events(start_component_if_missing(self._bus, method(queue=self.name, topic=topic)))
+
+        with housekeeping():
+            await repeat_in_outage(self._bus, call, PUT_SECONDS)
 
     def work(
         self,

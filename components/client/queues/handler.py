@@ -31,13 +31,17 @@ if TYPE_CHECKING:
 
 
 class RunningJob(msgspec.Struct, frozen=True):
-    """What a handler's parameter `job` receives. `attempt` counts from 1 up to `attempts`."""
+    """What a handler's parameter `job` receives. `attempt` counts from 1 up to `attempts`.
+
+    `topic` is that of a durable event, or None for a job from `put`.
+    """
 
     queue: str
     id: str
     attempt: int = 1
     attempts: int = 1
     headers: Mapping[str, str] = NO_HEADERS
+    topic: str | None = None
 
 
 class JobFunction:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import cast
+from typing import Any, cast
 
 import msgspec
 
@@ -19,7 +20,7 @@ from ....bus.rpc.header_context import housekeeping
 from ....bus.rpc.services.execution import remaining_seconds
 from ....bus.rpc.services.service import current_cause
 from ....errors import CoveyError
-from ...interfaces.queue import MAX_JOBS_PER_CALL, MAX_VALUE_BYTES, Added, NewJob, call_queue
+from ...interfaces.queue import MAX_JOBS_PER_CALL, MAX_VALUE_BYTES, Added, NewEvent, NewJob, call_queue
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
 
 PUT_SECONDS = 20.0
@@ -29,14 +30,14 @@ PUT_SECONDS = 20.0
 class Batch:
     """Jobs that are sent together in the next loop iteration."""
 
-    def __init__(self, bus: Client) -> None:
+    def __init__(self, add_all: Callable[[list[msgspec.Raw]], Awaitable[list[bool]]]) -> None:
         self.is_open = True
         self.may_have_run = False
         self._jobs: list[msgspec.Raw] = []
         self._bytes = 0
         self._accepted: list[bool] = []
         self._ended = asyncio.Event()
-        self._task = asyncio.create_task(self._send(bus))
+        self._task = asyncio.create_task(self._send(add_all))
         self._task.add_done_callback(lambda _: self._ended.set())
 
     async def add(self, encoded_job: bytes) -> bool:
@@ -52,35 +53,35 @@ class Batch:
         await self._ended.wait()
         return bool(self._accepted) and self._accepted[position]
 
-    async def _send(self, bus: Client) -> None:
+    async def _send(self, add_all: Callable[[list[msgspec.Raw]], Awaitable[list[bool]]]) -> None:
         self.is_open = False
-        jobs = cast(list[NewJob], self._jobs)
+        jobs = self._jobs
         self._jobs = []
         if len(jobs) == 1:
             return
         self.may_have_run = True
         try:
             with housekeeping():
-                self._accepted = await call_queue(bus, timeout=CALL_TIMEOUT_SECONDS).put_all(jobs=jobs, only_new=True)
+                self._accepted = await add_all(jobs)
             self.may_have_run = False  # The response says which jobs it has added.
         except CoveyError as error:  # Also from a 0.7.0 node, which refuses `only_new`.
             self.may_have_run = error.may_have_run
 
 
 class Producer:
-    """Adds jobs through one connection."""
+    """Adds jobs through one connection. `EventProducer` overrides the two calls, to add events instead."""
 
     def __init__(self, bus: Client) -> None:
         self._bus = bus
         self._batch: Batch | None = None
 
-    async def put(self, job: NewJob) -> bool | None:
+    async def put(self, job: NewJob | NewEvent) -> bool | None:
         """Return whether the job is new, once it is durable. None means that a lost response has hidden that."""
         encoded = _encode_for_batch(job)
         if encoded is None:
             return await self._put_alone(job, PUT_SECONDS, may_be_added=False)
         if self._batch is None or not self._batch.is_open:
-            self._batch = Batch(self._bus)
+            self._batch = Batch(self._add_all)
         batch = self._batch
         clock = asyncio.get_running_loop().time
         deadline = clock() + PUT_SECONDS
@@ -94,15 +95,14 @@ class Producer:
             error.may_have_run |= batch.may_have_run
             raise
 
-    async def _put_alone(self, job: NewJob, seconds: float, *, may_be_added: bool) -> bool | None:
+    async def _put_alone(self, job: NewJob | NewEvent, seconds: float, *, may_be_added: bool) -> bool | None:
         """Add one job in a call of its own, retrying for up to `seconds` during an outage. Return as `put` does."""
         arguments = {name: value for name, value in msgspec.structs.asdict(job).items() if value is not msgspec.UNSET}
-        methods = call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS)
 
         async def put() -> Added:
             nonlocal may_be_added
             try:
-                return await start_component_if_missing(self._bus, methods.put(**arguments))
+                return await start_component_if_missing(self._bus, self._add_one(arguments))
             except CoveyError as error:
                 may_be_added |= error.may_have_run
                 raise
@@ -111,8 +111,15 @@ class Producer:
             added = await repeat_in_outage(self._bus, put, seconds)
         return None if may_be_added and not added.created else added.created
 
+    async def _add_one(self, arguments: dict[str, Any]) -> Added:
+        return await call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).put(**arguments)
 
-def _encode_for_batch(job: NewJob) -> bytes | None:
+    async def _add_all(self, encoded: list[msgspec.Raw]) -> list[bool]:
+        jobs = cast(list[NewJob], encoded)
+        return await call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).put_all(jobs=jobs, only_new=True)
+
+
+def _encode_for_batch(job: NewJob | NewEvent) -> bytes | None:
     """Return the encoded job for a shared call, or None if the job must be sent alone.
 
     A shared call cannot carry one caller's trace id or deadline. A job that cannot be encoded is also sent alone, so
@@ -126,7 +133,7 @@ def _encode_for_batch(job: NewJob) -> bytes | None:
     return None
 
 
-def _with_encoded_body(job: NewJob, encoded_job: bytes) -> NewJob:
+def _with_encoded_body(job: NewJob | NewEvent, encoded_job: bytes) -> NewJob | NewEvent:
     """Return the job with its body taken from `encoded_job`. The caller may have changed the body's object since."""
     fields = msgspec.msgpack.decode(encoded_job, type=dict[str, msgspec.Raw])
     return msgspec.structs.replace(job, body=fields["body"])

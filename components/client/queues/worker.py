@@ -338,7 +338,8 @@ class Worker:
     def _start_job(self, assignment: Assignment) -> None:
         claim = Claim(assignment.id, assignment.claim)
         headers = FrozenHeaders(assignment.headers)
-        job = RunningJob(self._queue, assignment.id, assignment.attempt, assignment.attempts, headers)
+        topic = assignment.topic or None
+        job = RunningJob(self._queue, assignment.id, assignment.attempt, assignment.attempts, headers, topic)
         if job.id in self._busy_slots:
             self._park(claim, job, assignment.timeout)
             return

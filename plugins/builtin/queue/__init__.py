@@ -10,12 +10,14 @@ import covey
 from covey.components.interfaces.queue import PREFIX, SERVICE
 
 FINDINGS = {
+    "doctor.events_not_durable": "In the last ten minutes, a program has published a plain event whose topic a queue "
+    "has subscribed to. No queue got it. Publish it with `durable=True`.",
     "doctor.jobs_failed": "A queue has jobs that will not be tried again. They are kept until you retry or remove "
     "them. See `covey queue ls QUEUE --failed`.",
     "doctor.jobs_stalled": "A queue has workers and ready jobs, but no job has started for two minutes. See "
     "`covey queue ls QUEUE --running`.",
     "doctor.jobs_waiting": "A queue has no worker, and a job that has been ready for over a minute. Start a worker, or "
-    "remove the jobs. See `covey queue ls`.",
+    "remove the jobs. End an abandoned subscription with `covey queue unsubscribe QUEUE`. See `covey queue ls`.",
 }
 
 

@@ -10,18 +10,20 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 import covey
 from msgspec.structs import replace
 
-from .machine import Admission, QueueMachine
-from .records import JobKey, Submission
+from .machine import Admission, Delivery, QueueMachine
+from .records import JobKey, Publication, Submission
 from .storage import Storage
 
 T = TypeVar("T")
+Item = TypeVar("Item")
 
 TICK_SECONDS = 0.25
 MAX_TICK_SECONDS = 1.0
@@ -31,7 +33,7 @@ LANE_BYTES = 512 * 1024
 """A lane's part of a commit ends with the request that reaches this size."""
 
 Lane = tuple[str, str]
-"""The names of a method and a queue. A queue's workers thus do not wait behind its producers."""
+"""The names of a method and a queue or topic. A queue's workers thus do not wait behind its producers."""
 
 Subject = str | JobKey
 """What a long poll waits for: a queue to have a ready job, or a job to finish."""
@@ -44,6 +46,8 @@ class Dispatcher:
     """One term as the queues' writer. It ends with the first commit that fails."""
 
     def __init__(self, storage: Storage, machine: QueueMachine) -> None:
+        self.on_patterns: Callable[[Collection[str]], None] = lambda patterns: None
+        """Called with the subscribed patterns when `run` starts and whenever they change, and with none at its end."""
         self._storage = storage
         self._machine = machine
         self._has_ended = False
@@ -55,25 +59,40 @@ class Dispatcher:
 
     @classmethod
     async def take_over(cls, storage: Storage) -> Dispatcher:
-        """Shut out all earlier dispatchers, and load the jobs."""
+        """Shut out all earlier dispatchers, and load the jobs and subscriptions."""
         await storage.take_over()
         machine = QueueMachine(is_held=storage.is_held, last_number=storage.number_bound)
         async for key, record in storage.read_jobs():
             machine.table.load(key, record)
+        async for queue, pattern in storage.read_subscriptions():
+            machine.table.load_subscription(queue, pattern)
         return cls(storage, machine)
 
     async def put(self, jobs: list[Submission]) -> list[Admission]:
         """Add jobs in their order, over several commits if they are large. Raises NoQuorum."""
         if self._storage.format == 1:  # It cannot store which options were omitted, so the jobs keep the defaults.
             jobs = [replace(job, omitted=()) for job in jobs]
-        admissions = []
-        for part in _split_for_lane(jobs):
-            admissions += await self._put_part(part)
-        return admissions
-
-    async def _put_part(self, jobs: list[Submission]) -> list[Admission]:
         queue, _ = jobs[0].key
-        return await self.execute(lambda machine: [machine.put(job) for job in jobs], ("put", queue))
+        return await self._execute_each(QueueMachine.put, jobs, ("put", queue))
+
+    async def publish(self, events: list[Publication]) -> list[Delivery]:
+        """Add events in their order, over several commits if they are large. Raises NoQuorum or Refused."""
+        await self._storage.require_newest_format("a durable event")
+        return await self._execute_each(QueueMachine.publish, events, ("publish", events[0].topic))
+
+    async def subscribe(self, queue: str, pattern: str) -> bool:
+        """Add a subscription, and return whether it is new. Raises NoQuorum, QueueFull or Refused."""
+        await self._storage.require_newest_format("a queue's subscription")
+        return await self.execute(lambda machine: machine.subscribe(queue, pattern))
+
+    async def _execute_each(
+        self, operation: Callable[[QueueMachine, Item], T], items: Sequence[Item], lane: Lane
+    ) -> list[T]:
+        """Apply an operation to each item, with about `LANE_BYTES` of changes in a commit, and return the results."""
+        results: list[T] = []
+        while len(results) < len(items):
+            results += await self.execute(partial(_fill_lane, operation, items[len(results) :]), lane)
+        return results
 
     async def execute(self, operation: Callable[[QueueMachine], T], lane: Lane = ("", "")) -> T:
         """Apply an operation, and return its result after the next commit. Raises NoQuorum if that fails."""
@@ -112,6 +131,7 @@ class Dispatcher:
         """Tick and commit until cancelled, or until a commit raises."""
         clock = asyncio.get_running_loop().time
         last_tick = clock()
+        self.on_patterns(self._machine.table.subscriptions.patterns)
         try:
             while True:
                 await _wait(self._has_requests, TICK_SECONDS)
@@ -127,11 +147,15 @@ class Dispatcher:
 
     async def _commit(self) -> None:
         changes = self._machine.table.take_changes()
+        subscription_changes = self._machine.table.subscriptions.take_changes()
         self._empty_lanes()
         count = len(self._uncommitted)
         for subject in self._polls.keys() & {*changes, *(queue for queue, _ in changes)}:
             if self._can_end_poll(subject):
                 self._wake(subject)
+        if subscription_changes:
+            self.on_patterns(self._machine.table.subscriptions.patterns)
+            await self._storage.commit_subscriptions(subscription_changes)
         if changes or count or self._machine.is_held:  # An empty commit notices the end of the hold.
             await self._storage.commit(changes)
         for committed in self._uncommitted[:count]:
@@ -147,6 +171,7 @@ class Dispatcher:
 
     def _end(self) -> None:
         self._has_ended = True
+        self.on_patterns(())
         self._empty_lanes()
         for committed in self._uncommitted:
             if not committed.cancelled():
@@ -166,19 +191,15 @@ class Dispatcher:
             event.set()
 
 
-def _split_for_lane(jobs: list[Submission]) -> Iterator[list[Submission]]:
-    """Yield the jobs in parts, each of which ends with the job that reaches `LANE_BYTES`."""
-    part = []
-    size = 0
-    for job in jobs:
-        part.append(job)
-        size += len(job.data)
-        if size >= LANE_BYTES:
-            yield part
-            part = []
-            size = 0
-    if part:
-        yield part
+def _fill_lane(operation: Callable[[QueueMachine, Item], T], items: Sequence[Item], machine: QueueMachine) -> list[T]:
+    """Apply an operation to the first items, up to the one whose changes reach `LANE_BYTES`. Return the results."""
+    limit = machine.table.changed_bytes + LANE_BYTES
+    results = []
+    for item in items:
+        results.append(operation(machine, item))
+        if machine.table.changed_bytes >= limit:
+            break
+    return results
 
 
 async def _wait(event: asyncio.Event, seconds: float) -> None:

@@ -23,6 +23,7 @@ from typing import Literal
 
 import covey
 from covey.components.interfaces.queue import (
+    DEFAULT_ATTEMPTS,
     LEASE_SECONDS,
     MAX_JOBS_PER_CALL,
     MAX_TRACEBACK_CHARACTERS,
@@ -36,13 +37,26 @@ from covey.components.interfaces.queue import (
     JobError,
     JobList,
     Outcome,
+    Published,
     QueueStats,
     State,
     Stats,
 )
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from .records import NO_DATA, UNDECODABLE, Data, JobKey, LostClaim, Record, Submission, unpack_data
+from .records import (
+    NO_DATA,
+    OPTIONS,
+    UNDECODABLE,
+    Data,
+    JobKey,
+    LostClaim,
+    Publication,
+    Record,
+    Submission,
+    unpack_data,
+)
 from .table import JobTable, Queue, Worker
 
 LIMIT_BYTES = 128 * 2**20
@@ -57,6 +71,7 @@ Shares shrink as the reserve is used, so that some of it is left for the next qu
 """
 MAX_QUEUES = 1000
 MAX_WORKERS = 4000
+MAX_SUBSCRIPTIONS = 1000
 MAX_HANDOUT_BYTES = 128 * 1024
 """A response ends with the job that reaches this size, so that it crosses a slow line within one call's time."""
 MAX_ERROR_CHARACTERS = 2000
@@ -74,6 +89,13 @@ CROWDED_FRACTION = 0.75
 """Beyond this part of the limit on bytes or queues, done jobs expire sooner, so that they do not keep new ones out."""
 
 Admission = Literal["created", "exists", "too_many_bytes", "too_many_queues"]
+
+
+class Delivery(Struct, frozen=True):
+    """What has become of an event. If there are `full_queues`, no queue has admitted it."""
+
+    published: Published
+    full_queues: list[str] = []
 
 
 class QueueMachine:
@@ -105,14 +127,60 @@ class QueueMachine:
         """Return whether the queue exists, or can be created within the limit on queues."""
         return queue in self.table.queues or len(self.table.queues) < MAX_QUEUES
 
-    def _can_grow(self, queue: str, growth: int, limit_bytes: float) -> bool:
-        """Return whether all queues stay within `limit_bytes` if one grows, or else that one stays within its share."""
-        total = self.table.bytes + growth
+    def _can_grow(self, queue: str, growth: int, limit_bytes: float, *, other_growth: int = 0) -> bool:
+        """Return whether all queues stay within `limit_bytes` if one grows, or else that one stays within its share.
+
+        `other_growth` is by how much other queues grow at the same time.
+        """
+        total = self.table.bytes + growth + other_growth
         if total <= limit_bytes:
             return True
         own = self.table.queues[queue].bytes if queue in self.table.queues else 0
         reserve = self._limit_bytes * RESERVE_ALLOWANCE - total
         return own + growth <= reserve * SHARE_OF_RESERVE
+
+    # --- durable events ---
+
+    def subscribe(self, queue: str, pattern: str) -> bool:
+        """Add a subscription, and return whether it is new. Raises QueueFull at a limit."""
+        subscriptions = self.table.subscriptions
+        if pattern in subscriptions.of_queue(queue):
+            return False
+        if not self._admits_queue(queue):
+            raise covey.QueueFull(f"the cluster has its limit of {MAX_QUEUES} queues", "see `covey queue ls`")
+        if len(subscriptions) >= MAX_SUBSCRIPTIONS:
+            message = f"the queues have their limit of {MAX_SUBSCRIPTIONS} subscriptions"
+            raise covey.QueueFull(message, "subscribe to a pattern such as `order.*`, or see `covey queue unsubscribe`")
+        # The queue exists from now on, so the limit on queues cannot refuse an event.
+        self.table.queues.setdefault(queue, Queue())
+        subscriptions.add(queue, pattern)
+        return True
+
+    def unsubscribe(self, queue: str, pattern: str | None) -> list[str]:
+        """Remove one subscription of a queue, or else all, and return those that existed."""
+        patterns = [each for each in self.table.subscriptions.of_queue(queue) if pattern in (None, each)]
+        for each in patterns:
+            self.table.subscriptions.remove(queue, each)
+        return patterns
+
+    def publish(self, event: Publication) -> Delivery:
+        """Add an event as a job to all subscribed queues that lack it, or to none if one of them is full."""
+        queues = self.table.subscriptions.find_queues(event.topic)
+        now = self.table.now
+        record = Record("ready", 0, event.data, DEFAULT_ATTEMPTS, now, now, omitted=OPTIONS, topic=event.topic)
+        lacking = [queue for queue in queues if (queue, event.job_id) not in self.table.jobs]
+        sizes = {queue: record.count_bytes((queue, event.job_id)) for queue in lacking}
+        total = sum(sizes.values())
+        full_queues = [
+            queue
+            for queue, size in sizes.items()
+            if not self._can_grow(queue, size, self._limit_bytes, other_growth=total - size)
+        ]
+        if full_queues:
+            return Delivery(Published(event.job_id, created=False, queues=[]), full_queues)
+        for queue in lacking:
+            self.table.move((queue, event.job_id), replace(record, number=self.table.last_number + 1), "ready")
+        return Delivery(Published(event.job_id, created=bool(lacking), queues=queues))
 
     # --- workers ---
 
@@ -232,7 +300,8 @@ class QueueMachine:
             self.table.move((queue, job_id), replace(record, attempt=attempt, worker=worker, claim=claim), "running")
             self.table.queues[queue].last_start = self.table.uptime
             data = unpack_data(record.data)
-            jobs.append(Assignment(job_id, claim, data.body, data.headers, attempt, record.attempts, record.timeout))
+            job = Assignment(job_id, claim, data.body, data.headers, attempt, record.attempts, record.timeout)
+            jobs.append(replace(job, topic=record.topic) if record.topic else job)
             size += len(record.data)
             if size >= MAX_HANDOUT_BYTES:
                 break
@@ -304,7 +373,7 @@ class QueueMachine:
         for name, queue in list(self.table.queues.items()):
             for worker in list(queue.workers):
                 self._enforce_deadlines(name, worker)
-            if not queue.bytes and not queue.workers:
+            if not queue.bytes and not queue.workers and not self.table.subscriptions.of_queue(name):
                 del self.table.queues[name]
 
     def _move_due_jobs(self) -> None:
@@ -443,7 +512,7 @@ class QueueMachine:
         )
 
     def stats(self) -> Stats:
-        """Count the jobs and workers of each queue that has any."""
+        """Count the jobs and workers of each queue that has any, or has subscriptions."""
         rows = []
         for name, queue in sorted(self.table.queues.items()):
             workers = sum(not worker.has_left for worker in queue.workers.values())
@@ -451,7 +520,8 @@ class QueueMachine:
             oldest = queue.by_state["ready"].first(1)
             age = max(self.table.now - self.table.jobs[name, oldest[0]].since, 0.0) if oldest else 0.0
             has_jobs = bool(queue.bytes)
-            if has_jobs or workers:
+            topics = self.table.subscriptions.of_queue(name)
+            if has_jobs or workers or topics:
                 row = QueueStats(
                     name,
                     **counts,
@@ -461,6 +531,7 @@ class QueueMachine:
                     stalled_seconds=min(age, self.table.uptime - queue.last_start),
                     completed_total=queue.completed_total,
                     failed_total=queue.failed_total,
+                    topics=topics or UNSET,
                 )
                 rows.append(row)
         return Stats(rows, self.table.bytes, self._limit_bytes, self.is_held)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Any, Literal
 
 import covey
@@ -13,6 +14,7 @@ from covey.components.interfaces.queue import (
     JobDetails,
     JobError,
     JobSummary,
+    NewEvent,
     NewJob,
     State,
 )
@@ -22,6 +24,9 @@ from msgspec.structs import replace
 JobKey = tuple[str, str]
 """A queue's name and a job's id."""
 
+Subscription = tuple[str, str]
+"""A queue's name, and a topic or a pattern."""
+
 Option = Literal["attempts", "timeout"]
 OPTIONS: tuple[Option, ...] = ("attempts", "timeout")
 
@@ -29,6 +34,9 @@ NEWEST_FORMAT = 2
 """The version of the stored records. `Record.in_format_1` shows what it has added."""
 
 LOSSES_BEFORE_RUNNING_ALONE = 2
+
+READABLE_ID_CHARACTERS = 100
+"""How much of an event's id begins the id of its jobs. With the digest, that is still an `Identifier`."""
 
 MAX_DEPTH = 64
 """A value that only just decodes here could make a whole response undecodable for a worker."""
@@ -86,6 +94,24 @@ class Submission(msgspec.Struct, frozen=True):
         return cls((job.queue, job.id), data, job.delay, job.attempts or DEFAULT_ATTEMPTS, job.timeout or None, omitted)
 
 
+class Publication(msgspec.Struct, frozen=True):
+    """A durable event that has passed the checks of its caller's node. Its job has the same id in every queue."""
+
+    topic: str
+    job_id: str
+    data: bytes
+
+    @classmethod
+    def pack(cls, event: NewEvent) -> Publication:
+        """Pack an event's body and headers; raises TooLarge.
+
+        The digest in the job's id keeps it apart from those of other topics, and from the ids that `put` is given.
+        """
+        digest = blake2b(f"{event.id}\n{event.topic}".encode(), digest_size=8).hexdigest()
+        job_id = f"{event.id[:READABLE_ID_CHARACTERS]}@{digest}"
+        return cls(event.topic, job_id, Data(event.body, event.job_headers).pack())
+
+
 class LostClaim(msgspec.Struct, frozen=True):
     """An attempt that was taken from a worker which did not respond. That worker may still report it."""
 
@@ -99,7 +125,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     `worker` and `claim` identify the running attempt. They stay once the worker has reported its outcome, so that a
     repeated report is recognised. `omitted` names the options that the producer has left to the workers.
-    `JobSummary` explains the other fields.
+    Only the job of an event has a `topic`. `JobSummary` explains the other fields.
     """
 
     state: State
@@ -116,6 +142,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     error: JobError | None = None
     omitted: tuple[Option, ...] = ()
     lost_claims: tuple[LostClaim, ...] = ()
+    topic: str = ""
 
     @property
     def runs_alone(self) -> bool:
@@ -144,7 +171,8 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         error_bytes = len(msgspec.json.encode(self.error)) if self.error else 0
         claim_bytes = len(msgspec.json.encode(self.lost_claims)) if self.lost_claims else 0
         queue, job_id = key
-        return OVERHEAD_BYTES + len(queue) + len(job_id) + len(self.data) * 4 // 3 + error_bytes + claim_bytes
+        name_bytes = len(queue) + len(job_id) + len(self.topic)
+        return OVERHEAD_BYTES + name_bytes + len(self.data) * 4 // 3 + error_bytes + claim_bytes
 
     def summarize(self, key: JobKey) -> JobSummary:
         """Return the job as a list shows it."""
@@ -165,7 +193,9 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         """Return the job with its data and its whole error."""
         data = unpack_data(self.data)
         summary = msgspec.structs.asdict(replace(self.summarize(key), error=self.error))
-        return JobDetails(**summary, body=data.body, headers=data.headers, result=data.result)
+        return JobDetails(
+            **summary, body=data.body, headers=data.headers, result=data.result, topic=self.topic or UNSET
+        )
 
 
 _DECODE_ERROR = JobError(covey.Malformed.code, "the stored job cannot be decoded, so it can only be removed")

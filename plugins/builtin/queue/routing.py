@@ -17,8 +17,9 @@ import covey
 from covey.components.interfaces.queue import MAX_WAIT_SECONDS, PREFIX, SERVICE, explain_plugin_fault
 
 from .dispatcher import Dispatcher
+from .plain_events import PlainEvents
 from .records import NEWEST_FORMAT
-from .storage import Storage, enable_queues, is_cluster_upgraded
+from .storage import Storage, enable_queues
 
 log = logging.getLogger(__name__)
 
@@ -33,8 +34,9 @@ UPGRADE_POLL_SECONDS = 5.0
 class Router:
     """Takes each request to the dispatcher."""
 
-    def __init__(self, bus: covey.Connection, node: int) -> None:
+    def __init__(self, bus: covey.Connection, node: int, plain_events: PlainEvents) -> None:
         self._bus = bus
+        self.plain_events = plain_events
         self._node = node
         self._primary: int | None = None
         self._dispatcher: Dispatcher | None = None
@@ -77,6 +79,7 @@ class Router:
                     await self._in_use.wait()
                 storage = await Storage.open(self._bus)
                 self._dispatcher = await Dispatcher.take_over(storage)
+                self._dispatcher.on_patterns = self.plain_events.watch
                 retry.reset()
                 upgrade = asyncio.create_task(self._upgrade_format(storage))
                 try:
@@ -91,8 +94,7 @@ class Router:
         """Switch to the newest format as soon as every node can read it."""
         while storage.format < NEWEST_FORMAT:
             with suppress(covey.CoveyError):
-                if await is_cluster_upgraded(self._bus):
-                    storage.format = NEWEST_FORMAT
+                await storage.require_newest_format("the newest format of jobs")
             await asyncio.sleep(UPGRADE_POLL_SECONDS)
 
     async def route(
@@ -111,10 +113,14 @@ class Router:
         while self._dispatcher is None:
             if self._primary and self._primary != self._node and not is_forwarded:
                 timeout = request.budget or SEARCH_SECONDS + MAX_WAIT_SECONDS
-                with suppress(covey.NoService), covey.headers(request.headers):
-                    return await self._bus.call_as(
-                        result_type, SERVICE, verb, arguments, node=self._primary, timeout=timeout
-                    )
+                try:
+                    with suppress(covey.NoService), covey.headers(request.headers):
+                        return await self._bus.call_as(
+                            result_type, SERVICE, verb, arguments, node=self._primary, timeout=timeout
+                        )
+                except covey.NoVerb:  # Release 0.7.0 lacks only the methods for events.
+                    message = "durable events need all nodes upgraded, and the registry's primary runs an older release"
+                    raise covey.Refused(message, "upgrade it") from None
             if clock() >= deadline:
                 raise await self._enable_queues_and_explain_absence()
             await retry.wait()

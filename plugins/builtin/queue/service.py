@@ -23,21 +23,28 @@ from covey.components.interfaces.queue import (
     JobDefaults,
     JobDetails,
     JobList,
+    NewEvent,
+    NewEvents,
     NewJob,
     NewJobs,
     Outcome,
+    Published,
     QueueName,
     Seconds,
     SequenceNumber,
     State,
     Stats,
+    Topic,
 )
 
 from .dispatcher import Dispatcher
-from .findings import check_queues
-from .machine import LIMIT_BYTES, MAX_QUEUES, Admission, QueueMachine
-from .records import Submission
+from .findings import check_queues, report_plain_events
+from .machine import LIMIT_BYTES, MAX_QUEUES, Admission, Delivery, QueueMachine
+from .plain_events import PlainEvents
+from .records import Publication, Submission
 from .routing import Router
+from .storage import format_subscription_key
+from .topics import ReservedNames, check_pattern, check_topic
 
 T = TypeVar("T")
 
@@ -48,9 +55,10 @@ WITHHELD_POLL_SECONDS = 0.25
 class QueueService:
     """Queues of jobs that survive a crash."""
 
-    def __init__(self, bus: covey.Connection, router: Router) -> None:
+    def __init__(self, bus: covey.Connection, router: Router, reserved_names: ReservedNames) -> None:
         self._bus = bus
         self._router = router
+        self._reserved_names = reserved_names
 
     @covey.verb(together=NewJob)
     async def put(self, requests: Any) -> list[Added | covey.CoveyError]:
@@ -87,6 +95,66 @@ class QueueService:
         await self._router.enable()
         return await self._router.route(
             request, "submit", {"jobs": jobs}, list[Admission], lambda dispatcher: dispatcher.put(jobs)
+        )
+
+    @covey.verb()
+    async def subscribe(self, request: covey.Request, *, queue: QueueName, topic: Topic) -> bool:
+        """Make the later durable events of a topic or pattern jobs of the queue. Return whether that is a change."""
+        await self._require_grant(request, queue)
+        check_pattern(topic, await self._reserved_names.fetch())
+        format_subscription_key(queue, topic)  # Only to check that it can be stored.
+        await self._router.enable()
+        arguments = {"queue": queue, "topic": topic}
+        return await self._router.route(
+            request, "subscribe", arguments, bool, lambda dispatcher: dispatcher.subscribe(queue, topic)
+        )
+
+    @covey.verb()
+    async def unsubscribe(self, request: covey.Request, *, queue: QueueName, topic: Topic | None = None) -> list[str]:
+        """End one subscription of the queue, or else all, and return those that it had."""
+        await self._require_grant(request, queue)
+        arguments = {"queue": queue, "topic": topic}
+        return await self._execute(
+            request, "unsubscribe", arguments, list[str], lambda machine: machine.unsubscribe(queue, topic)
+        )
+
+    @covey.verb(together=NewEvent)
+    async def publish(self, requests: Any) -> list[Published | covey.CoveyError]:
+        """Add an event as a job to each subscribed queue that lacks it, or to none if one is full."""
+        return await self._add_events(requests.request(0), requests.arguments)
+
+    @covey.verb()
+    async def publish_all(self, request: covey.Request, *, events: NewEvents) -> list[Published | None]:
+        """Publish several events. A refused one has None as its result."""
+        responses = await self._add_events(request, events)
+        return [response if isinstance(response, Published) else None for response in responses]
+
+    async def _add_events(self, request: covey.Request, events: list[NewEvent]) -> list[Published | covey.CoveyError]:
+        """Submit the events that are valid and permitted, and return a result or an error for each one, in order."""
+        grant = await self._fetch_grant(request)
+        reserved_names = await self._reserved_names.fetch()
+        responses: dict[int, Published | covey.CoveyError] = {}
+        valid: dict[int, Publication] = {}
+        for position, event in enumerate(events):
+            try:
+                check_topic(event.topic, reserved_names)
+                if grant is not None:
+                    grant.require("topics", event.topic)
+                valid[position] = Publication.pack(event)
+            except covey.CoveyError as error:
+                responses[position] = error
+        if valid:
+            deliveries = await self.submit_events(request, events=list(valid.values()))
+            for position, delivery in zip(valid, deliveries, strict=True):
+                responses[position] = _build_publish_response(events[position], delivery)
+        return [responses[position] for position in sorted(responses)]
+
+    @covey.verb(covey.Role.COMPONENT)
+    async def submit_events(self, request: covey.Request, *, events: list[Publication]) -> list[Delivery]:
+        """Add events that `publish` has checked."""
+        await self._router.enable()
+        return await self._router.route(
+            request, "submit_events", {"events": events}, list[Delivery], lambda dispatcher: dispatcher.publish(events)
         )
 
     @covey.verb()
@@ -180,7 +248,14 @@ class QueueService:
     @covey.verb()
     async def findings(self, request: covey.Request) -> list[covey.Finding]:
         """Return the findings for `covey doctor`."""
-        return check_queues(await self.stats(request))
+
+        async def check(dispatcher: Dispatcher) -> list[covey.Finding]:
+            stats = await dispatcher.execute(QueueMachine.stats)
+            return check_queues(stats) + report_plain_events(self._router.plain_events.list_recent())
+
+        if not await self._router.is_in_use():
+            return []
+        return await self._router.route(request, "findings", {}, list[covey.Finding], check)
 
     @covey.verb()
     async def retry(
@@ -255,11 +330,21 @@ def _build_put_response(job: NewJob, admission: Admission) -> Added | covey.Queu
     return Added(job.id, created=admission == "created")
 
 
+def _build_publish_response(event: NewEvent, delivery: Delivery) -> Published | covey.QueueFull:
+    if not delivery.full_queues:
+        return delivery.published
+    first, *others = delivery.full_queues
+    subject = f"the subscribed queue '{first}'" + (f", like {len(others)} more," if others else "")
+    hint = f"start its workers, or run `covey queue unsubscribe {first}` if it is abandoned; see `covey queue ls`"
+    return covey.QueueFull(f"{subject} is full, so no queue has admitted the event {event.topic!r}", hint)
+
+
 async def main(context: covey.ComponentContext) -> None:
     """Serve `covey-queue` until cancelled."""
     context.bus.inherits_headers = False
     context.bus.relays_errors = True  # Clients must see the dispatcher's own errors, to know what they can repeat.
-    router = Router(context.bus, context.local.node)
-    async with context.bus.serve(SERVICE, QueueService(context.bus, router)):
+    reserved_names = ReservedNames(context.bus)
+    router = Router(context.bus, context.local.node, PlainEvents(context.bus, reserved_names))
+    async with context.bus.serve(SERVICE, QueueService(context.bus, router, reserved_names)):
         await context.ready(SERVICE, f"doctor.{SERVICE}")
         await context.run_on_primary(router.dispatch, on_change=router.set_primary)

@@ -1,4 +1,4 @@
-"""The queues' keys in the registry: one for each job, and the *fence*, which admits only one writer.
+"""The queues' keys in the registry: one for each job or subscription, and the *fence*, which admits only one writer.
 
 Each transaction rewrites the fence, and commits only if the fence is unchanged since the same writer's last write.
 A new dispatcher writes the fence before it reads the jobs. From then on, no transaction of an earlier dispatcher can
@@ -14,12 +14,14 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import suppress
+from itertools import groupby
+from urllib.parse import quote, unquote
 
 import covey
 import msgspec
 from covey.components.interfaces.queue import FORMAT_2_FEATURE, PREFIX, SERVICE
 
-from .records import NEWEST_FORMAT, UNDECODABLE, JobKey, Record, decode_record
+from .records import NEWEST_FORMAT, UNDECODABLE, JobKey, Record, Subscription, decode_record
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +30,7 @@ Operation = dict[str, object]
 
 HOLD_KEY = covey.Registry.HOLD_KEY
 JOBS_PREFIX = PREFIX + "jobs/"
+SUBSCRIPTIONS_PREFIX = PREFIX + "subscriptions/"
 FENCE_KEY = PREFIX + "dispatcher"
 FENCE_VALUES = {number: {"format": number} for number in (1, NEWEST_FORMAT)}
 
@@ -35,6 +38,9 @@ MAX_TRANSACTION_JOBS = 500
 # These two keep a transaction within etcd's default limits: 124 operations and 1.5 MiB.
 MAX_ETCD_TRANSACTION_JOBS = 110
 MAX_TRANSACTION_BYTES = 512 * 1024
+
+MAX_KEY_BYTES = 1024
+"""The registry's limit."""
 
 PAGE_SIZE = 2000
 TIMEOUT_SECONDS = 30.0
@@ -98,6 +104,12 @@ class Storage:
         """
         return self._revisions[FENCE_KEY] * MAX_TRANSACTION_JOBS
 
+    async def require_newest_format(self, subject: str) -> None:
+        """Switch to the newest format. Raises Refused, which names `subject`, unless every node can read it."""
+        if self.format < NEWEST_FORMAT:
+            await covey.require_feature(self._bus, FORMAT_2_FEATURE, subject)
+            self.format = NEWEST_FORMAT
+
     async def take_over(self) -> None:
         """Become the only writer."""
         fence_revision, self.format = await enable_queues(self._bus)
@@ -105,20 +117,35 @@ class Storage:
         await self._transact([])
 
     async def read_jobs(self) -> AsyncIterator[tuple[JobKey, Record]]:
-        """Yield all jobs, reading a page at a time."""
+        """Yield all jobs."""
+        async for entry in self._read_entries(JOBS_PREFIX):
+            key = _parse_key(entry.key)
+            is_well_formed = _format_key(key) == entry.key
+            if not is_well_formed:
+                log.warning("ignoring %s, which is not the key of a job", entry.key)
+                continue
+            record = decode_record(entry.value)
+            if record is UNDECODABLE:
+                log.warning("cannot decode %s", entry.key)
+            yield key, record
+
+    async def read_subscriptions(self) -> AsyncIterator[Subscription]:
+        """Yield all subscriptions."""
+        async for entry in self._read_entries(SUBSCRIPTIONS_PREFIX):
+            queue, _, quoted = entry.key.removeprefix(SUBSCRIPTIONS_PREFIX).partition("/")
+            pattern = unquote(quoted)
+            if pattern and quote(pattern, safe="*") == quoted:
+                yield queue, pattern
+            else:
+                log.warning("ignoring %s, which is not the key of a subscription", entry.key)
+
+    async def _read_entries(self, prefix: str) -> AsyncIterator[covey.RegistryEntry]:
+        """Yield the entries under a prefix, reading a page at a time."""
         after = ""
         while True:
-            page = await self._bus.registry.ls(JOBS_PREFIX, after=after, limit=PAGE_SIZE, timeout=TIMEOUT_SECONDS)
+            page = await self._bus.registry.ls(prefix, after=after, limit=PAGE_SIZE, timeout=TIMEOUT_SECONDS)
             for entry in page:
-                key = _parse_key(entry.key)
-                is_well_formed = _format_key(key) == entry.key
-                if not is_well_formed:
-                    log.warning("ignoring %s, which is not the key of a job", entry.key)
-                    continue
-                record = decode_record(entry.value)
-                if record is UNDECODABLE:
-                    log.warning("cannot decode %s", entry.key)
-                yield key, record
+                yield entry
             if not page.more:
                 return
             after = page[-1].key
@@ -131,6 +158,15 @@ class Storage:
             changes = {key: record and record.in_format_1() for key, record in changes.items()}
         for operations in split_transactions(changes, self._max_jobs):
             await self._transact(operations)
+
+    async def commit_subscriptions(self, changes: Mapping[Subscription, bool]) -> None:
+        """Store whether each of these subscriptions exists. Its key says everything, so nothing can be undecodable."""
+        operations: list[Operation] = []
+        for subscription, exists in changes.items():
+            key = format_subscription_key(*subscription)
+            operations.append({"op": "put", "key": key, "value": {}} if exists else {"op": "delete", "key": key})
+        for start in range(0, len(operations), self._max_jobs):
+            await self._transact(operations[start : start + self._max_jobs])
 
     async def _read_revisions(self) -> dict[str, int]:
         """Return the current revisions of the fence key and the hold key. A missing key has revision 0."""
@@ -153,27 +189,46 @@ class Storage:
 def split_transactions(changes: Mapping[JobKey, Record | None], max_jobs: int) -> Iterator[list[Operation]]:
     """Split the changes into transactions of limited size, and yield the operations of each. None deletes a job.
 
-    Jobs are independent of each other, so it does no harm if only some of the transactions commit.
+    The jobs of an event are adjacent and have the same id. They share a transaction unless they exceed one. Then a
+    dispatcher that dies may leave only some of them, but the event is not acknowledged, and its repetition adds the
+    rest. Other jobs are independent of each other, so it does no harm if only some of the transactions commit.
     """
     operations: list[Operation] = []
     size = 0
-    for key, record in changes.items():
-        if record is None:
-            operations.append({"op": "delete", "key": _format_key(key)})
-        else:
-            operations.append({"op": "put", "key": _format_key(key), "value": msgspec.to_builtins(record)})
-            size += record.count_bytes(key)
-        if len(operations) == max_jobs or size >= MAX_TRANSACTION_BYTES:
-            yield operations
-            operations = []
-            size = 0
+    for _, group in groupby(changes, key=lambda key: key[1]):
+        sizes = {key: record.count_bytes(key) if (record := changes[key]) else 0 for key in group}
+        fits = len(operations) + len(sizes) <= max_jobs and size + sum(sizes.values()) <= MAX_TRANSACTION_BYTES
+        starts_transaction = not fits
+        for key, job_bytes in sizes.items():
+            is_full = len(operations) == max_jobs or size >= MAX_TRANSACTION_BYTES
+            if operations and (starts_transaction or is_full):
+                yield operations
+                operations = []
+                size = 0
+            starts_transaction = False
+            operations.append(_make_operation(key, changes[key]))
+            size += job_bytes
     if operations:
         yield operations
+
+
+def _make_operation(key: JobKey, record: Record | None) -> Operation:
+    if record is None:
+        return {"op": "delete", "key": _format_key(key)}
+    return {"op": "put", "key": _format_key(key), "value": msgspec.to_builtins(record)}
 
 
 def _superseded() -> covey.CompareFailed:
     """Return the error for a commit that finds the fence key or the hold key changed."""
     return covey.CompareFailed("another dispatcher has taken over, or the cluster's hold has changed")
+
+
+def format_subscription_key(queue: str, pattern: str) -> str:
+    """Return a subscription's key. Raises TooLarge if the registry would refuse it, which would fail a whole commit."""
+    key = f"{SUBSCRIPTIONS_PREFIX}{queue}/{quote(pattern, safe='*')}"
+    if len(key) > MAX_KEY_BYTES:
+        raise covey.TooLarge(f"the topic {pattern[:40]!r} is too long for a subscription", "shorten it")
+    return key
 
 
 def _format_key(key: JobKey) -> str:

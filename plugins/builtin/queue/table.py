@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from .ranking import Ranking
 from .records import UNDECODABLE, JobKey, Record
+from .subscriptions import Subscriptions
 
 
 @dataclass
@@ -35,7 +36,7 @@ class Worker:
 
 @dataclass
 class Queue:
-    """The index of one queue. It exists only while the queue has jobs or workers."""
+    """The index of one queue. It exists only while the queue has jobs, workers or subscriptions."""
 
     by_state: dict[State, Ranking] = field(default_factory=lambda: {state: Ranking() for state in STATES})
     workers: dict[str, Worker] = field(default_factory=dict)
@@ -69,6 +70,7 @@ class JobTable:
         self.last_number = last_number
         self.jobs: dict[JobKey, Record] = {}
         self.queues: defaultdict[str, Queue] = defaultdict(Queue)
+        self.subscriptions = Subscriptions()
         self.bytes = 0
         self.changed_bytes = 0
         """The size of all records that were ever added or removed, as a measure of the work that they have caused."""
@@ -105,6 +107,11 @@ class JobTable:
             if other != worker and _process_of(other) == process
             for job_id in lease.deadlines
         ]
+
+    def load_subscription(self, queue: str, pattern: str) -> None:
+        """Add a subscription, and its queue, without counting it as a change."""
+        self.queues.setdefault(queue, Queue())
+        self.subscriptions.load(queue, pattern)
 
     def schedule(self, key: JobKey, record: Record, delay: float) -> None:
         """Make a job ready, now or after `delay` seconds."""

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import reduce, wraps
+from functools import reduce
 from pathlib import Path
 
 import covey
@@ -18,6 +18,7 @@ from covey.components.interfaces.queue import LEASE_SECONDS, MAX_VALUE_BYTES, ca
 from covey.plugins.builtin.tracing.middleware import OpenTelemetry
 from covey.testing import clock, cluster, node
 from opentelemetry import baggage, context
+from support.queues.hosted import failing, on_node
 
 __all__ = ["clock", "cluster", "node"]
 
@@ -30,37 +31,9 @@ class Picture:
     width: int = 1
 
 
-def on_node(test):
-    """Run an async test on the loop of its `node`."""
-
-    @wraps(test)
-    def run(node, **fixtures):
-        node.run(test(node, **fixtures))
-
-    return run
-
-
 @pytest.fixture
 def queue(node):
     return node.bus.queue("q")
-
-
-@contextmanager
-def failing(bus, verb, times=10**6, after_effect=False, error=covey.ConnectionLost):
-    """Make some calls of a method fail, before or after they have reached the component."""
-    real_call = bus.call
-    failures = iter(range(1, times + 1))
-
-    async def call(service, method, *arguments, **keywords):
-        if method != verb or not next(failures, None):
-            return await real_call(service, method, *arguments, **keywords)
-        if after_effect:
-            await real_call(service, method, *arguments, **keywords)
-        raise error("injected")
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(bus, "call", call)
-        yield
 
 
 class Sleeper:

@@ -1,0 +1,189 @@
+"""Durable events against the real component, on a virtual clock."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager
+
+import covey
+import pytest
+from covey.components.interfaces.queue import DURABLE_HEADER, MAX_VALUE_BYTES, call_queue
+from covey.plugins.builtin.queue import plain_events
+from covey.testing import clock, cluster, node
+from support.queues.hosted import failing, on_node
+
+__all__ = ["clock", "cluster", "node"]
+
+pytestmark = pytest.mark.slow
+
+
+async def read_events(bus, queue):
+    """Return the topic and the body of each job in a queue."""
+    methods = call_queue(bus)
+    jobs = [await methods.job(queue=queue, id=job.id) for job in (await methods.jobs(queue=queue)).jobs]
+    return [(job.topic, job.body) for job in jobs]
+
+
+async def read_findings(bus, code):
+    return [finding for finding in await call_queue(bus).findings() if finding.code == code]
+
+
+@on_node
+async def test_each_subscribed_queue_gets_an_event_once(node):
+    bus = node.bus
+    await bus.publish("order.placed", "before", durable=True)
+    for queue, topic in [("mail", "order.placed"), ("audit", "order.*"), ("audit", "*"), ("other", "order")]:
+        await asyncio.gather(*(bus.queue(queue).subscribe(topic) for _ in range(2)))
+    await bus.publish("order.placed", 1, durable=True)
+    await bus.publish("order.eu.paid", 2, durable=True)
+    await bus.queue("mail").unsubscribe("order.placed")
+    await bus.publish("order.placed", 3, durable=True)
+    assert await read_events(bus, "mail") == [("order.placed", 1)]
+    assert await read_events(bus, "audit") == [("order.placed", 1), ("order.eu.paid", 2), ("order.placed", 3)]
+    await asyncio.sleep(5)
+    topics = {queue.name: queue.topics or [] for queue in (await call_queue(bus).stats()).queues}
+    assert topics == {"audit": ["*", "order.*"], "mail": [], "other": ["order"]}
+
+
+@on_node
+async def test_an_id_is_scoped_to_its_topic_and_lasts_while_the_job_is_kept(node):
+    bus = node.bus
+    queue = bus.queue("q")
+    await queue.subscribe("a.*")
+    await queue.put("job", id="7")
+    for topic in ("a.x", "a.y", "a.x"):
+        await bus.publish(topic, None, durable=True, id="7")
+    for end in "12":
+        await bus.publish("a.größe", None, durable=True, id="/" * 127 + end)
+    topics = []
+    async with queue.work(lambda body, job: topics.append(job.topic)):
+        await (await queue.put()).result()
+        await bus.publish("a.x", None, durable=True, id="7")
+        await (await queue.put()).result()
+    assert topics == [None, "a.x", "a.y", "a.größe", "a.größe", None, None]
+
+
+@on_node
+async def test_a_lost_response_adds_no_second_job_and_an_error_has_the_id(node):
+    bus = node.bus
+    await bus.queue("q").subscribe("t")
+    with failing(bus, "publish_all", after_effect=True), failing(bus, "publish", times=1, after_effect=True):
+        await asyncio.gather(*(bus.publish("t", number, durable=True) for number in range(3)))
+    with failing(bus, "publish", after_effect=True), pytest.raises(covey.ConnectionLost) as caught:
+        await bus.publish("t", 3, durable=True)
+    await bus.queue("late").subscribe("t")
+    await bus.publish("t", 3, durable=True, id=caught.value.details["id"])
+    assert await read_events(bus, "q") == [("t", number) for number in range(4)]
+    assert await read_events(bus, "late") == [("t", 3)]
+
+
+@on_node
+async def test_a_refused_event_reaches_nobody_and_fails_no_other(node):
+    bus = node.bus
+    await bus.queue("q").subscribe("*")
+    async with bus.subscribe("t") as events:
+        for topic, body, options, expected in [
+            ("t", bytes(MAX_VALUE_BYTES), {}, covey.TooLarge),
+            ("t", object(), {}, covey.UsageError),
+            ("t", None, {"id": ""}, covey.BadArguments),
+            ("t", None, {"id": "a", "durable": False}, covey.UsageError),
+            ("t.*", None, {}, covey.UsageError),
+            ("", None, {}, covey.BadArguments),
+            ("registry.leading", None, {}, covey.Denied),
+            ("covey-queue.x", None, {}, covey.Denied),
+        ]:
+            refused = bus.publish(topic, body, **{"durable": True} | options)
+            _, error = await asyncio.gather(bus.publish("t", 7, durable=True), refused, return_exceptions=True)
+            assert isinstance(error, expected)
+            assert (await anext(events)).body == 7
+    assert await read_events(bus, "q") == [("t", 7)] * 8
+
+
+@on_node
+async def test_invalid_subscriptions_are_refused(node):
+    for topic, expected in [
+        ("a*", covey.UsageError),
+        ("*.a", covey.UsageError),
+        (None, covey.UsageError),
+        ("", covey.BadArguments),
+        ("€" * 255, covey.TooLarge),
+        ("registry.*", covey.Denied),
+        ("controller.x", covey.Denied),
+    ]:
+        with pytest.raises(expected):
+            await node.bus.queue("q").subscribe(topic)
+    assert (await call_queue(node.bus).stats()).queues == []
+
+
+class Stamping(covey.Middleware):
+    def __init__(self):
+        self.seen = []
+
+    @contextmanager
+    def outgoing(self, message):
+        self.seen.append((message.kind, message.topic))
+        message.headers["stamp"] = "s"
+        yield
+
+
+@on_node
+async def test_middleware_sees_one_event_whose_headers_reach_jobs_and_subscribers(node):
+    middleware = Stamping()
+    received = asyncio.Queue()
+
+    async def handle(body, job):
+        received.put_nowait((body, dict(job.headers)))
+
+    queue = node.bus.queue("q")
+    await queue.subscribe("t")
+    async with (
+        covey.connect(node.state, middleware=[middleware]) as bus,
+        node.bus.subscribe("t") as events,
+        queue.work(handle),
+    ):
+        body = [1]
+        with covey.headers({"tenant": "a"}):
+            publishing = asyncio.create_task(bus.publish("t", body, durable=True, cause="c"))
+        await asyncio.sleep(0)
+        body.clear()
+        await publishing
+        event = await anext(events)
+        assert await received.get() == ([1], {"tenant": "a", "stamp": "s"})
+    assert (event.body, event.cause, event.headers) == ([1], "c", {"tenant": "a", "stamp": "s", DURABLE_HEADER: "1"})
+    assert middleware.seen == [("event", "t")]
+
+
+def test_a_plain_event_on_any_node_is_reported_for_a_while(cluster, monkeypatch):
+    monkeypatch.setattr(plain_events, "REPORT_SECONDS", 10.0)
+    first, second = cluster(2)
+
+    async def main():
+        await second.bus.publish("order.old", None)
+        for topic in ("order.*", "*"):
+            await second.bus.queue("q").subscribe(topic)
+        await asyncio.sleep(1)
+        await second.bus.publish("order.placed", None, durable=True)
+        await asyncio.sleep(1)
+        assert await read_findings(second.bus, "doctor.events_not_durable") == []
+        await second.bus.queue("q").unsubscribe("*")
+        await second.bus.publish("order.paid", None)
+        await asyncio.sleep(1)
+        for bus in (first.bus, second.bus):
+            (finding,) = await read_findings(bus, "doctor.events_not_durable")
+            assert f"{second.bus.name}@2 has published 'order.paid'" in finding.message
+        assert await read_events(first.bus, "q") == [("order.placed", None)]
+        await asyncio.sleep(10)
+        assert await read_findings(second.bus, "doctor.events_not_durable") == []
+
+    first.run(main())
+
+
+@on_node
+async def test_an_abandoned_subscription_is_reported_with_the_command_that_ends_it(node):
+    await node.bus.queue("audit").subscribe("order.*")
+    await node.bus.publish("order.placed", None, durable=True)
+    assert await read_findings(node.bus, "doctor.jobs_waiting") == []
+    await asyncio.sleep(65)
+    (finding,) = await read_findings(node.bus, "doctor.jobs_waiting")
+    assert "order.* seems abandoned" in finding.message
+    assert "`covey queue unsubscribe audit`" in finding.hint
