@@ -90,7 +90,7 @@ help:
 	@echo "  network-test        flood a cluster that has a server behind a slow line (root; DURATION=, CASES=, WORKERS=, RELEASE=; 45 minutes)"
 	@echo "  deb-test            install, upgrade and remove the package on three Debian containers (root, debootstrap, systemd-container; minutes)"
 	@echo "  etcd-test           run the engine-independent cluster tests on three etcd members (needs etcd)"
-	@echo "  queue-test          put 20,000 jobs through seeded faults on both engines, and check a backlog of 100,000 (SEED=; needs etcd; minutes)"
+	@echo "  queue-test          put jobs and durable events through seeded faults on both engines, and check a backlog of 100,000 (SEED=; needs etcd; minutes)"
 	@echo "  year-test           put three nodes through a year of new names, and check that nothing keeps growing (DAYS=; an idle host; up to an hour)"
 	@echo "  scale-test          start labs of 64 and 128 nodes, overload one, and kill 16 nodes of each (an idle host with 8 GB; minutes)"
 	@echo "  minimum-test        run part of the tests with the oldest allowed version of each dependency (WORKERS=; minutes)"

@@ -4,6 +4,8 @@ Both systems stay up and alternate. In each round, the client adds jobs with 64 
 it holds at most 64. It waits for the confirmation of each addition and completion. It does so once through the leading
 server and once through a follower. The CPU time is that of the client and all servers.
 
+With `--events`, it compares durable events for one queue with `put`.
+
 With `--isolate`, it measures short jobs that each get a process, beside RQ's forking worker with as many processes.
 """
 
@@ -63,6 +65,27 @@ def measure(options: argparse.Namespace) -> dict[str, Row]:
         return rows
 
 
+async def measure_event_round(system: Covey, jobs: int, events_first: bool, rows: dict[str, Row]) -> None:
+    for place in ("leader", "follower"):
+        async with system.connect(on_leader=place == "leader") as client:
+            operations = [("put", client.add), ("covey", client.publish)]
+            for name, operation in reversed(operations) if events_first else operations:
+                started_at = time.perf_counter()
+                await operation(jobs)
+                rows[f"durable events, {place}"][name].append({"rate": jobs / (time.perf_counter() - started_at)})
+                await client.complete(jobs)
+
+
+def measure_events(options: argparse.Namespace) -> dict[str, Row]:
+    with ExitStack() as stack:
+        system = Covey(stack)
+        asyncio.run(measure_event_round(system, WARM_UP_JOBS, False, defaultdict(lambda: defaultdict(list))))
+        rows: dict[str, Row] = defaultdict(lambda: defaultdict(list))
+        for number in range(options.rounds):
+            asyncio.run(measure_event_round(system, options.jobs, number % 2 == 1, rows))
+        return rows
+
+
 def measure_isolated(options: argparse.Namespace) -> dict[str, Row]:
     with ExitStack() as stack:
         systems: dict[str, IsolatingCovey | ForkingRq] = {"covey": IsolatingCovey(stack)}
@@ -94,9 +117,15 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=4000, help="the jobs of one measurement")
     parser.add_argument("--fetch", type=int, choices=(8, 16, 32, 64), default=32, help="JetStream's batch size")
     parser.add_argument("--isolate", type=int, metavar="PROCESSES", help="compare isolated jobs with RQ instead")
+    parser.add_argument("--events", action="store_true", help="compare durable events with `put` instead")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    rows = measure_isolated(options) if options.isolate else measure(options)
+    if options.events:
+        rows = measure_events(options)
+    elif options.isolate:
+        rows = measure_isolated(options)
+    else:
+        rows = measure(options)
     report = {title: summarize_row(row) for title, row in rows.items()}
     if options.json:
         print(json.dumps(report))
@@ -106,6 +135,8 @@ def main() -> None:
         print(title)
         for name, summary in summaries.items():
             print(f"  {name:<18}{summary['median']:>10.2f} ({summary['min']:.2f}-{summary['max']:.2f})")
+    if options.events:
+        return
     if reason := missing_for_rq() if options.isolate else SYSTEMS["nats"].missing_requirement():
         print(f"{'RQ' if options.isolate else 'JetStream'} was not measured: {reason}")
 

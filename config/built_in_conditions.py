@@ -105,6 +105,11 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "severity": "critical",
         "summary": "All queues have stopped, because their plugin does not work on the registry's primary.",
     },
+    "events-not-durable": {
+        "class": "Finding",
+        "event": 'Code == "doctor.events_not_durable"',
+        "summary": "A program publishes plain events, which the queues that have subscribed to them do not get.",
+    },
     "jobs-failed": {
         "class": "Finding",
         "event": 'Code == "doctor.jobs_failed"',

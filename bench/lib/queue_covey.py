@@ -12,6 +12,7 @@ import covey
 from lib.registry_covey import start_cluster
 
 QUEUE = "jobs"
+TOPIC = "order.placed"
 BODY_BYTES = 256
 AT_ONCE = 64
 SERVERS = 3
@@ -53,10 +54,16 @@ class Covey:
 
 class CoveyClient:
     def __init__(self, bus: covey.Connection) -> None:
+        self._bus = bus
         self._queue = bus.queue(QUEUE)
 
     async def add(self, count: int) -> None:
         await repeat_concurrently(lambda: self._queue.put(make_body()), count)
+
+    async def publish(self, count: int) -> None:
+        """Add `count` jobs as durable events."""
+        await self._queue.subscribe(TOPIC)
+        await repeat_concurrently(lambda: self._bus.publish(TOPIC, make_body(), durable=True), count)
 
     async def complete(self, count: int) -> None:
         """Run the `count` jobs that the queue has. Leaving `work` waits until their completions are committed."""

@@ -17,6 +17,9 @@ from ..core.output import Block, Stream, binary_field, print_note, to_json, to_p
 from ..core.session import Session, run_in_session, run_query
 from ..tap.brokers import fetch_names
 
+DURABLE_TIMEOUT_SECONDS = 30.0
+"""The first durable event of a cluster has to wait for the queue component to start."""
+
 
 class _CallCommand(Command):
     """Explains a missing method, since the tap shows a call as the single word `SERVICE.VERB`."""
@@ -118,12 +121,21 @@ def _render(result: Any) -> list[Block]:
     return [] if result is None else [result if isinstance(result, str) else to_json(to_plain(result), indent=2)]
 
 
-@standalone_command("publish", examples=["covey publish app.mode night", "covey publish app.load '[1, 5]' --json"])
+@standalone_command(
+    "publish",
+    examples=[
+        "covey publish app.mode night",
+        "covey publish app.load '[1, 5]' --json",
+        "covey publish order.placed book --durable",
+    ],
+)
 @click.argument("topic")
 @click.argument("value", required=False)
 @click.option("--json", "as_json", is_flag=True, help="Parse VALUE as JSON.")
+@click.option("--durable", is_flag=True, help="First store it as a job in each queue that has subscribed to TOPIC.")
+@click.option("--id", "event_id", metavar="ID", help="With --durable, skip the queues that have this event of TOPIC.")
 @header_option
-def publish(topic: str, value: str | None, as_json: bool) -> int:
+def publish(topic: str, value: str | None, as_json: bool, durable: bool, event_id: str | None) -> int:
     """Publish an event on this node.
 
     VALUE is a string unless --json is given, with a warning if it looks like JSON; `-` reads it from standard input.
@@ -133,6 +145,8 @@ def publish(topic: str, value: str | None, as_json: bool) -> int:
     """
     if "*" in topic:
         raise UsageError(f"cannot publish to the pattern {topic!r}", "name one topic, such as app.mode")
+    if event_id is not None and not durable:
+        raise click.UsageError("--id needs --durable")
     body = read_body(value, as_json)
 
     async def send(session: Session) -> Any:
@@ -144,12 +158,19 @@ def publish(topic: str, value: str | None, as_json: bool) -> int:
             )
         rejections: list[CoveyError] = []
         session.bus.on_rejected = rejections.append
-        await session.bus.publish(topic, body)
+        if durable:
+            from ..queue.calls import publish_durably
+
+            await publish_durably(session, topic, body, event_id)
+        else:
+            await session.bus.publish(topic, body)
         await ping(session, "bus")  # A rejection would arrive before this response.
         if rejections:
             raise rejections[0]
         return {"topic": topic}
 
+    if durable:
+        return run_query(send, lambda _: [], timeout=DURABLE_TIMEOUT_SECONDS)
     return run_query(send, lambda _: [])
 
 

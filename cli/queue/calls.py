@@ -1,4 +1,4 @@
-"""The calls behind `covey queue`. Only adding a job starts the component."""
+"""The calls behind `covey queue`. Only adding a job, an event or a subscription starts the component."""
 
 from __future__ import annotations
 
@@ -10,8 +10,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+import msgspec
+
+from ...bus.messages import topic_matches
 from ...bus.rpc.header_context import explicit_headers
 from ...components.client.queue_start import are_queues_unused, start_queues
+from ...components.client.queues.calls import require_events
+from ...components.client.queues.events import EventProducer
 from ...components.interfaces.queue import (
     MAX_JOBS_PER_CALL,
     SERVICE,
@@ -59,6 +64,13 @@ class Selection(NamedTuple):
     total: int
     cutoff: Cutoff | None
     cluster_id: str
+
+
+class SubscriptionChange(msgspec.Struct, frozen=True):
+    """The topics and patterns to which a command has subscribed a queue, or from which it has unsubscribed it."""
+
+    queue: str
+    topics: list[str]
 
 
 async def _result_if_queues_used(session: Session, call: Awaitable[T]) -> T | None:
@@ -181,6 +193,39 @@ async def _put(session: Session, **arguments: Any) -> Added:
     await session.registry().status()  # Its error explains a node that is offline.
     await start_queues(session.bus)
     return await call_queue(session).put(**arguments)
+
+
+async def add_subscription(session: Session, queue: str, topic: str) -> SubscriptionChange:
+    """Subscribe a queue to a topic, retrying during an outage."""
+    from ...components.client.queues.api import Queue  # The other commands need none of the worker's modules.
+
+    await Queue(session.bus, queue).subscribe(topic)
+    return SubscriptionChange(queue, [topic])
+
+
+async def remove_subscriptions(session: Session, queue: str, topic: str | None) -> SubscriptionChange:
+    """End one subscription of a queue, or else all. Warn if there was none."""
+    call = require_events(call_queue(session).unsubscribe(queue=queue, topic=topic))
+    removed = await _result_if_queues_used(session, call) or []
+    if not removed:
+        session.warnings.append(f"the queue {queue} has no such subscription; see `covey queue ls`")
+    return SubscriptionChange(queue, removed)
+
+
+async def publish_durably(session: Session, topic: str, body: Any, given_id: str | None) -> None:
+    """Publish a durable event, retrying during an outage. Warn if no queue has subscribed to it."""
+    event_id = secrets.token_hex(12) if given_id is None else given_id
+    session.timeout_hint = f"the event may be stored; it is safe to repeat this with --id {shlex.quote(event_id)}"
+    try:
+        await EventProducer(session.bus).publish(topic, body, cause="", id=event_id)
+    except CoveyError as error:
+        if error.is_transient and error.may_have_run:
+            error.hint = session.timeout_hint
+        raise
+    with suppress(CoveyError):  # The event is stored, so the command has succeeded.
+        patterns = [pattern for queue in await list_queues(session) for pattern in queue.topics or ()]
+        if not any(topic_matches(pattern, topic) for pattern in patterns):
+            session.warnings.append("no queue has subscribed to this topic, so the event was not stored")
 
 
 async def retry_jobs(session: Session, queue: str, job_id: str | None) -> Changed:

@@ -33,7 +33,8 @@ STATE_FLAGS: dict[State, str] = {
 command = CommandGroup(
     "queue",
     help="Inspect queues, and add, retry and remove their jobs.\n\n"
-    "A queue needs no definition, and exists while it has jobs or workers. Programs use it through `bus.queue(NAME)`.",
+    "A queue needs no definition, and exists while it has jobs, workers or subscriptions. Programs use it "
+    "through `bus.queue(NAME)`.",
 )
 
 
@@ -86,7 +87,8 @@ def _complete(context: click.Context, parameter: click.Parameter, prefix: str) -
 def ls(queue: str | None, limit: int, newest: bool, **flags: bool) -> int:
     """List the queues, or the jobs of QUEUE.
 
-    OLDEST is how long a queue's next job has been ready. Jobs are listed by state, oldest first.
+    OLDEST is how long a queue's next job has been ready, and TOPICS are its subscriptions. Jobs are listed by state,
+    oldest first.
     """
     from .calls import list_jobs, list_queues
 
@@ -187,3 +189,29 @@ def rm(queue: str, job_id: str | None, everything: bool, yes: bool, **flags: boo
         lambda session: remove_jobs(session, queue, job_id, state, selection),
         lambda data: [f"removed {views.format_job_count(data.count, state)}"],
     )
+
+
+@command.subcommand("subscribe", examples=["covey queue subscribe audit 'order.*'"])
+@click.argument("queue", callback=_check_name, shell_complete=_complete)
+@click.argument("topic")
+def subscribe(queue: str, topic: str) -> int:
+    """Make each later durable event of TOPIC a job of QUEUE.
+
+    TOPIC may be a pattern such as `order.*`. The subscription lasts until `covey queue unsubscribe`.
+    """
+    from .calls import add_subscription
+
+    return run_query(lambda session: add_subscription(session, queue, topic), lambda _: [], timeout=PUT_TIMEOUT_SECONDS)
+
+
+@command.subcommand("unsubscribe", examples=["covey queue unsubscribe audit 'order.*'"])
+@click.argument("queue", callback=_check_name, shell_complete=_complete)
+@click.argument("topic", required=False)
+def unsubscribe(queue: str, topic: str | None) -> int:
+    """End the subscription of QUEUE to TOPIC, or all of its subscriptions.
+
+    The queue keeps its jobs, which `covey queue rm QUEUE --all` removes. A program may subscribe again when it starts.
+    """
+    from .calls import remove_subscriptions
+
+    return run_query(lambda session: remove_subscriptions(session, queue, topic), views.render_unsubscribed)

@@ -11,6 +11,7 @@ from ..core.output import Block, Fields, Table, to_json, to_plain
 
 if TYPE_CHECKING:
     from ...components.interfaces.queue import JobDetails, JobList, JobSummary, QueueStats
+    from .calls import SubscriptionChange
 
 
 def format_job_count(count: int, state: str | None = None) -> str:
@@ -23,10 +24,12 @@ def render_queues(queues: list[QueueStats]) -> list[Block]:
     def row(queue: QueueStats) -> tuple[object, ...]:
         counts = (queue.ready, queue.delayed, queue.running, queue.failed, queue.done)
         oldest = format_duration(round(queue.oldest_seconds, 1)) if queue.ready else None
-        return queue.name, *counts, oldest, queue.workers, format_quantity(queue.bytes, "By")
+        topics = [one_line(" ".join(queue.topics or ())) or None] if has_topics else []
+        return queue.name, *counts, oldest, queue.workers, format_quantity(queue.bytes, "By"), *topics
 
+    has_topics = any(queue.topics for queue in queues)
     columns = ("queue", "ready", "delayed", "running", "failed", "done", "oldest", "workers", "size")
-    return [Table(columns, [row(queue) for queue in queues], "no queues")]
+    return [Table((*columns, "topics") if has_topics else columns, [row(queue) for queue in queues], "no queues")]
 
 
 def render_jobs(listing: JobList) -> list[Block]:
@@ -46,6 +49,7 @@ def render_job(job: JobDetails) -> list[Block]:
     data_name, data = ("result", job.result) if job.state == "done" else ("body", job.body)
     fields = {
         "id": job.id,
+        "topic": one_line(job.topic) if job.topic else None,
         "state": job.state,
         "since": _format_time(job.since),
         "created": _format_time(job.created),
@@ -63,6 +67,10 @@ def render_job(job: JobDetails) -> list[Block]:
     if job.error and job.error.traceback:
         blocks += ["", *map(one_line, job.error.traceback.splitlines())]
     return blocks
+
+
+def render_unsubscribed(change: SubscriptionChange) -> list[Block]:
+    return [f"unsubscribed {change.queue} from {one_line(topic)}" for topic in change.topics]
 
 
 def _format_attempts(job: JobSummary) -> str:

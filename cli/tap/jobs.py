@@ -1,7 +1,7 @@
 """Reads what happens to jobs from the bodies of programs' calls to the queue component.
 
-A producer adds jobs with `put` or `put_all`. A worker repeats `exchange`, whose request has the outcomes of its jobs,
-and whose response has the jobs that it starts next.
+A producer adds jobs with `put` or `put_all`, and durable events with `publish` or `publish_all`. A worker repeats
+`exchange`, whose request has the outcomes of its jobs, and whose response has the jobs that it starts next.
 """
 
 from __future__ import annotations
@@ -14,16 +14,18 @@ import msgspec
 
 from ...bus.capture.record import Record
 from ...bus.codec import decode_body
-from ...components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome
+from ...components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published
 from ...errors import Malformed
 from .calls import Call
 
-PUT, PUT_ALL, EXCHANGE = JOB_TOPICS = (f"{SERVICE}.put", f"{SERVICE}.put_all", f"{SERVICE}.exchange")
+JOB_TOPICS = tuple(f"{SERVICE}.{method}" for method in ("put", "put_all", "publish", "publish_all", "exchange"))
+PUT, PUT_ALL, PUBLISH, PUBLISH_ALL, EXCHANGE = JOB_TOPICS
 
 MAX_RUNNING_JOBS = 10_000
 """Started jobs that are remembered, for their durations. The oldest is forgotten first."""
 
-_RANDOM_ID = re.compile(r"[0-9a-f]{24}")
+_RANDOM_ID = re.compile(r"[0-9a-f]{24}(@[0-9a-f]{16})?")
+"""The job of an event has a digest after the event's id."""
 
 Body = TypeVar("Body")
 
@@ -55,6 +57,14 @@ class _NewJobs(msgspec.Struct):
     jobs: list[_NewJob]
 
 
+class _NewEvent(msgspec.Struct):
+    body: Any = None
+
+
+class _NewEvents(msgspec.Struct):
+    events: list[_NewEvent]
+
+
 class _Exchange(msgspec.Struct):
     queue: str
     outcomes: list[Outcome] = []
@@ -82,6 +92,12 @@ class Jobs:
         try:
             if request.topic == EXCHANGE:
                 return self._read_exchange(request, response)
+            if request.topic == PUBLISH:
+                return _list_event_steps(_decode(request, _NewEvent), _decode(response, Published))
+            if request.topic == PUBLISH_ALL:
+                results = _decode(response, list[Published | None])
+                events = zip(_decode(request, _NewEvents).events, results, strict=False)
+                return [step for event, result in events if result for step in _list_event_steps(event, result)]
             if request.topic == PUT:
                 job = _decode(request, _NewJob)
                 outcome = "added" if _decode(response, Added).created else "already added"
@@ -116,6 +132,12 @@ class Jobs:
         elif attempt and attempt.number < attempt.limit and not outcome.final:
             text = f"failed {attempt.number}/{attempt.limit}"
         return JobStep(queue, outcome.id, text, None, seconds, f"{outcome.error.code}: {outcome.error.message}")
+
+
+def _list_event_steps(event: _NewEvent, result: Published) -> list[JobStep]:
+    """Return a step for each queue that has the event. Its topic is on the line of the plain event that follows."""
+    outcome = "added" if result.created else "already added"
+    return [JobStep(queue, result.id, outcome, event.body) for queue in result.queues]
 
 
 def _decode(record: Record, body_type: type[Body]) -> Body:

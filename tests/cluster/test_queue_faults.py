@@ -1,6 +1,7 @@
 """`make queue-test`: 20,000 jobs on each engine, with and without faults, judged by the workers' own records.
 
-It also runs handlers that hang, crash, leak and hold the GIL, among healthy ones.
+Durable events go through the same faults. It also runs handlers that hang, crash, leak and hold the GIL, among healthy
+ones.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -21,11 +21,11 @@ import covey
 import pytest
 from covey.testing import Cluster, Node
 from support.queues import harmful
-from support.queues.faults import Fault, draw_faults
+from support.queues.faults import Fault, add_jobs_through_fault, draw_faults
 from support.queues.records import Records
-from support.queues.site import Site, running_site
+from support.queues.site import EventSite, Site, running_site
 from support.registry.etcd import needs_etcd
-from support.waiting import TIMEOUT_SECONDS, block_until
+from support.waiting import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
@@ -82,14 +82,8 @@ def run_round(site: Site, fault: Fault, jobs: int, rng: random.Random) -> None:
     """Add jobs, and inject the fault while they are being added and run."""
     victim = fault.choose_victim(site, rng)
     bystander = rng.choice([node for node in site.nodes if node is not victim])
-    added_at_fault = len(site.added) + jobs * rng.uniform(0.2, 0.6)
-    with long_job(bystander), ThreadPoolExecutor() as threads:
-        producers = threads.submit(asyncio.run, site.add_jobs(jobs))
-        block_until(lambda: len(site.added) >= added_at_fault, "the moment of the fault")
-        fault.inject(site, victim, fault.seconds)
-        producers.result()
-        site.cluster.wait_online(TIMEOUT_SECONDS)
-        site.cluster.wait_voting(1, 2, 3)
+    with long_job(bystander):
+        add_jobs_through_fault(site, fault, victim, jobs, rng)
     assert all(worker.poll() is None for worker in site.workers.values()), "a worker has exited by itself"
 
 
@@ -118,6 +112,17 @@ def test_faults_lose_no_job_and_repeat_no_completed_one(engine: str, capsys: pyt
         assert confirmed > 0.95 * JOBS, "too few completions were recorded to judge by"
         with capsys.disabled():
             print(f"{engine}: {len(site.added)} added, {confirmed} confirmed, {repeated} repeated", file=sys.stderr)
+
+
+@on_both_engines
+def test_faults_keep_no_acknowledged_event_from_a_subscribed_queue(engine: str) -> None:
+    rng = random.Random(f"{SEED} {engine} events")
+    with running_site(engine, pace_seconds=0.08, kind=EventSite) as site:
+        faults = draw_faults(site, rng)
+        for fault in faults:
+            print(f"{time.strftime('%X')} {time.monotonic():.3f} {fault}")
+            run_round(site, fault, math.ceil(JOBS / len(site.queues) / len(faults)), rng)
+        finish_and_judge(site)
 
 
 def add_mixed_jobs(queue: covey.SyncQueue) -> dict[str, dict[int, covey.SyncJob]]:

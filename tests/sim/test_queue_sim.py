@@ -10,10 +10,11 @@ from itertools import count
 import covey
 import pytest
 from covey.bus.virtual_clock import VirtualClockLoop
-from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewJob, Outcome
+from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, NewJob, Outcome
 from covey.plugins.builtin.queue import storage
 from covey.plugins.builtin.queue.dispatcher import Dispatcher
-from covey.plugins.builtin.queue.records import Submission
+from covey.plugins.builtin.queue.machine import QueueMachine
+from covey.plugins.builtin.queue.records import Publication, Submission
 
 JOBS = [f"job/%2F{number}" for number in range(30)]
 
@@ -157,6 +158,59 @@ def test_only_the_job_that_kills_its_workers_fails(seed, monkeypatch):
     stored = [entry["value"] for entry in world.ls(storage.JOBS_PREFIX)["items"]]
     assert [job["state"] for job in stored] == ["failed"] + ["done"] * (len(JOBS) - 1)
     assert world.runs[world.POISON] <= 3
+
+
+class EventWorld(World):
+    """Events go to three queues, which share a transaction, or to six, which need two. Some publishers give up."""
+
+    def __init__(self, seed, queues):
+        super().__init__(seed)
+        self.queues = [f"q{number}" for number in range(queues)]
+        self.acknowledged = set()
+
+    async def produce(self, event_id):
+        event = Publication.pack(NewEvent("order.placed", event_id))
+        await asyncio.sleep(self.random.uniform(0, 5))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.random.choice([0.2, None])):
+                delivery = await self.request(lambda machine: machine.publish(event))
+                assert delivery.published.queues == self.queues
+                self.acknowledged.add(event.job_id)
+
+    async def work(self, queue):
+        sequence = count(1)
+        outcomes = []
+        while True:
+            response = await self.request(lambda machine: machine.exchange(queue, "w", next(sequence), (), outcomes, 9))
+            self.runs.update((queue, job.id) for job in response.jobs)
+            outcomes[:] = [Outcome(job.id, job.claim) for job in response.jobs]
+
+    async def run(self):
+        async with asyncio.timeout(600), asyncio.TaskGroup() as tasks:
+            background = [tasks.create_task(self.dispatch(node)) for node in range(2)]
+            for queue in self.queues:
+                await self.request(lambda machine, queue=queue: machine.subscribe(queue, "order.*"))
+                background.append(tasks.create_task(self.work(queue)))
+            await asyncio.gather(*map(self.produce, JOBS))
+            is_busy = True
+            while is_busy:
+                stats = await self.request(QueueMachine.stats)
+                is_busy = any(queue.ready or queue.running for queue in stats.queues)
+            for task in background:
+                task.cancel()
+
+
+@pytest.mark.parametrize("queues", [3, 6])
+@pytest.mark.parametrize("seed", range(4))
+def test_each_queue_handles_each_acknowledged_event_once(seed, queues):
+    world = EventWorld(seed, queues)
+    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
+        runner.run(world.run())
+    assert set(world.runs.values()) == {1}
+    handled = Counter(job_id for _, job_id in world.runs)
+    assert {handled[job_id] for job_id in world.acknowledged} == {queues}
+    if queues == 3:  # Even an event that was not acknowledged is in all queues or in none.
+        assert set(handled.values()) == {queues}
 
 
 def test_a_flood_in_one_queue_does_not_delay_another():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 import covey
@@ -57,6 +57,15 @@ def read_format(node: Node) -> int:
     return node.wait("the fence", bool, ask=("registry", "get"), key="/queues/dispatcher")["value"]["format"]
 
 
+def check_events_are_refused(nodes: Iterable[Node]) -> None:
+    for node in nodes:
+        with covey.connect_sync(node.state) as bus:
+            with pytest.raises(covey.Refused, match="all nodes upgraded"):
+                bus.queue("events").subscribe("order.*")
+            with pytest.raises(covey.Refused, match="all nodes upgraded"):
+                bus.publish("order.placed", None, durable=True)
+
+
 @pytest.mark.parametrize("release", since(V0_7))
 def test_a_rolling_upgrade_keeps_every_job_with_its_headers_and_its_place(release: str) -> None:
     versions = (release, CURRENT)
@@ -76,10 +85,16 @@ def test_a_rolling_upgrade_keeps_every_job_with_its_headers_and_its_place(releas
                 assert upgraded is third or read_format(first) == 1
                 for primary in nodes:
                     make_primary(primary)
+                    if upgraded is not third:
+                        check_events_are_refused(nodes)
                     for version, node in zip(versions, (node for node in nodes if node is not primary), strict=True):
                         add_jobs(version, node)
 
         assert read_format(first) == 2
+        with covey.connect_sync(first.state) as bus, running_worker(release, first):
+            bus.queue(release).subscribe("order.*")
+            job_id = bus.call("covey-queue", "publish", topic="order.placed", id="a", body=1)["id"]
+            assert bus.queue(release).job(job_id).result(PATIENCE) == [1, {}]
         received = []
 
         def receive(body: str, job: covey.RunningJob) -> None:

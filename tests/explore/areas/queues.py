@@ -16,17 +16,21 @@ from ..steps import step
 from ..world import GRACE_SECONDS, Area, Unsettled, World, cancel_all
 
 QUEUE = "chores"
+TOPIC = "chore.added"
 ATTEMPTS = 20
 """So many that the faults of an episode do not use them up."""
 CANCEL_SECONDS = 20
 """The delay of a job that its producer cancels."""
 
+OPERATOR_COMMANDS = ("queue put", "queue retry", "queue rm", "queue subscribe", "queue unsubscribe")
 OPERATOR_LINES = (
     f"queue put {QUEUE} invalid",
     f"queue retry {QUEUE} --failed",
     f"queue rm {QUEUE} --failed --yes",
+    f"queue subscribe {QUEUE} other.*",
+    f"queue unsubscribe {QUEUE} other.*",
 )
-"""They add, retry and remove a job that fails at once, because its body is not a number."""
+"""They add, retry and remove a job that fails at once, because its body is not a number, and an idle subscription."""
 
 
 @dataclass
@@ -78,6 +82,27 @@ class Queues(Area):
                 if result != number or not record.has_returned:
                     self.world.report("wrong-job-result", f"job {number} has the result {result!r}: {record}")
                 return
+            await asyncio.sleep(5)
+
+    @step("locks", weight=2, node=NODES, count=(1, 8), seconds=(0, 2))
+    async def publish_durable_events(self, node: str, count: int, seconds: float) -> None:
+        for _ in range(count):
+            self._jobs.append(JobRecord(self.world.now(), seconds, failures=0))
+            self._producers.append(self.world.spawn(self._publish(node, len(self._jobs) - 1)))
+
+    async def _publish(self, node: str, number: int) -> None:
+        """Publish an event twice with one id, and wait until its job has run."""
+        record = self._jobs[number]
+        bus = self.world.buses[node]
+        try:
+            await bus.queue(QUEUE).subscribe(TOPIC)
+            for _ in range(2):
+                await bus.publish(TOPIC, number, durable=True, id=str(number))
+        except covey.CoveyError as error:
+            if self.world.is_calm_since(record.put_at - GRACE_SECONDS):
+                self.world.report("event-refused", f"a durable event on {node} failed with {error.code}")
+            return
+        while not record.has_returned and not self._may_be_discarded(record):  # noqa: ASYNC110
             await asyncio.sleep(5)
 
     @step("locks", node=NODES)
@@ -144,7 +169,7 @@ class Queues(Area):
         await cancel_all(self._workers[:1])
         del self._workers[:1]
 
-    @step("locks", weight=2, commands=["queue put", "queue retry", "queue rm"], on=NODES, line=OPERATOR_LINES)
+    @step("locks", weight=2, commands=OPERATOR_COMMANDS, on=NODES, line=OPERATOR_LINES)
     async def queue_command(self, on: str, line: str) -> None:
         await self.world.covey(line, on)
 

@@ -9,12 +9,15 @@ import random
 import signal
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Literal
 
 from covey.cli.lab import partitions
 from covey.components.interfaces.queue import LEASE_SECONDS
 from covey.testing import Node
+
+from support.waiting import TIMEOUT_SECONDS, block_until
 
 from .site import Site
 
@@ -42,6 +45,12 @@ class Fault:
 
 def kill_worker(site: Site, node: Node, seconds: float) -> None:
     site.kill_worker(node)
+    time.sleep(seconds)
+    site.start_worker(node)
+
+
+def restart_worker(site: Site, node: Node, seconds: float) -> None:
+    site.stop_worker(node)
     time.sleep(seconds)
     site.start_worker(node)
 
@@ -98,7 +107,7 @@ def kill_etcd_leader(site: Site, node: Node, seconds: float) -> None:
 
 
 def draw_faults(site: Site, rng: random.Random) -> list[Fault]:
-    """Return each fault in a random order, and then a rolling restart."""
+    """Return each fault in a random order, and then rolling restarts of the workers and of the nodes."""
     faults = [
         Fault(kill_worker, "primary", rng.uniform(0, 1)),
         Fault(kill_worker, "follower", rng.uniform(0, 1)),
@@ -112,4 +121,16 @@ def draw_faults(site: Site, rng: random.Random) -> list[Fault]:
     if site.etcd:
         faults.append(Fault(kill_etcd_leader, "primary", rng.uniform(0, 4)))
     rng.shuffle(faults)
-    return faults + [Fault(restart, node.number, 0) for node in site.nodes]
+    return faults + [Fault(inject, node.number, 0) for inject in (restart_worker, restart) for node in site.nodes]
+
+
+def add_jobs_through_fault(site: Site, fault: Fault, victim: Node, count: int, rng: random.Random) -> None:
+    """Add jobs, inject the fault while they are being added and run, and wait until the cluster has recovered."""
+    added_at_fault = len(site.added) + count * rng.uniform(0.2, 0.6)
+    with ThreadPoolExecutor() as threads:
+        producers = threads.submit(asyncio.run, site.add_jobs(count))
+        block_until(lambda: len(site.added) >= added_at_fault, "the moment of the fault")
+        fault.inject(site, victim, fault.seconds)
+        producers.result()
+    site.cluster.wait_online(TIMEOUT_SECONDS)
+    site.cluster.wait_voting(1, 2, 3)

@@ -18,17 +18,16 @@ from support.registry.etcd import Etcd, running_etcd
 from support.waiting import TIMEOUT_SECONDS
 
 from .records import Records
-from .worker import QUEUE
+from .worker import ATTEMPTS, QUEUE
 
 TESTS = Path(__file__).resolve().parents[2]
 PUTS_AT_ONCE_PER_NODE = 16
 RETRY_DELAY_SECONDS = 0.2
 
-ATTEMPTS = 20
-"""So many that no series of faults uses them up."""
-
 
 class Site:
+    queues: tuple[str, ...] = (QUEUE,)
+
     def __init__(self, cluster: Cluster, etcd: Etcd | None, pace_seconds: float) -> None:
         self.cluster = cluster
         self.etcd = etcd
@@ -58,6 +57,7 @@ class Site:
 
     def start_worker(self, node: Node) -> None:
         command = [sys.executable, "-m", "support.queues.worker", str(self.records.path), str(self._pace_seconds)]
+        command += self.queues
         self.workers[node] = subprocess.Popen(command, cwd=TESTS, env=node.environment, stdin=subprocess.PIPE)
 
     def stop_worker(self, node: Node) -> None:
@@ -79,19 +79,19 @@ class Site:
         """Add jobs through all nodes, until `count` more are acknowledged."""
         turns = iter(range(count))
 
-        async def add_remaining(queue: covey.Queue) -> None:
+        async def add_remaining(bus: covey.Connection, queue: covey.Queue) -> None:
             for turn in turns:
-                await self._add_job(queue, has_id=turn % 2 == 0)
+                await self._add_job(bus, queue, has_id=turn % 2 == 0)
                 await asyncio.sleep(self._pace_seconds / 2)
 
         async def produce(node: Node) -> None:
             async with node.connect() as bus:
                 queue = bus.queue(QUEUE)
-                await asyncio.gather(*(add_remaining(queue) for _ in range(PUTS_AT_ONCE_PER_NODE)))
+                await asyncio.gather(*(add_remaining(bus, queue) for _ in range(PUTS_AT_ONCE_PER_NODE)))
 
         await asyncio.gather(*map(produce, self.nodes))
 
-    async def _add_job(self, queue: covey.Queue, has_id: bool) -> None:
+    async def _add_job(self, bus: covey.Connection, queue: covey.Queue, has_id: bool) -> None:
         """After an error, repeat a job that has an id. One without may exist by then, so add another instead."""
         deadline = time.monotonic() + TIMEOUT_SECONDS
         number = next(self._numbers)
@@ -109,8 +109,38 @@ class Site:
         self.added.add(number)
 
 
+class EventSite(Site):
+    """Its producers publish durable events instead, to which two queues have subscribed."""
+
+    queues = ("audit", "mail")
+
+    def __init__(self, cluster: Cluster, etcd: Etcd | None, pace_seconds: float) -> None:
+        super().__init__(cluster, etcd, pace_seconds)
+        self._numbers = itertools.count(step=len(self.queues))
+        with covey.connect_sync(self.nodes[0].state) as bus:
+            bus.queue("audit").subscribe("order.*")
+            bus.queue("mail").subscribe("order.placed")
+
+    async def _add_job(self, bus: covey.Connection, queue: covey.Queue, has_id: bool) -> None:
+        """After an error, repeat the event with the id that the error has."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        number = next(self._numbers)
+        event_id = f"event-{number}" if has_id else None
+        while True:
+            try:
+                await bus.publish("order.placed", number, durable=True, id=event_id)
+                break
+            except covey.CoveyError as error:
+                self.failed_puts += 1
+                event_id = error.details["id"]
+                if time.monotonic() > deadline:
+                    raise
+            await asyncio.sleep(RETRY_DELAY_SECONDS)
+        self.added.update(range(number, number + len(self.queues)))
+
+
 @contextmanager
-def running_site(engine: str, pace_seconds: float) -> Iterator[Site]:
+def running_site(engine: str, pace_seconds: float, kind: type[Site] = Site) -> Iterator[Site]:
     """Yield a site whose jobs take `pace_seconds` on average. The producers pause for half as long."""
     with ExitStack() as stack:
         etcd = stack.enter_context(running_etcd(3, ())) if engine == "etcd" else None
@@ -121,7 +151,7 @@ def running_site(engine: str, pace_seconds: float) -> Iterator[Site]:
         for node in cluster:
             node.file.write_text(node.file.read_text() + "lab: true\n")  # This allows partitions.
         cluster.up()
-        site = stack.enter_context(closing(Site(cluster, etcd, pace_seconds)))
+        site = stack.enter_context(closing(kind(cluster, etcd, pace_seconds)))
         for node in cluster:
             site.start_worker(node)
         yield site

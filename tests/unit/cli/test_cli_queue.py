@@ -52,6 +52,15 @@ def test_json_output_follows_its_schema(covey: Any, words: list[str]) -> None:
     check(line, result.stdout)
 
 
+def test_ls_shows_subscriptions_and_one_command_ends_them(bus: Any, covey: Any) -> None:
+    assert "TOPICS" not in covey("queue", "ls").stdout
+    bus.responses[SERVICE, "stats"] = stats(queue_stats("mail") | {"topics": ["a.*", "b"]})
+    assert covey("queue", "ls").stdout.endswith("a.* b\n")
+    bus.responses[SERVICE, "unsubscribe"] = in_turn(["a.*", "b"], [])
+    assert covey("queue", "unsubscribe", "mail").stdout == "unsubscribed mail from a.*\nunsubscribed mail from b\n"
+    assert "no such subscription" in covey("queue", "unsubscribe", "mail", "c").stderr
+
+
 def test_show_ends_with_the_traceback(bus: Any, covey: Any) -> None:
     bus.responses[SERVICE, "job"]["error"]["traceback"] = "Traceback:\n  File x\nKeyError: \x1b[2J\n"
     assert covey("queue", "show", "mail", "a").stdout.endswith("\nTraceback:\n  File x\nKeyError: \\x1b[2J\n")

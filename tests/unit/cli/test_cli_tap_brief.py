@@ -143,6 +143,15 @@ def test_a_failed_job_is_an_error_of_its_queue(covey: Any, bus: Any) -> None:
     assert "covey-queue.exchange" in tap.attached[0]["payload_topics"]
 
 
+def test_a_durable_event_is_a_job_in_each_of_its_queues(covey: Any, bus: Any) -> None:
+    result = {"id": f"{'ab' * 12}@{'0' * 16}", "created": True, "queues": ["audit", "mail"]}
+    asked, answered = map(msgspec.msgpack.encode, [{"events": [{"topic": "t"}] * 2}, [None, result]])
+    request = record(topic="covey-queue.publish_all", destination="covey-queue", body=asked)
+    reply = request | {"kind": "reply", "source": "covey-queue@1", "destination": "client-1@1", "body": answered}
+    FakeTap([request, reply]).put_on(bus)
+    assert re.findall(r"client-1 > (\w+) +job abab +added", covey("tap", "--brief").stdout) == ["audit", "mail"]
+
+
 def test_losses_reach_standard_error_with_json(covey: Any, bus: Any) -> None:
     FakeTap([record(lost=7)], dropped=7).put_on(bus)
     assert "dropped 7 messages" in covey("tap").stderr

@@ -5,6 +5,7 @@ subscriber=$!
 retry "covey --state covey-lab/n2 publish app.mode day; ! kill -0 $subscriber"
 wait $subscriber
 covey publish app.mode night
+covey publish order.placed book --durable
 
 covey tap snap incident.pcapng --last 5m --node all
 covey tap read incident.pcapng

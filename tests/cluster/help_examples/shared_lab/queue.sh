@@ -5,3 +5,5 @@ covey queue show reports nightly
 covey queue retry thumbnails --failed
 covey queue rm reports nightly
 covey queue rm thumbnails --all --yes
+covey queue subscribe audit 'order.*'
+covey queue unsubscribe audit 'order.*'

@@ -105,6 +105,7 @@ def test_the_built_in_conditions_test_only_codes_of_the_brief_report() -> None:
         "backup_overdue",
         "crash_loop",
         "declaration",
+        "events_not_durable",
         "fence_device",
         "jobs_failed",
         "jobs_stalled",

@@ -85,6 +85,38 @@ def test_an_application_starts_queues_and_may_use_only_its_own(cluster: Callable
     first.run(main())
 
 
+def test_an_application_needs_the_queue_to_subscribe_and_the_topic_to_publish(
+    cluster: Callable[..., HostedCluster],
+) -> None:
+    first, second = cluster(2)
+    entry = {"users": [USER], "queues": ["mail"], "topics": ["order.*"]}
+    first.call("dcm", "cluster_apply", text=json.dumps({"covey": 1, "applications": {"shop": entry}}), timeout=60)
+
+    async def main() -> None:
+        await first.bus.queue("bank").subscribe("*")
+        async with covey.connect(second.state, name=AS_USER) as app:
+            await app.queue("mail").subscribe("order.*")
+            for change in (app.queue("bank").subscribe, app.queue("bank").unsubscribe):
+                with pytest.raises(Denied, match="the queue 'bank'"):
+                    await change("*")
+            events = (app.publish(topic, None, durable=True) for topic in ("order.placed", "bank.paid"))
+            allowed, denied = await asyncio.gather(*events, return_exceptions=True)
+        assert allowed is None
+        assert isinstance(denied, Denied) and "`applications.shop.topics`" in denied.hint
+        queues = (await call_queue(first.bus).stats()).queues
+        assert {queue.name: queue.ready for queue in queues} == {"bank": 1, "mail": 1}
+
+    first.run(main())
+
+
+def test_a_plain_event_for_a_subscribed_queue_raises_an_alert(node: HostedNode) -> None:
+    node.run(node.bus.queue("mail").subscribe("order.placed"))
+    node.clock.advance("1s")
+    node.run(node.bus.publish("order.placed", None))
+    node.clock.advance("60s")
+    assert firing(node) == {"events-not-durable"}
+
+
 def test_the_name_is_reserved_before_first_use_and_a_block_is_explained(node: HostedNode) -> None:
     node.clock.loop.fastest = MAX_CLOCK_SPEEDUP  # The client's messages pass ZeroMQ's threads.
 

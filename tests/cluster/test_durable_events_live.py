@@ -1,0 +1,71 @@
+"""Durable events with real daemons. `test_queue_faults.py` has all faults, on both engines."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+import covey
+import pytest
+from covey.components.client.blocking.send_queue import BURST_MESSAGES
+from covey.components.interfaces.queue import MAX_VALUE_BYTES
+from covey.plugins.builtin.queue.machine import LIMIT_BYTES
+from covey.testing import Cluster
+from support.queues.faults import Fault, add_jobs_through_fault, kill_component, restart, restart_worker
+from support.queues.site import EventSite, running_site
+
+pytestmark = pytest.mark.cluster
+
+
+def test_each_queue_handles_each_acknowledged_event_through_restarts_and_a_kill() -> None:
+    rng = random.Random(0)
+    with running_site("embedded", pace_seconds=0.08, kind=EventSite) as site:
+        for inject in (restart_worker, kill_component, restart):
+            add_jobs_through_fault(site, Fault(inject, "primary", 0), site.find_primary(), 300, rng)
+        site.wait_until_empty()
+        assert len(site.added) == 3 * 300 * len(site.queues)
+        assert site.records.find_violations(site.added) == []
+
+
+def test_a_blocking_publish_is_durable_within_a_burst(cluster: Callable[..., Cluster]) -> None:
+    node = cluster(1)[1]
+    with covey.connect_sync(node.state) as bus:
+        bus.queue("q").subscribe("order.placed")
+        for number in range(5):
+            for _ in range(2 * BURST_MESSAGES):
+                bus.publish("load", None)
+            bus.publish("order.placed", number, durable=True)
+            assert node.call("covey-queue", "jobs", queue="q")["total"] == number + 1
+
+
+def test_the_commands_subscribe_publish_and_unsubscribe(cluster: Callable[..., Cluster]) -> None:
+    node = cluster(1)[1]
+    publish = ("publish", "order.placed", "book", "--durable", "--id", "7")
+    assert "no queue has subscribed" in node.covey(*publish).stderr
+    node.covey("queue", "subscribe", "audit", "order.*", "-o", "json")
+    for _ in range(2):
+        assert node.covey(*publish, "--header", "tenant=a").stderr == ""
+    (job,) = node.call("covey-queue", "jobs", queue="audit")["jobs"]
+    shown = node.covey("queue", "show", "audit", job["id"]).stdout
+    assert all(text in shown for text in ("order.placed", '"book"', "tenant"))
+    assert "order.*" in node.covey("queue", "unsubscribe", "audit", "-o", "json").stdout
+
+
+def test_a_full_queue_is_reported_early_then_named_and_can_be_unsubscribed(cluster: Callable[..., Cluster]) -> None:
+    node = cluster(1)[1]
+    body = bytes(MAX_VALUE_BYTES - 100)
+    with covey.connect_sync(node.state) as bus:
+        bus.queue("abandoned").subscribe("order.*")
+        for _ in range(LIMIT_BYTES // MAX_VALUE_BYTES // 8):
+            bus.publish("order.large", body, durable=True)
+        assert "unsubscribe abandoned" in node.call("covey-queue", "findings")[0]["hint"]
+        with pytest.raises(covey.QueueFull):
+            for _ in range(LIMIT_BYTES // MAX_VALUE_BYTES):
+                bus.publish("order.large", body, durable=True)
+        bus.queue("mail").subscribe("order.large")
+        with pytest.raises(covey.QueueFull, match="the subscribed queue 'abandoned' is full"):
+            bus.publish("order.large", body, durable=True)
+        assert node.call("covey-queue", "jobs", queue="mail")["total"] == 0
+        bus.queue("abandoned").unsubscribe("order.*")
+        bus.publish("order.large", body, durable=True)
+        assert node.call("covey-queue", "jobs", queue="mail")["total"] == 1

@@ -1,0 +1,82 @@
+"""The rules of durable events."""
+
+import covey
+import pytest
+from covey.bus import messages
+from covey.components.interfaces import registry_keys
+from covey.components.interfaces.queue import NewEvent, NewJob
+from covey.plugins.builtin.queue import machine as rules
+from covey.plugins.builtin.queue import storage
+from covey.plugins.builtin.queue.findings import check_queues
+from covey.plugins.builtin.queue.machine import QueueMachine
+from covey.plugins.builtin.queue.records import Publication, Submission
+from covey.plugins.builtin.queue.subscriptions import matching_patterns
+
+
+def publish(machine, event_id, size=0):
+    return machine.publish(Publication.pack(NewEvent("t", str(event_id), bytes(size))))
+
+
+def subscribed(*queues, **options):
+    machine = QueueMachine(**options)
+    for queue in queues:
+        machine.subscribe(queue, "t")
+    return machine
+
+
+@pytest.mark.parametrize("topic", ["a", "a.b", "a.b.c", ".a", "a.", "a..b"])
+def test_patterns_match_as_on_the_bus(topic):
+    assert set(matching_patterns(topic)) == set(messages.matching_patterns(topic))
+
+
+def test_one_full_queue_keeps_an_event_from_all_until_it_is_unsubscribed():
+    machine = subscribed("full", "mail", limit_bytes=100_000)
+    for number in range(1000):
+        machine.put(Submission.pack(NewJob("full", str(number))))
+    machine.table.take_changes()
+    assert publish(machine, 1).full_queues == ["full"]
+    assert machine.table.take_changes() == {}
+    assert machine.unsubscribe("full", None) == ["t"]
+    assert publish(machine, 1).published.queues == ["mail"]
+
+
+def test_all_copies_of_an_event_count_against_the_limit():
+    machine = subscribed(*map(str, range(100)), limit_bytes=100_000)
+    assert publish(machine, 1, size=2000).full_queues
+    assert machine.table.bytes == 0
+
+
+def test_a_queue_that_fills_quickly_without_workers_is_reported_long_before_it_is_full():
+    machine = subscribed("q", limit_bytes=100_000)
+    publish(machine, 1, size=5000)
+    assert check_queues(machine.stats()) == []
+    publish(machine, 2, size=5000)
+    assert [finding.subject for finding in check_queues(machine.stats())] == ["q"]
+
+
+def test_the_limits_refuse_a_subscription_but_no_event(monkeypatch):
+    monkeypatch.setattr(rules, "MAX_QUEUES", 2)
+    monkeypatch.setattr(rules, "MAX_SUBSCRIPTIONS", 3)
+    machine = subscribed("a", "b")
+    machine.tick(1)
+    with pytest.raises(covey.QueueFull, match="2 queues"):
+        machine.subscribe("c", "t")
+    assert machine.subscribe("a", "u")
+    with pytest.raises(covey.QueueFull, match="3 subscriptions"):
+        machine.subscribe("a", "v")
+    assert not machine.subscribe("a", "t")
+    assert publish(machine, 1).published.queues == ["a", "b"]
+
+
+@pytest.mark.parametrize(("size", "expected"), [(0, [3, 3, 3]), (100_000, [3, 3, 3]), (250_000, [2, 1] * 3)])
+def test_the_jobs_of_an_event_share_a_transaction_if_they_fit(size, expected):
+    machine = subscribed("a", "b", "c")
+    for number in range(3):
+        publish(machine, number, size)
+    assert [len(each) for each in storage.split_transactions(machine.table.take_changes(), 5)] == expected
+
+
+def test_the_registry_accepts_the_key_of_every_admitted_subscription():
+    assert storage.MAX_KEY_BYTES == registry_keys.MAX_KEY_BYTES
+    for pattern in ("x" * 255, "/a//%\n\0€.*"):
+        assert registry_keys.check_key(storage.format_subscription_key("q" * 100, pattern))
