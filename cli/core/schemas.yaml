@@ -150,6 +150,8 @@ answers:
   queue.put: queue:Added
   queue.retry: queue:Changed
   queue.rm: queue:Changed
+  queue.subscribe: &subscription_change {queue: text, topics: [text]}
+  queue.unsubscribe: *subscription_change
 
   group.ls: [groups:GroupSummary]
   group.show: {name: text, view: int, sequence: int, state: any, phase: text, voted: [text], fast: [int],

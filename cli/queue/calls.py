@@ -108,12 +108,15 @@ async def list_queues(session: Session) -> list[QueueStats]:
 
 
 async def warn_of_restored_jobs(session: Session) -> None:
-    """Warn, in the plan of `covey cluster resume`, that the jobs restored from a backup may run a second time."""
+    """Warn, in the plan of `covey cluster resume`, that the jobs and subscriptions are those of a backup."""
     with suppress(CoveyError):  # Queues may be unused or down, and then no job starts.
         queues = (await call_queue(session).stats()).queues
         if count := sum(queue.ready + queue.delayed + queue.running for queue in queues):
             warning = f"{format_job_count(count)} will be handed out, and may have run since the backup"
             session.warnings.append(f"{warning}; see `covey queue ls`")
+        if any(queue.topics for queue in queues):
+            warning = "a queue that has subscribed since the backup gets no events until it subscribes again"
+            session.warnings.append(f"{warning}; restart its program, and see `covey queue ls`")
 
 
 async def list_jobs(

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+import shutil
 from collections.abc import Callable
+from pathlib import Path
 
 import covey
 import pytest
@@ -13,6 +15,7 @@ from covey.plugins.builtin.queue.machine import LIMIT_BYTES
 from covey.testing import Cluster
 from support.queues.faults import Fault, add_jobs_through_fault, kill_component, restart, restart_worker
 from support.queues.site import EventSite, running_site
+from support.waiting import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.cluster
 
@@ -41,14 +44,40 @@ def test_a_blocking_publish_is_durable_within_a_burst(cluster: Callable[..., Clu
 def test_the_commands_subscribe_publish_and_unsubscribe(cluster: Callable[..., Cluster]) -> None:
     node = cluster(1)[1]
     publish = ("publish", "order.placed", "book", "--durable", "--id", "7")
-    assert "no queue has subscribed" in node.covey(*publish).stderr
+    assert "no queue has subscribed" in node.covey(*publish).err
     node.covey("queue", "subscribe", "audit", "order.*", "-o", "json")
     for _ in range(2):
-        assert node.covey(*publish, "--header", "tenant=a").stderr == ""
+        assert node.covey(*publish, "--header", "tenant=a").err == ""
     (job,) = node.call("covey-queue", "jobs", queue="audit")["jobs"]
-    shown = node.covey("queue", "show", "audit", job["id"]).stdout
+    shown = node.covey("queue", "show", "audit", job["id"]).out
     assert all(text in shown for text in ("order.placed", '"book"', "tenant"))
-    assert "order.*" in node.covey("queue", "unsubscribe", "audit", "-o", "json").stdout
+    assert "order.*" in node.covey("queue", "unsubscribe", "audit", "-o", "json").out
+
+
+def test_a_restore_brings_back_the_subscriptions_and_events_of_its_backup(
+    cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    node = cluster(1)[1]
+    backup = str(tmp_path / "registry.backup")
+    with covey.connect_sync(node.state) as bus:
+        bus.queue("audit").subscribe("order.*")
+        bus.publish("order.placed", "saved", durable=True, id="1")
+        assert node.covey("registry", "backup", backup).code == 0
+        bus.queue("audit").unsubscribe("order.*")
+    node.stop()
+    shutil.rmtree(node.state)
+    restored = node.covey("registry", "restore", backup, "--node", str(node.file), "--yes")
+    assert restored.code == 0, restored.err
+    node.start()
+    node.wait_online()
+    topics = []
+    with covey.connect_sync(node.state) as bus:
+        bus.publish("order.placed", "repeated", durable=True, id="1")
+        bus.publish("order.paid", "during the hold", durable=True)
+        assert "until it subscribes again" in node.covey("cluster", "resume", "--yes").err
+        with bus.queue("audit").work(lambda body, job: topics.append(job.topic)):
+            bus.queue("audit").put().result(TIMEOUT_SECONDS)
+    assert topics == ["order.placed", "order.paid", None]
 
 
 def test_a_full_queue_is_reported_early_then_named_and_can_be_unsubscribed(cluster: Callable[..., Cluster]) -> None:
