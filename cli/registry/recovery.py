@@ -51,7 +51,8 @@ STALE_WARNING = "this is a stale backup of one replica, and may lack writes that
 
 HAZARDS = (
     "declared resources return to the values in the backup, and failover services start as of the backup, even those "
-    "that were stopped since; a node that ran one is fenced unless it returns, even if it was removed since"
+    "that were stopped since; a node that ran one is fenced unless it returns, even if it was removed since; "
+    "a queue that has subscribed since gets no durable events until it subscribes again"
 )
 
 SURVIVING_SERVER_HINT = (

@@ -66,7 +66,7 @@ def test_a_restore_brings_back_the_subscriptions_and_events_of_its_backup(
         bus.queue("audit").unsubscribe("order.*")
     node.stop()
     shutil.rmtree(node.state)
-    restored = node.covey("registry", "restore", backup, "--node", str(node.file), "--yes")
+    restored = node.covey("registry", "restore", backup, "--node", str(node.file), "--hold", "--yes")
     assert restored.code == 0, restored.err
     node.start()
     node.wait_online()
@@ -74,7 +74,8 @@ def test_a_restore_brings_back_the_subscriptions_and_events_of_its_backup(
     with covey.connect_sync(node.state) as bus:
         bus.publish("order.placed", "repeated", durable=True, id="1")
         bus.publish("order.paid", "during the hold", durable=True)
-        assert "until it subscribes again" in node.covey("cluster", "resume", "--yes").err
+        assert "until it subscribes again" in node.covey("cluster", "resume", "--plan").err
+        assert node.covey("cluster", "resume", "--yes").code == 0
         with bus.queue("audit").work(lambda body, job: topics.append(job.topic)):
             bus.queue("audit").put().result(TIMEOUT_SECONDS)
     assert topics == ["order.placed", "order.paid", None]
