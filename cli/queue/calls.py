@@ -10,8 +10,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-import msgspec
-
 from ...bus.messages import topic_matches
 from ...bus.rpc.header_context import explicit_headers
 from ...components.client.queue_start import are_queues_unused, start_queues
@@ -45,7 +43,7 @@ from ..core.node_names import COMPLETION_TIMEOUT_SECONDS
 from ..core.options import Settings
 from ..core.output import print_note
 from ..core.session import OUTAGES, Session, open_session
-from .views import format_job_count
+from .views import SubscriptionChange, format_job_count
 
 T = TypeVar("T")
 
@@ -64,13 +62,6 @@ class Selection(NamedTuple):
     total: int
     cutoff: Cutoff | None
     cluster_id: str
-
-
-class SubscriptionChange(msgspec.Struct, frozen=True):
-    """The topics and patterns to which a command has subscribed a queue, or from which it has unsubscribed it."""
-
-    queue: str
-    topics: list[str]
 
 
 async def _result_if_queues_used(session: Session, call: Awaitable[T]) -> T | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from ...config.utilities.control_characters import one_line
@@ -11,7 +12,14 @@ from ..core.output import Block, Fields, Table, to_json, to_plain
 
 if TYPE_CHECKING:
     from ...components.interfaces.queue import JobDetails, JobList, JobSummary, QueueStats
-    from .calls import SubscriptionChange
+
+
+@dataclass(frozen=True)
+class SubscriptionChange:
+    """The topics and patterns to which a command has subscribed a queue, or from which it has unsubscribed it."""
+
+    queue: str
+    topics: list[str]
 
 
 def format_job_count(count: int, state: str | None = None) -> str:

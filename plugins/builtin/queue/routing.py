@@ -118,7 +118,7 @@ class Router:
                         return await self._bus.call_as(
                             result_type, SERVICE, verb, arguments, node=self._primary, timeout=timeout
                         )
-                except covey.NoVerb:  # Release 0.7.0 lacks only the methods for events.
+                except covey.NoVerb:  # Without `DcmCapability.QUEUE_FORMAT_2`, it lacks the methods for events.
                     message = "durable events need all nodes upgraded, and the registry's primary runs an older release"
                     raise covey.Refused(message, "upgrade it") from None
             if clock() >= deadline:
