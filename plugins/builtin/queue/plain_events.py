@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass
 
@@ -18,8 +19,10 @@ from .topics import ReservedNames, is_reserved
 
 log = logging.getLogger(__name__)
 
-PAUSE_SECONDS = 60.0
-"""How long a pattern is not watched after a plain event, so that a flood of them cannot slow down the queues."""
+MAX_EVENTS_PER_SECOND = 1000
+"""A busier pattern is only sampled, because receiving all of its events would slow down the queues."""
+PAUSE_SECONDS = 10.0
+"""How long a pattern is not watched after a plain event, or after exceeding that rate."""
 REPORT_SECONDS = 600.0
 """How long a plain event is reported."""
 
@@ -58,19 +61,33 @@ class PlainEvents:
     async def _watch_pattern(self, pattern: str) -> None:
         while True:
             try:
-                await self._wait_for_plain_event(pattern)
+                await self._watch_until_pause(pattern)
             except covey.CoveyError as error:
                 log.warning("cannot watch %r for plain events: %s", pattern, error)
+                await asyncio.sleep(REPORT_SECONDS)  # The broker's limit on subscriptions would fill the log.
             await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _wait_for_plain_event(self, pattern: str) -> None:
+    async def _watch_until_pause(self, pattern: str) -> None:
+        """Read events until one is plain, or until they come too fast."""
+        clock = asyncio.get_running_loop().time
+        arrivals: deque[float] = deque(maxlen=MAX_EVENTS_PER_SECOND)
         async with self._bus.subscribe(pattern, node="all") as events:
             async for event in events:
-                # A retained event may be older than the queue's subscription.
-                if DURABLE_HEADER in event.headers or event.welcome:
-                    continue
-                if is_reserved(event.topic, await self._reserved_names.fetch()):  # The pattern `*` matches these too.
-                    continue
-                log.warning("%s has published %r without durable=True, so no queue got it", event.source, event.topic)
-                self._latest[pattern] = PlainEvent(event.topic, event.source, asyncio.get_running_loop().time())
-                return
+                if await self._has_missed_queues(event):
+                    self._note(pattern, PlainEvent(event.topic, event.source, clock()))
+                    return
+                arrivals.append(clock())
+                if len(arrivals) == MAX_EVENTS_PER_SECOND and arrivals[-1] - arrivals[0] < 1.0:
+                    return
+
+    async def _has_missed_queues(self, event: covey.Event) -> bool:
+        if DURABLE_HEADER in event.headers:
+            return False
+        if event.welcome:  # A retained event may be older than the queue's subscription.
+            return False
+        return not is_reserved(event.topic, await self._reserved_names.fetch())  # The pattern `*` matches these too.
+
+    def _note(self, pattern: str, event: PlainEvent) -> None:
+        if pattern not in self.list_recent():
+            log.warning("%s has published %r without durable=True, so no queue got it", event.source, event.topic)
+        self._latest[pattern] = event

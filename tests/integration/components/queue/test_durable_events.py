@@ -179,6 +179,22 @@ def test_a_plain_event_on_any_node_is_reported_for_a_while(cluster, monkeypatch)
 
 
 @on_node
+async def test_a_busy_pattern_is_watched_again_after_a_pause(node):
+    bus = node.bus
+    await bus.queue("q").subscribe("t")
+    await asyncio.sleep(1)
+    with covey.headers({DURABLE_HEADER: "1"}):
+        for _ in range(plain_events.MAX_EVENTS_PER_SECOND):
+            await bus.publish("t", None)
+    await asyncio.sleep(1)
+    assert not (await bus.call("bus", "subscriptions", topic="t"))["subscriptions"]
+    await asyncio.sleep(plain_events.PAUSE_SECONDS)
+    await bus.publish("t", None)
+    await asyncio.sleep(1)
+    assert await read_findings(bus, "doctor.events_not_durable")
+
+
+@on_node
 async def test_an_abandoned_subscription_is_reported_with_the_command_that_ends_it(node):
     await node.bus.queue("audit").subscribe("order.*")
     await node.bus.publish("order.placed", None, durable=True)
