@@ -194,7 +194,7 @@ async def add_subscription(session: Session, queue: str, topic: str) -> Subscrip
     from ...components.client.queues.api import Queue  # The other commands need none of the worker's modules.
 
     await Queue(session.bus, queue).subscribe(topic)
-    return SubscriptionChange(queue, [topic])
+    return SubscriptionChange(queue=queue, topics=[topic])
 
 
 async def remove_subscriptions(session: Session, queue: str, topic: str | None) -> SubscriptionChange:
@@ -203,7 +203,7 @@ async def remove_subscriptions(session: Session, queue: str, topic: str | None) 
     removed = await _result_if_queues_used(session, call) or []
     if not removed:
         session.warnings.append(f"the queue {queue} has no such subscription; see `covey queue ls`")
-    return SubscriptionChange(queue, removed)
+    return SubscriptionChange(queue=queue, topics=removed)
 
 
 async def publish_durably(session: Session, topic: str, body: Any, given_id: str | None) -> None:

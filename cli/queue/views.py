@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypedDict
 
 from ...config.utilities.control_characters import one_line
 from ...config.utilities.display_units import format_duration, format_quantity
@@ -14,8 +13,7 @@ if TYPE_CHECKING:
     from ...components.interfaces.queue import JobDetails, JobList, JobSummary, QueueStats
 
 
-@dataclass(frozen=True)
-class SubscriptionChange:
+class SubscriptionChange(TypedDict):
     """The topics and patterns to which a command has subscribed a queue, or from which it has unsubscribed it."""
 
     queue: str
@@ -78,7 +76,7 @@ def render_job(job: JobDetails) -> list[Block]:
 
 
 def render_unsubscribed(change: SubscriptionChange) -> list[Block]:
-    return [f"unsubscribed {change.queue} from {one_line(topic)}" for topic in change.topics]
+    return [f"unsubscribed {change['queue']} from {one_line(topic)}" for topic in change["topics"]]
 
 
 def _format_attempts(job: JobSummary) -> str:
