@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from . import errors as errors
     from . import testing as testing
+    from .apps.app import App as App
     from .bus.backoff import backoff as backoff
     from .bus.lease_clock import lease_clock as lease_clock
     from .bus.messages import NodeInfo as NodeInfo
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from .bus.rpc.header_context import headers as headers
     from .bus.rpc.middleware import Message as Message
     from .bus.rpc.middleware import Middleware as Middleware
+    from .bus.rpc.middleware import run_in_middleware as run_in_middleware
+    from .bus.rpc.services.handler_threads import HandlerThreads as HandlerThreads
     from .bus.rpc.services.service import Request as Request
     from .bus.rpc.services.service import Requests as Requests
     from .bus.rpc.services.service import Service as Service
@@ -52,6 +55,7 @@ if TYPE_CHECKING:
     from .components.client.groups import GroupEvent as GroupEvent
     from .components.client.groups import GroupEvents as GroupEvents
     from .components.client.groups import GroupProposal as GroupProposal
+    from .components.client.handler_signature import HandlerSignature as HandlerSignature
     from .components.client.locks.client import Lease as Lease
     from .components.client.locks.client import Lock as Lock
     from .components.client.locks.queue import LockHolder as LockHolder
@@ -77,6 +81,7 @@ if TYPE_CHECKING:
     from .components.client.resource_results import ResourceRow as ResourceRow
     from .components.client.resource_watch import ResourceWatch as ResourceWatch
     from .components.client.resources import Resources as Resources
+    from .components.daemon.process.systemd_notify import notify_systemd as notify_systemd
     from .components.interfaces.cluster_file import Applied as Applied
     from .components.interfaces.groups import GroupMember as GroupMember
     from .components.interfaces.health import Finding as Finding
@@ -144,6 +149,10 @@ __version__ = "0.8.0"
 """The version of the code that is running. Package metadata could already describe an upgrade."""
 
 _HOMES: dict[str, str] = {
+    "App": "apps.app",
+    "HandlerSignature": "components.client.handler_signature",
+    "HandlerThreads": "bus.rpc.services.handler_threads",
+    "notify_systemd": "components.daemon.process.systemd_notify",
     **dict.fromkeys(("Client", "describe"), "bus.rpc.client"),
     **dict.fromkeys(("Role", "NodeInfo"), "bus.messages"),
     "Grant": "bus.server.grants",
@@ -151,7 +160,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Request", "Requests", "Service", "verb"), "bus.rpc.services.service"),
     "Interface": "bus.rpc.typed.interface",
     "headers": "bus.rpc.header_context",
-    **dict.fromkeys(("Message", "Middleware"), "bus.rpc.middleware"),
+    **dict.fromkeys(("Message", "Middleware", "run_in_middleware"), "bus.rpc.middleware"),
     "RetryDelay": "bus.rpc.timing.retry_delay",
     **dict.fromkeys(("Event", "Subscription"), "bus.rpc.events.subscription"),
     **dict.fromkeys(("Connection", "connect"), "components.client.connection"),

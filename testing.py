@@ -3,7 +3,8 @@
 `check_controller` validates a controller against its description as a node would, without a node or pytest. The pytest
 fixtures `node`, `cluster` and `clock` run nodes in-process on a virtual clock; enable them with `pytest_plugins =
 ["covey.testing"]`. The protocol simulator and the consistency checkers are exported here too.
-The fixture `live_node` runs a real daemon, for tests of applications.
+The fixture `live_node` runs a real daemon, for tests of applications. The fixture `apps` runs a `covey.App` on a
+daemon that all tests share.
 
 `running_cluster` starts real daemons, which die with the test process. Each cluster has its own directory, loopback
 addresses and port, so tests can run in parallel.
@@ -33,9 +34,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
+from .apps.testing import Apps, clear_node, wait_until_idle
 from .bus import virtual_clock
 from .bus.rpc.typed.interface_check import check_interface
 from .bus.transport.keys import make_keys
+from .components.client.blocking.connection import connect_sync
 from .components.client.connection import Connection, connect
 from .components.daemon.process.fork_server import ForkedProcess, ForkServer
 from .components.daemon.process.test_harness import (
@@ -72,6 +75,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Answer",
+    "Apps",
     "Clock",
     "Cluster",
     "FakeNode",
@@ -95,6 +99,7 @@ __all__ = [
     "contract",
     "replication_contract",
     "running_cluster",
+    "wait_until_idle",
 ]
 
 _LAZY_IMPORTS = {
@@ -652,6 +657,23 @@ if find_spec("pytest"):
         with running_cluster() as nodes:
             monkeypatch.setenv("COVEY_STATE", str(nodes[1].state))
             yield nodes[1]
+
+    @pytest.fixture(scope="session")
+    def _node_of_apps() -> Iterator[Node]:
+        with running_cluster() as nodes:
+            yield nodes[1]
+
+    @pytest.fixture
+    def apps(_node_of_apps: Node, monkeypatch: pytest.MonkeyPatch) -> Iterator[Apps]:
+        """Runs apps on a real node that the tests share. Its queues and the keys under /app/ are emptied after each."""
+        monkeypatch.setenv("COVEY_STATE", str(_node_of_apps.state))
+        with connect_sync() as bus:
+            started = Apps(bus)
+            try:
+                yield started
+                started.stop()
+            finally:
+                clear_node(bus)
 
     def pytest_configure(config: pytest.Config) -> None:
         """A package counts as installed while it is tested, so that nodes find its plugins."""

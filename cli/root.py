@@ -57,6 +57,7 @@ COMMANDS_BY_TASK: dict[str, dict[str, tuple[str, str]]] = {
         "version": ("diagnostics.version", "Print the versions of covey and its dependencies."),
     },
     "Share data and send messages": {
+        "run": ("run.commands", "Run an app: its methods, event handlers and jobs."),
         "registry": ("registry.commands", "Use and administer the replicated key-value store."),
         "lock": ("locks.lock", "Run a command while holding a cluster-wide lock."),
         "lease": ("locks.lease", "Manage leases, which make registry keys expire."),
@@ -74,8 +75,8 @@ COMMANDS_BY_TASK: dict[str, dict[str, tuple[str, str]]] = {
 }
 COMMANDS = {name: entry for commands in COMMANDS_BY_TASK.values() for name, entry in commands.items()}
 
-REPLACEABLE_COMMANDS = frozenset({"queue"})
-"""Names that were free in release 0.6.0, so a plugin's command of that name keeps precedence."""
+REPLACEABLE_COMMANDS = frozenset({"queue", "run"})
+"""Names that were free in an earlier release, so a plugin's command of that name keeps precedence."""
 
 
 class _PipeClosed(Exception):

@@ -20,12 +20,22 @@ import pytest
 pytestmark = pytest.mark.xdist_group("meta")  # One worker then parses all sources once.
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("bus", "cli", "components", "config", "controllers", "plugins")
+PACKAGES = ("apps", "bus", "cli", "components", "config", "controllers", "plugins")
 SOURCES = sorted(
     path.relative_to(ROOT)
     for path in [*ROOT.glob("*.py"), *(p for package in PACKAGES for p in (ROOT / package).rglob("*.py"))]
 )
-LAYERS = {"errors": -1, "config": 0, "plugins": 1, "bus": 1, "controllers": 2, "components": 3, "cli": 4, "testing": 4}
+LAYERS = {
+    "errors": -1,
+    "config": 0,
+    "plugins": 1,
+    "bus": 1,
+    "controllers": 2,
+    "components": 3,
+    "apps": 3,
+    "cli": 4,
+    "testing": 4,
+}
 COMPONENT_PACKAGES = (
     "interfaces", "client", "registry", "liveness", "groups", "sections", "resources", "alerts", "declared", "dcm",
     "cluster_file", "diagnostics", "daemon", "backups", "failover",
@@ -33,6 +43,8 @@ COMPONENT_PACKAGES = (
 """The packages in `components/`. Each may import only those before it."""
 BUILTIN_PLUGINS = Path("plugins/builtin")
 """The plugins that a third party could have written. They are outside the layers."""
+APPS = Path("apps")
+"""`covey.App`, which a third party could have written too."""
 WIRE_TYPES = {"queue": "covey.components.interfaces.queue"}
 """The one private module that a built-in plugin shares with its client."""
 IMPURE_MODULES = {
@@ -144,8 +156,8 @@ def test_only_the_registry_knows_its_engines() -> None:
 
 
 def find_private_uses(path: Path, module: ast.Module) -> Iterator[str]:
-    """Yield what a module of a built-in plugin uses of covey, but could not if it were in another package."""
-    plugin, *subpath = path.relative_to(BUILTIN_PLUGINS).parts
+    """Yield what a module of a built-in plugin or of `APPS` uses of covey, but could not in another package."""
+    plugin, *subpath = path.parts if path.is_relative_to(APPS) else path.relative_to(BUILTIN_PLUGINS).parts
     public = {"covey", "covey.__version__", *(f"covey.{name}" for name in covey.__all__)}
     for node in ast.walk(module):
         names = imported_names(path, node)
@@ -157,15 +169,16 @@ def find_private_uses(path: Path, module: ast.Module) -> Iterator[str]:
             case ast.Attribute(value=ast.Name(id="covey")):
                 names = [f"covey.{node.attr}"]
             case ast.Attribute(attr=attribute) if re.fullmatch(r"_\w*[^_]", attribute):
-                if ast.unparse(node.value) != "self":
+                if ast.unparse(node.value) not in ("self", "os"):  # `os._exit` is public.
                     yield f"{path}:{node.lineno}: {attribute} is private"
         for name in names:
             if name.partition(".")[0] == "covey" and name not in public:
                 yield f"{path}:{node.lineno}: {name} is private"
 
 
-def test_built_in_plugins_use_only_public_names_and_their_wire_types() -> None:
-    paths = [path for path in SOURCES if path.is_relative_to(BUILTIN_PLUGINS)]
+@pytest.mark.parametrize("package", [BUILTIN_PLUGINS, APPS], ids=str)
+def test_built_in_plugins_and_apps_use_only_public_names_and_their_wire_types(package: Path) -> None:
+    paths = [path for path in SOURCES if path.is_relative_to(package)]
     assert paths
     assert not [use for path in paths for use in find_private_uses(path, parse_source(path))]
 

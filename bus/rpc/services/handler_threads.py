@@ -8,6 +8,7 @@ import inspect
 import logging
 import queue
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -31,14 +32,24 @@ class _Job(NamedTuple):
 
 
 class HandlerThreads:
-    """Daemon threads that run blocking functions in order. A ThreadPoolExecutor would be joined at exit."""
+    """Daemon threads that run blocking functions in order. A ThreadPoolExecutor would be joined at exit.
+
+    Awaited in a handler, `run` passes that handler's deadline on to the calls that the function makes.
+    """
 
     def __init__(self, name: str, count: int = 1) -> None:
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._name = name
         self._count = count
+        self._cancelled_at: dict[Future[Any], float] = {}  # For each function that runs on after its cancellation.
         for _ in range(count):
             threading.Thread(target=self._main, name=f"covey-{name}", daemon=True).start()
+
+    @property
+    def stuck_seconds(self) -> float:
+        """For how long cancelled functions have held all threads, or 0."""
+        times = list(self._cancelled_at.values())
+        return time.monotonic() - max(times) if times and len(times) == self._count else 0.0
 
     def _main(self) -> None:
         while job := self._jobs.get():
@@ -69,6 +80,8 @@ class HandlerThreads:
             await ended
         except asyncio.CancelledError:
             outcome.cancel()
+            self._cancelled_at[outcome] = time.monotonic()
+            outcome.add_done_callback(self._cancelled_at.pop)
             outcome.add_done_callback(partial(self._log_late_failure, context))
             raise
         adopt_context(context)  # The task logs any failure, which must show the variables that the function has set.

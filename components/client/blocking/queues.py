@@ -69,12 +69,19 @@ class SyncQueue(SyncPart):
         isolate: bool = False,
         attempts: int | None = None,
         timeout: float | timedelta | None = None,
+        on_stuck: Callable[[], object] | None = None,
     ) -> AbstractContextManager[None]:
         """Run jobs in the background for the duration of the context."""
         loop, queue = self._resolve()
         return working(
             loop,
             queue.work(
-                handler, concurrency=concurrency, drain=drain, isolate=isolate, attempts=attempts, timeout=timeout
+                handler,
+                concurrency=concurrency,
+                drain=drain,
+                isolate=isolate,
+                attempts=attempts,
+                timeout=timeout,
+                on_stuck=on_stuck,
             ),
         )

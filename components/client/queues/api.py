@@ -221,6 +221,7 @@ class Queue:
         isolate: bool = False,
         attempts: int | None = None,
         timeout: float | timedelta | None = None,
+        on_stuck: Callable[[], object] | None = None,
     ) -> AbstractAsyncContextManager[None]:
         """Run up to `concurrency` jobs at once for the duration of the context; raises Denied, Refused.
 
@@ -228,7 +229,8 @@ class Queue:
         parameter `job`. A plain function runs on a thread. When the context ends, running jobs have `drain` seconds to
         finish. The others are cancelled, and return to the queue without using an attempt.
 
-        `attempts` and `timeout` apply to the jobs whose `put` has not set them.
+        `attempts` and `timeout` apply to the jobs whose `put` has not set them. `on_stuck` is called on the event loop
+        once cancelled handlers that do not end have held all slots for 10 s.
 
         With `isolate`, each attempt runs in a new process, which a timeout or a cancellation kills. The handler must
         then be a plain function that another process can import; otherwise this raises UsageError.
@@ -244,7 +246,8 @@ class Queue:
             raise UsageError(f"invalid option for the queue '{self.name}': {error}") from None
 
         def make_worker() -> Worker:
-            return Worker(self._bus, self.name, JobHandler(self._bus, handler, slots, isolate=isolate), slots, defaults)
+            job_handler = JobHandler(self._bus, handler, slots, isolate=isolate)
+            return Worker(self._bus, self.name, job_handler, slots, defaults, on_stuck)
 
         return working(make_worker, drain)
 

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import inspect
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ....bus import models
-from ....bus.annotations import evaluate_annotation, explaining_unresolved
-from ....bus.codec import DECODE_ERRORS, encode_item
+from ....bus.annotations import evaluate_annotation
+from ....bus.codec import encode_item
 from ....bus.rpc.client import Client
 from ....bus.rpc.header_context import NO_HEADERS, context_without_headers, current_headers
 from ....bus.rpc.middleware import Message, Wrapping, select_middleware
@@ -23,7 +21,8 @@ from ....bus.rpc.services.forked_children import await_ending_children
 from ....bus.rpc.services.handler_threads import HandlerThreads
 from ....bus.rpc.services.service import annotated_function, unbound_parameters
 from ....controllers.api import progress
-from ....errors import BadArguments, UsageError
+from ....errors import UsageError
+from ..handler_signature import BodyDecoder
 from .results import encode_result
 
 if TYPE_CHECKING:
@@ -50,20 +49,13 @@ class JobFunction:
     def __init__(self, function: Callable[..., object]) -> None:
         body_name, self._takes_job = _read_signature(function)
         annotated = annotated_function(function)
-        with explaining_unresolved("a job's body"):
-            self._decoder = msgspec.msgpack.Decoder(evaluate_annotation(annotated, body_name), dec_hook=models.decode)
+        self._decoder = BodyDecoder(evaluate_annotation(annotated, body_name))
         self._function = function
         self.is_async = inspect.iscoroutinefunction(annotated)
 
     def bind(self, job: RunningJob, encoded_body: bytes) -> Callable[[], Any]:
         """Validate the body as a request's argument would be, and return the function with its arguments bound."""
-        try:
-            decoded = self._decoder.decode(encoded_body)
-        except DECODE_ERRORS as error:
-            raise BadArguments(f"invalid body for the queue '{job.queue}': {error}") from None
-        if self._decoder.type is not Any:
-            _store_defaults(decoded, set())
-        call = partial(self._function, decoded)
+        call = partial(self._function, self._decoder.decode(encoded_body, f"the queue '{job.queue}'"))
         return partial(call, job=job) if self._takes_job else call
 
 
@@ -107,34 +99,6 @@ class JobHandler:
         call = self._function.bind(job, encode_item(body))
         running = self._threads.run(call) if self._threads else await_ending_children(call())
         return encode_result(await running)
-
-
-def _store_defaults(value: Any, visited: set[int]) -> None:
-    """Copy the default values of fields into each dataclass instance within `value`, recursively.
-
-    When msgspec decodes a dataclass, an omitted field stays a class attribute. Encoding the instance again would lose
-    that field. `visited` has the ids of the objects that were handled already.
-    """
-    if id(value) in visited:
-        return
-    children: Iterable[object]
-    if isinstance(value, dict):
-        children = value.values()
-    elif isinstance(value, (list, tuple, set, frozenset)):
-        children = value
-    elif isinstance(value, msgspec.Struct):
-        children = msgspec.structs.astuple(value)
-    elif dataclasses.is_dataclass(type(value)):
-        names = [field.name for field in dataclasses.fields(value) if hasattr(value, field.name)]
-        fields = {name: getattr(value, name) for name in names}
-        if hasattr(value, "__dict__"):
-            vars(value).update(fields | vars(value))
-        children = fields.values()
-    else:
-        return
-    visited.add(id(value))
-    for child in children:
-        _store_defaults(child, visited)
 
 
 def _read_signature(function: Callable[..., object]) -> tuple[str, bool]:

@@ -88,13 +88,20 @@ class Worker:
     """Runs the jobs of one queue. Each claim that it has is running, is parked, or has an unreported outcome."""
 
     def __init__(
-        self, bus: Client, queue: str, handler: JobHandler, concurrency: int, defaults: JobDefaults | None = None
+        self,
+        bus: Client,
+        queue: str,
+        handler: JobHandler,
+        concurrency: int,
+        defaults: JobDefaults | None = None,
+        on_stuck: Callable[[], object] | None = None,
     ) -> None:
         self._bus = bus
         self._queue = queue
         self._handler = handler
         self._concurrency = concurrency
         self._defaults = defaults
+        self._on_stuck = on_stuck
         self._loop = asyncio.get_running_loop()
         self._id = f"{bus.node.name[:64]}:{os.getpid()}:{os.urandom(6).hex()}"
         self._sequence = 0
@@ -253,6 +260,8 @@ class Worker:
         elif not self._is_stuck and lease_clock() - self._last_usable_at >= STUCK_SECONDS:
             self._is_stuck = True
             log.warning("cancelled handlers hold all slots for the queue '%s'; restart this worker", self._queue)
+            if self._on_stuck:
+                self._loop.call_soon(self._on_stuck)  # Its exception must not end the exchanges.
 
     def _on_lease_overdue(self, error: CoveyError) -> None:
         """Warn once that the lease could not be renewed in time. If access is denied, also cancel the running jobs."""

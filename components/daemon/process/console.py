@@ -77,8 +77,8 @@ def _excluding_other_processes() -> Iterator[None]:
         fcntl.lockf(descriptor, fcntl.LOCK_UN)
 
 
-def switch_to_json() -> None:
-    """Start the relay and log JSON from now on.
+def switch_to_json(process: str = "node") -> None:
+    """Start the relay and log JSON from now on, under the name `process`.
 
     Call this before locking the state directory, or else the relay would inherit that lock.
     """
@@ -87,12 +87,12 @@ def switch_to_json() -> None:
         return
     sys.stderr.flush()
     descriptor = os.dup(STDERR_DESCRIPTOR)
-    log_handlers.install(ConsoleLog("node"))
+    log_handlers.install(ConsoleLog(process))
     read_end, write_end = os.pipe()
     starter = os.fork()
     if starter == 0:
         os.close(write_end)
-        _detach_relay(read_end)
+        _detach_relay(read_end, process)
     with suppress(ChildProcessError):  # There is no status if the node was started with SIGCHLD ignored.
         _, status = os.waitpid(starter, 0)
         if status:
@@ -108,7 +108,7 @@ def restore_stderr() -> None:
         os.dup2(descriptor, STDERR_DESCRIPTOR)
 
 
-def _detach_relay(pipe: int) -> NoReturn:
+def _detach_relay(pipe: int, process: str) -> NoReturn:
     """Fork the relay and exit, so that init adopts the relay and later reaps it.
 
     The daemon cannot be the parent: the relay can outlast a restart, and the new daemon would not know to reap it.
@@ -116,13 +116,13 @@ def _detach_relay(pipe: int) -> NoReturn:
     code = os.EX_OSERR
     try:
         if os.fork() == 0:
-            _run_relay(pipe)
+            _run_relay(pipe, process)
         code = os.EX_OK
     finally:
         os._exit(code)
 
 
-def _run_relay(pipe: int) -> NoReturn:
+def _run_relay(pipe: int, process: str) -> NoReturn:
     """Write each line from a pipe to the console as JSON, until all writers have closed the pipe.
 
     A program that the node has started may still write after the node has exited. So the relay ignores stop signals.
@@ -132,7 +132,7 @@ def _run_relay(pipe: int) -> NoReturn:
             signal.signal(number, signal.SIG_IGN)
         os.setpgid(0, 0)
         set_process_name("covey:stderr")
-        output = ConsoleLog("node")
+        output = ConsoleLog(process)
         with os.fdopen(pipe, encoding="utf-8", errors="replace") as lines:
             while line := lines.readline(MAX_TEXT_LENGTH):
                 if text := line.rstrip():

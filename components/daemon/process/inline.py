@@ -143,13 +143,13 @@ async def _notify_systemd(serving: asyncio.Event, shutdown: asyncio.Event) -> No
     """Report readiness, watchdog pings and shutdown to systemd."""
     await serving.wait()
     if not shutdown.is_set():
-        systemd_notify.notify("READY=1")
+        systemd_notify.notify_systemd("READY=1")
     while not shutdown.is_set():
         interval = systemd_notify.watchdog_interval()
         if interval is not None:
-            systemd_notify.notify("WATCHDOG=1")
+            systemd_notify.notify_systemd("WATCHDOG=1")
         await wait_for_event(shutdown, interval)
-    systemd_notify.notify("STOPPING=1")
+    systemd_notify.notify_systemd("STOPPING=1")
 
 
 def run_inline(config: Any) -> int:

@@ -162,13 +162,13 @@ class Supervisor:
         """Tell systemd that the start has succeeded, unless the DCM was only restarted or is being stopped."""
         if not self._reported_ready and "dcm" not in self._kill_deadlines:
             self._reported_ready = True
-            systemd_notify.notify("READY=1")
+            systemd_notify.notify_systemd("READY=1")
             self._ping_watchdog()
 
     def _ping_watchdog(self) -> None:
         interval = systemd_notify.watchdog_interval()
         if interval is not None:
-            systemd_notify.notify("WATCHDOG=1")
+            systemd_notify.notify_systemd("WATCHDOG=1")
             self._scheduled.append((time.monotonic() + interval, self._ping_watchdog))
 
     def _on_signal(self, wakeup: socket.socket) -> None:
@@ -185,7 +185,7 @@ class Supervisor:
         if "dcm" in self._kill_deadlines or self._dcm_link is None:
             self._ended = True
             return
-        systemd_notify.notify("STOPPING=1")
+        systemd_notify.notify_systemd("STOPPING=1")
         self._begin_shutdown(next(iter(numbers)))
 
     def _begin_shutdown(self, signal_number: int) -> None:

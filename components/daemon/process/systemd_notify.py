@@ -13,8 +13,8 @@ SHUTDOWN_ALLOWANCE_SECONDS = 30.0
 """Time for the rest of the shutdown after an extended stop, as in the unit's `TimeoutStopSec`."""
 
 
-def notify(assignment: str) -> None:
-    """Send an assignment such as `READY=1` to the socket that NOTIFY_SOCKET names."""
+def notify_systemd(assignment: str) -> None:
+    """Send an assignment such as `READY=1` to the socket that NOTIFY_SOCKET names, if there is one."""
     name = os.environ.get("NOTIFY_SOCKET", "")
     if name[:1] in ("/", "@"):
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
@@ -24,7 +24,7 @@ def notify(assignment: str) -> None:
 
 def extend_timeout(seconds: float) -> None:
     """Ask systemd to wait `seconds` from now for a component to stop, and then for the rest of the shutdown."""
-    notify(f"EXTEND_TIMEOUT_USEC={round((seconds + SHUTDOWN_ALLOWANCE_SECONDS) * 1e6)}")
+    notify_systemd(f"EXTEND_TIMEOUT_USEC={round((seconds + SHUTDOWN_ALLOWANCE_SECONDS) * 1e6)}")
 
 
 def watchdog_interval() -> float | None:

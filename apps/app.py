@@ -1,0 +1,119 @@
+"""The application object, which only collects handlers. `copy` runs them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from contextlib import AbstractAsyncContextManager, nullcontext
+from datetime import timedelta
+from functools import partial
+from typing import Any, TypeVar
+
+import covey
+
+from .copy import Copy, Handlers
+from .jobs import QueuePlan
+from .process import run_until_signal
+from .schedule import make_schedule
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+class App:
+    """A program's methods, event handlers and jobs. `name` is its bus service.
+
+    `lifespan(app)` returns an async context manager, which is entered before the first handler runs and left after the
+    last. `middleware` is that of `covey.connect`.
+
+    The decorators return the function unchanged. A plain function runs on a thread, and may block. A parameter `bus`
+    gets a `Connection` in an async function, and a `SyncConnection` in a plain one.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        lifespan: Callable[[App], AbstractAsyncContextManager[object]] | None = None,
+        middleware: Iterable[covey.Middleware | str] = (),
+    ) -> None:
+        if isinstance(middleware, str) or not isinstance(middleware, Iterable):
+            raise covey.UsageError("`middleware` must be a list", "put it in square brackets")
+        self.name = name
+        self._lifespan = partial(lifespan or nullcontext, self)
+        self._middleware = list(middleware)
+        self._handlers = Handlers()
+
+    def method(self, function: Function) -> Function:
+        """Serve a function as the method of its name. `covey.verb` can give it another role than operator."""
+        if function.__name__ in self._handlers.methods:
+            raise covey.UsageError(f"the app '{self.name}' already has a method '{function.__name__}'")
+        self._handlers.methods[function.__name__] = function
+        return function
+
+    def event(self, topic: str, *, queue: str | None = None, **options: Any) -> Callable[[Function], Function]:
+        """Handle the events of a topic, or of all topics that match `prefix.*`. The first parameter gets the body.
+
+        Without `queue`, each copy of the app gets the events of all nodes while it runs. A parameter `event` gets the
+        `Event`.
+
+        With `queue`, the copies share the durable events, as jobs of that queue. `options` are those of `Queue.work`.
+        """
+        _require_name(topic, '@app.event("TOPIC")')
+        if options and queue is None:
+            raise covey.UsageError(f"the option `{min(options)}` of an event's handler needs `queue`")
+
+        def register(function: Function) -> Function:
+            if queue is None:
+                self._handlers.events.append((topic, function))
+            else:
+                self._plan(queue).add(topic, function, options)
+            return function
+
+        return register
+
+    def job(
+        self,
+        queue: str,
+        *,
+        cron: str | None = None,
+        timezone: str | None = None,
+        every: float | timedelta | str | None = None,
+        **options: Any,
+    ) -> Callable[[Function], Function]:
+        """Run the jobs of a queue. The function's parameters and `options` are those of `Queue.work`.
+
+        With `cron` or `every`, the app also adds a job without a body for each slot, once in the cluster. `cron` is in
+        UTC unless `timezone` names another zone. `every` is in seconds, or is a text such as "5m".
+        """
+        _require_name(queue, '@app.job("QUEUE")')
+        schedule = make_schedule(cron, timezone, every)
+
+        def register(function: Function) -> Function:
+            plan = self._plan(queue)
+            plan.add(None, function, options)
+            plan.schedule = schedule
+            return function
+
+        return register
+
+    def running(
+        self, state: str | os.PathLike[str] | None = None, *, cluster: str | None = None
+    ) -> AbstractAsyncContextManager[covey.Connection]:
+        """Wait for the node, and run the app for the duration of the context. The arguments are those of `connect`.
+
+        If the app can no longer work, the block is cancelled, and the reason is raised once the app has stopped.
+        """
+        return Copy(self.name, self._handlers, self._lifespan, self._middleware).running(state, cluster)
+
+    def run(self, state: str | os.PathLike[str] | None = None, *, cluster: str | None = None) -> None:
+        """Run the app until SIGTERM or SIGINT, and tell systemd when it is ready. Raises as `running` does."""
+        run_until_signal(partial(self.running, state, cluster=cluster))
+
+    def _plan(self, queue: str) -> QueuePlan:
+        return self._handlers.queues.setdefault(queue, QueuePlan(queue))
+
+
+def _require_name(name: object, usage: str) -> None:
+    """Refuse a decorator without parentheses, which would silently replace its function."""
+    if not isinstance(name, str):
+        raise covey.UsageError(f"expected a name, not {name!r}", f"write {usage}")

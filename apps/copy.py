@@ -1,0 +1,263 @@
+"""A *copy* is one run of an app. This module starts its parts, watches them, and stops them in order.
+
+The parts start in this order, and stop in the reverse one, so that each can use those before it to the end:
+
+1. the connections,
+2. the lifespan,
+3. the service,
+4. the *consumers*, which are the workers and the readers of events. They all stop at the same time,
+5. the schedulers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
+
+import covey
+
+from .events import EventReader
+from .handler import BodyHandler, Connections, Function, make_method, needs_blocking_connection
+from .jobs import QueuePlan, working
+from .scheduler import Scheduler
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+State = str | os.PathLike[str] | None
+
+THREAD_COUNT = 16
+"""How many plain methods and plain handlers of plain events run at once."""
+
+STUCK_SECONDS = 10.0
+"""How long cancelled handlers may hold all those threads."""
+
+STOP_SECONDS = 30.0
+"""How long the events that have arrived may take at the end, and then the lifespan."""
+
+running_copies: dict[Copy, asyncio.AbstractEventLoop] = {}
+"""The copies of this process that are ready, with their loops. Tests wait for them."""
+
+
+@dataclass
+class Handlers:
+    """The functions of an app. `events` has those for plain events, each after its topic."""
+
+    methods: dict[str, Function] = field(default_factory=dict)
+    events: list[tuple[str, Function]] = field(default_factory=list)
+    queues: dict[str, QueuePlan] = field(default_factory=dict)
+
+    def functions(self) -> list[Function]:
+        """Return all functions."""
+        of_queues = [function for plan in self.queues.values() for function in plan.functions.values()]
+        return [*self.methods.values(), *(function for _, function in self.events), *of_queues]
+
+
+class Copy:
+    """Runs the handlers of an app once."""
+
+    connections: Connections
+
+    def __init__(
+        self,
+        name: str,
+        handlers: Handlers,
+        lifespan: Callable[[], AbstractAsyncContextManager[object]],
+        middleware: list[covey.Middleware | str],
+    ) -> None:
+        self.name = name
+        self.handlers = handlers
+        self.readers: list[EventReader] = []
+        self._lifespan = lifespan
+        self._middleware = middleware
+        self._stack = AsyncExitStack()
+        self._consumers: list[AsyncExitStack] = []
+        self._failure: BaseException | None = None
+        self._interruption: asyncio.Timeout | None = None
+        """While the program's block runs, the timeout with which a failure cancels it."""
+
+    @asynccontextmanager
+    async def running(self, state: State, cluster: str | None) -> AsyncIterator[covey.Connection]:
+        """Run for the duration of the context. A failure cancels the block, and is raised after the stop."""
+        try:
+            await self._start(state, cluster)
+            if self._failure:
+                raise self._failure
+            log.info("the app '%s' is ready", self.name)
+            running_copies[self] = asyncio.get_running_loop()
+            async with asyncio.timeout(None) as self._interruption:
+                yield self.connections.asyncio
+        except TimeoutError:
+            if self._failure:
+                raise self._failure from self._failure.__cause__
+            raise
+        finally:
+            self._interruption = None
+            running_copies.pop(self, None)
+            # The parts do not see the block's exception, so a lifespan's code after `yield` runs without a `finally`.
+            await self._stack.aclose()
+
+    def _fail(self, error: BaseException) -> None:
+        """Stop the app, because it can no longer work."""
+        if self._failure is None:
+            self._failure = error
+            log.error("the app '%s' can no longer work: %s", self.name, error)
+            if self._interruption:
+                self._interruption.reschedule(0)
+
+    # --- starting -------------------------------------------------------------------------------------------
+
+    async def _start(self, state: State, cluster: str | None) -> None:
+        threads = self._stack.enter_context(closing(covey.HandlerThreads(self.name, THREAD_COUNT)))
+        await self._connect(state, cluster, threads)
+        bus = self.connections.asyncio
+        # An unsuitable function is reported before anything has started.
+        methods = {name: make_method(each, self.connections, threads) for name, each in self.handlers.methods.items()}
+        events = [(topic, BodyHandler(self.connections.bind(each), "event")) for topic, each in self.handlers.events]
+        routes = {name: plan.make_routes(self.connections) for name, plan in self.handlers.queues.items()}
+
+        await self._enter_lifespan()
+        # A method may publish as soon as it is served, so the subscriptions come first.
+        for plan in self.handlers.queues.values():
+            for topic in plan.topics:
+                await self._when_node_allows(partial(bus.queue(plan.name).subscribe, topic))
+        for topic, handler in events:
+            self.readers.append(await self._when_node_allows(partial(self._subscribe, topic, handler, threads)))
+        if methods:
+            await self._enter(self._stack, partial(bus.serve, self.name, methods, shared="cluster"))
+
+        self._stack.push_async_callback(self._stop_consumers)
+        for reader in self.readers:
+            self._add_consumer().push_async_callback(self._stop_reading, reader, self._spawn(reader.run()))
+        for name, plan in self.handlers.queues.items():
+            on_stuck = partial(self._fail_as_stuck, f"slots for the queue '{name}'")
+            await self._enter(
+                self._add_consumer(), partial(working, bus.queue(name), routes[name], plan.options, on_stuck)
+            )
+        await self._start_schedulers(state, cluster)
+        self._stack.push_async_callback(_cancel, self._spawn(self._watch_threads(threads)))
+
+    async def _connect(self, state: State, cluster: str | None, threads: covey.HandlerThreads) -> None:
+        options: dict[str, Any] = {"cluster": cluster, "middleware": self._middleware, "wait_for_ready": True}
+        bus = await self._stack.enter_async_context(covey.connect(state, **options))
+        blocking = None
+        if any(map(needs_blocking_connection, self.handlers.functions())):
+            # This may wait for the node without a limit. Unlike asyncio's threads, these do not delay an exit.
+            blocking = await threads.run(partial(covey.connect_sync, state, **options))
+            self._stack.push_async_callback(asyncio.to_thread, blocking.close)
+        self.connections = Connections(bus, blocking)
+
+    async def _enter_lifespan(self) -> None:
+        lifespan = self._lifespan()
+        if not isinstance(lifespan, AbstractAsyncContextManager):
+            raise covey.UsageError("`lifespan` must return an async context manager", "use @asynccontextmanager")
+        stack = AsyncExitStack()
+        await stack.enter_async_context(lifespan)
+        self._stack.push_async_callback(self._leave_lifespan, stack)
+
+    async def _subscribe(self, topic: str, handler: BodyHandler, threads: covey.HandlerThreads) -> EventReader:
+        reader = EventReader(self.connections.asyncio, topic, handler, threads)
+        await self._stack.enter_async_context(reader.subscription)
+        return reader
+
+    async def _start_schedulers(self, state: State, cluster: str | None) -> None:
+        plans = [plan for plan in self.handlers.queues.values() if None in plan.functions]
+        if plans:
+            # The schedulers' polls are not the program's messages, so their connection has no middleware.
+            bus = await self._stack.enter_async_context(covey.connect(state, cluster=cluster, wait_for_ready=True))
+            for plan in plans:
+                self._stack.push_async_callback(_cancel, self._spawn(Scheduler(bus, plan).run()))
+
+    def _add_consumer(self) -> AsyncExitStack:
+        self._consumers.append(AsyncExitStack())
+        return self._consumers[-1]
+
+    async def _enter(self, stack: AsyncExitStack, make_context: Callable[[], AbstractAsyncContextManager[Any]]) -> None:
+        await self._when_node_allows(lambda: stack.enter_async_context(make_context()))
+
+    async def _when_node_allows(self, step: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a step of the start while its error is due to an outage, or to a node that is still starting."""
+        delay = covey.RetryDelay(0.1, 2.0)
+        has_warned = False
+        was_online = False
+        while True:
+            try:
+                return await step()
+            except covey.CoveyError as error:
+                # The permissions of `applications` apply only once the node has joined its cluster. It may have done
+                # so since the denial, so only a denial that follows the sight of an online node is final.
+                is_early_denial = isinstance(error, covey.Denied) and not was_online
+                if not (error.is_transient or is_early_denial):
+                    raise
+                was_online = await self._is_node_online()
+                if not (has_warned or (is_early_denial and was_online)):
+                    log.warning("the app '%s' waits for its node: %s", self.name, error)
+                    has_warned = True
+            await delay.wait()
+
+    async def _is_node_online(self) -> bool:
+        try:
+            status = await self.connections.asyncio.call("dcm", "cluster_status")
+        except covey.CoveyError:
+            return False
+        return bool(status["node_state"] == "online")
+
+    # --- watching -------------------------------------------------------------------------------------------
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+        """Start a task without which the app cannot work."""
+
+        def check(task: asyncio.Task[object]) -> None:
+            if not task.cancelled() and (error := task.exception()):
+                self._fail(error)
+
+        task = asyncio.create_task(coroutine)
+        task.add_done_callback(check)
+        return task
+
+    async def _watch_threads(self, threads: covey.HandlerThreads) -> None:
+        while (seconds := STUCK_SECONDS - threads.stuck_seconds) > 0:
+            await asyncio.sleep(seconds)
+        self._fail_as_stuck("threads for methods and events")
+
+    def _fail_as_stuck(self, resource: str) -> None:
+        hint = "give their blocking calls a timeout, or run them as jobs with `isolate=True`"
+        self._fail(covey.Failed(f"handlers that hang hold all {resource}", hint))
+
+    # --- stopping -------------------------------------------------------------------------------------------
+
+    async def _stop_consumers(self) -> None:
+        # With `return_exceptions`, even a cancelled stop waits until each worker has given its jobs back.
+        outcomes = await asyncio.gather(*(stack.aclose() for stack in self._consumers), return_exceptions=True)
+        for error in filter(None, outcomes):
+            raise error
+
+    async def _stop_reading(self, reader: EventReader, task: asyncio.Task[object]) -> None:
+        """Take no more events, and handle those that have arrived."""
+        await reader.subscription.aclose()
+        try:
+            await asyncio.wait([task], timeout=STOP_SECONDS)
+        finally:
+            if task.cancel():
+                log.warning("the app '%s' stops before it has handled all events", self.name)
+
+    async def _leave_lifespan(self, lifespan: AsyncExitStack) -> None:
+        """Leave the lifespan within a limit, since it may wait for something that a hung handler holds."""
+        try:
+            async with asyncio.timeout(STOP_SECONDS) as limit:
+                await lifespan.aclose()
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise covey.Timeout(f"the lifespan of '{self.name}' did not end within {STOP_SECONDS:g} s") from None
+
+
+async def _cancel(task: asyncio.Task[object]) -> None:
+    task.cancel()
+    await asyncio.wait([task])

@@ -1,0 +1,101 @@
+"""Gives an app's function its arguments: the body, the connection, and the job or the event."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any, NamedTuple
+
+import covey
+
+Function = Callable[..., Any]
+
+
+class Connections(NamedTuple):
+    """The connections of an app. It has a `blocking` one only if a plain function takes `bus`."""
+
+    asyncio: covey.Connection
+    blocking: covey.SyncConnection | None
+
+    def bind(self, function: Function) -> Function:
+        """Return the function with its parameter `bus` bound, if it has one."""
+        signature = covey.HandlerSignature(function)
+        if "bus" not in signature.parameters:
+            return function
+        return partial(function, bus=self.asyncio if signature.is_async else self.blocking)
+
+
+def needs_blocking_connection(function: Function) -> bool:
+    """Return whether a function is plain and takes `bus`."""
+    signature = covey.HandlerSignature(function)
+    return "bus" in signature.parameters and not signature.is_async
+
+
+def make_method(function: Function, connections: Connections, threads: covey.HandlerThreads) -> Function:
+    """Return what `serve` gets for a function. An async one is not wrapped, so the app adds no cost to its calls."""
+    signature = covey.HandlerSignature(function)
+    if signature.is_async:
+        return connections.bind(function)
+
+    @wraps(function)
+    async def run_on_thread(*arguments: Any, **keywords: Any) -> Any:
+        return await threads.run(partial(function, *arguments, **keywords))
+
+    return partial(run_on_thread, bus=connections.blocking) if "bus" in signature.parameters else run_on_thread
+
+
+class BodyHandler:
+    """A function that handles jobs or events; raises UsageError if its parameters do not fit.
+
+    Its first parameter, if any, gets the body. A later one named `context_name` gets the *context*, which is the
+    `RunningJob` or the `Event`. The first one gets the context instead if it has that name, and either its annotation
+    says so or the body `is_empty`.
+    """
+
+    def __init__(self, function: Function, context_name: str, is_empty: bool = False) -> None:
+        self._arguments = function, context_name, is_empty
+        self._function = function
+        signature = covey.HandlerSignature(function)
+        self.is_async = signature.is_async
+        first = next(iter(signature.parameters), None)
+        is_first_context = first == context_name and (
+            is_empty or signature.annotation(context_name) in (covey.RunningJob, covey.Event)
+        )
+        body_name = None if is_first_context else first
+        self._validate = signature.body_validator(body_name) if body_name else None
+        takes_context = context_name in signature.parameters and context_name != body_name
+        self._context_name = context_name if takes_context else None
+        for name, parameter in signature.parameters.items():
+            is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+            if name not in (body_name, context_name) and parameter.default is parameter.empty and not is_variadic:
+                hint = f"a handler takes the body, and optionally `bus` and `{context_name}`"
+                raise covey.UsageError(f"nothing supplies the parameter `{name}` of {self.name}", hint)
+        # A parameter that follows a bound `bus` can only be passed by name.
+        is_keyword_only = body_name and signature.parameters[body_name].kind is inspect.Parameter.KEYWORD_ONLY
+        self._body_keyword = body_name if is_keyword_only else None
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise covey.UsageError(f"{self.name} cannot be a handler: it is a generator", "return the result")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """An isolated job gets its handler as a pickle, which cannot hold the validator."""
+        return BodyHandler, self._arguments
+
+    @property
+    def name(self) -> str:
+        """The function's name, for messages."""
+        function = self._function.func if isinstance(self._function, partial) else self._function
+        return getattr(function, "__qualname__", repr(function))
+
+    def call(self, body: Any, context: object) -> Any:
+        """Validate the body, and call the function on this thread. Raises BadArguments if the body is invalid."""
+        keywords = {self._context_name: context} if self._context_name else {}
+        if self._validate is None:
+            return self._function(**keywords)
+        if self._body_keyword:
+            return self._function(**keywords, **{self._body_keyword: self._validate(body)})
+        return self._function(self._validate(body), **keywords)
+
+    async def run(self, body: Any, context: object, threads: covey.HandlerThreads) -> Any:
+        """Like `call`, but await an async function, and run a plain one on a thread."""
+        return await (self.call(body, context) if self.is_async else threads.run(self.call, body, context))

@@ -1,0 +1,41 @@
+"""Lists a queue's jobs, with the method that the manual describes for programs in any language."""
+
+from __future__ import annotations
+
+import covey
+import msgspec
+
+QUEUE_SERVICE = "covey-queue"
+MAX_LISTED_JOBS = 1000
+
+
+class ListedError(msgspec.Struct):
+    """Why a job's last attempt has failed."""
+
+    message: str
+
+
+class ListedJob(msgspec.Struct):
+    """A job that has used `attempt` attempts. A delayed one becomes ready at `due`."""
+
+    id: str
+    state: str
+    attempt: int
+    due: float | None
+    error: ListedError | None
+
+
+class _Cutoff(msgspec.Struct):
+    time: float
+
+
+class Listing(msgspec.Struct):
+    """The oldest jobs of a queue. `cutoff.time` is when they were listed, by the clock that makes jobs due."""
+
+    jobs: list[ListedJob]
+    cutoff: _Cutoff
+
+
+async def list_jobs(bus: covey.Connection, queue: str, state: str | None = None) -> Listing:
+    """List the jobs in a state. Without one, list all, the unfinished ones first."""
+    return await bus.call_as(Listing, QUEUE_SERVICE, "jobs", queue=queue, state=state, limit=MAX_LISTED_JOBS)

@@ -1,0 +1,77 @@
+"""Runs an app as a whole process: signals, systemd's notifications, and an exit that no handler can hold up."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import threading
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+
+import covey
+
+log = logging.getLogger(__name__)
+
+HURRIED_STEP_SECONDS = 2.0
+"""After a second signal, how long each remaining step of the stop may take."""
+
+LEFTOVER_SECONDS = 5.0
+"""How long the tasks and threads that handlers have left may take to end, once the app has stopped."""
+
+Running = Callable[[], AbstractAsyncContextManager[object]]
+
+
+def run_until_signal(running: Running) -> None:
+    """Stay in an app's context until SIGTERM or SIGINT. A signal during the start or the stop cancels that."""
+    runner = asyncio.Runner()
+    try:
+        runner.run(_run(running))
+    finally:
+        # Closing waits for all tasks and for the threads of `asyncio.to_thread`, even if they never end.
+        timer = threading.Timer(LEFTOVER_SECONDS, _exit_at_once)
+        timer.start()
+        try:
+            runner.close()
+        finally:
+            timer.cancel()
+
+
+def _exit_at_once() -> None:
+    log.error("exiting without the tasks or threads that still run after the app has stopped")
+    os._exit(1)
+
+
+async def _run(running: Running) -> None:
+    loop = asyncio.get_running_loop()
+    stop: asyncio.Future[None] = loop.create_future()
+    is_ready = False
+
+    async def serve() -> None:
+        nonlocal is_ready
+        async with running():
+            is_ready = True
+            covey.notify_systemd("READY=1")
+            try:
+                await stop
+            finally:
+                covey.notify_systemd("STOPPING=1")
+
+    def hurry() -> None:
+        if app.cancel():
+            loop.call_later(HURRIED_STEP_SECONDS, hurry)
+
+    def on_signal(number: signal.Signals) -> None:
+        if is_ready and not stop.done():
+            log.info("stopping on %s; another signal cancels the running handlers", number.name)
+            stop.set_result(None)
+        else:
+            hurry()
+
+    app = asyncio.create_task(serve())
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, on_signal, number)
+    await asyncio.wait([app])
+    if not (app.cancelled() and app.cancelling()):  # A CancelledError that no signal has caused is a failure.
+        app.result()

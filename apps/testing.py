@@ -1,0 +1,120 @@
+"""Runs apps in a test, and waits for their events and jobs. `covey.testing` exports this."""
+
+from __future__ import annotations
+
+import asyncio
+
+import covey
+
+from .copy import Copy, running_copies
+from .listing import QUEUE_SERVICE, list_jobs
+
+POLL_SECONDS = 0.005
+IDLE_TIMEOUT_SECONDS = 20.0
+
+
+async def wait_until_idle(bus: covey.Connection, timeout: float = IDLE_TIMEOUT_SECONDS) -> None:
+    """Wait until the apps on this event loop have handled their events and jobs, and all that those have caused.
+
+    `bus` is the connection that the test publishes on. Retries are waited for, but not jobs that are only planned for
+    later. Raises AssertionError if a job or an event's handler has failed, or after `timeout` seconds.
+    """
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout
+    copies = [copy for copy, its_loop in running_copies.items() if its_loop is loop]
+    if not copies:
+        raise AssertionError("no app is running")
+    # A look is not atomic: a handler can pass work to a part that was already seen idle. The next look then finds that
+    # work, or a higher count of what is finished.
+    idle_count = None
+    while True:
+        pending, finished_count = await _look(bus, copies)
+        if not pending and finished_count == idle_count:
+            return
+        idle_count = None if pending else finished_count
+        if loop.time() > deadline:
+            raise AssertionError(f"the apps are still busy after {timeout:g} s: {'; '.join(pending[:5])}")
+        await asyncio.sleep(POLL_SECONDS)
+
+
+async def _look(bus: covey.Connection, copies: list[Copy]) -> tuple[list[str], int]:
+    """Describe the pending work, and count the finished work."""
+    # The broker responds after it has passed on the events that the same connection has published.
+    await bus.call("bus", "ping")
+    for copy in copies:
+        if copy.connections.blocking:
+            await asyncio.to_thread(copy.connections.blocking.call, "bus", "ping")
+        await copy.connections.asyncio.call("bus", "ping")
+    pending = []
+    finished_count = 0
+    for queue in {name for copy in copies for name in copy.handlers.queues}:
+        for job in (await list_jobs(bus, queue)).jobs:
+            text = f"the job {job.id} of '{queue}' is {job.state}" + (f": {job.error.message}" if job.error else "")
+            is_planned = job.state == "delayed" and job.error is None
+            if job.state == "failed":
+                raise AssertionError(text)
+            if job.state == "done":
+                finished_count += 1
+            elif not is_planned:
+                pending.append(text)
+    for reader in (reader for copy in copies for reader in copy.readers):
+        topic = reader.subscription.spec.topic
+        if error := reader.last_error:
+            reader.last_error = None
+            raise AssertionError(f"a handler of '{topic}' has failed: {error!r}") from error
+        if reader.is_busy:
+            pending.append(f"an event of '{topic}' is being handled")
+        finished_count += reader.handled_count
+    return pending, finished_count
+
+
+class Apps:
+    """Runs apps in the background of a test. `bus` is a blocking connection to their node."""
+
+    def __init__(self, bus: covey.SyncConnection) -> None:
+        self.bus = bus
+        self._stop = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def start(self, app: covey.App) -> None:
+        """Run an app until the test ends. Return once it is ready, or raise the error of its start."""
+        self.bus.run_async(lambda _: self._start(app))
+
+    def wait_until_idle(self, timeout: float = IDLE_TIMEOUT_SECONDS) -> None:
+        """The blocking form of `covey.testing.wait_until_idle`."""
+        self.bus.call("bus", "ping")  # This sends the events that the blocking connection still holds.
+        self.bus.run_async(lambda bus: wait_until_idle(bus, timeout))
+
+    def stop(self) -> None:
+        """Stop all apps, and raise the error of one that has failed."""
+        self.bus.run_async(lambda _: self._stop_all())
+
+    async def _start(self, app: covey.App) -> None:
+        ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        async def run() -> None:
+            async with app.running(self.bus.state_directory):
+                ready.set_result(None)
+                await self._stop.wait()
+
+        task = asyncio.create_task(run())
+        await asyncio.wait([task, ready], return_when=asyncio.FIRST_COMPLETED)
+        if task.done():
+            task.result()
+        self._tasks.append(task)
+
+    async def _stop_all(self) -> None:
+        self._stop.set()
+        outcomes = await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._tasks.clear()
+        self._stop.clear()
+        for error in filter(None, outcomes):
+            raise error
+
+
+def clear_node(bus: covey.SyncConnection) -> None:
+    """Remove what a test's apps have stored: jobs, the subscriptions of queues, and the keys under /app/."""
+    for queue in bus.call(QUEUE_SERVICE, "stats")["queues"]:
+        while bus.call(QUEUE_SERVICE, "remove", queue=queue["name"])["remaining"]:
+            pass
+    bus.registry.delete_prefix("/app/")

@@ -1,0 +1,83 @@
+"""Reads a handler's parameters, and validates a body by the annotation of one of them."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import msgspec
+
+from ...bus import models
+from ...bus.annotations import evaluate_annotation, explaining_unresolved
+from ...bus.codec import DECODE_ERRORS, encode_item
+from ...bus.rpc.services.service import annotated_function, unbound_parameters
+from ...errors import BadArguments
+
+
+class HandlerSignature:
+    """A function as covey sees a handler, for a program that chooses and calls handlers itself.
+
+    `parameters` omits those that `functools.partial` has bound. An annotation is evaluated only when it is needed.
+    """
+
+    def __init__(self, function: Callable[..., object]) -> None:
+        self._annotated = annotated_function(function)
+        self.parameters = {parameter.name: parameter for parameter in unbound_parameters(function)}
+        self.is_async = inspect.iscoroutinefunction(self._annotated)
+
+    def annotation(self, name: str) -> Any:
+        """Return the type of a parameter, or `Any`; raises UsageError."""
+        return evaluate_annotation(self._annotated, name)
+
+    def body_validator(self, name: str) -> Callable[[Any], Any]:
+        """Return a function that turns plain data into a parameter's type as `work` does, or raises BadArguments."""
+        decoder = BodyDecoder(self.annotation(name))
+        return lambda body: decoder.decode(encode_item(body), f"`{name}`")
+
+
+class BodyDecoder:
+    """Decodes a body as a type, and validates it as a request's argument would be."""
+
+    def __init__(self, annotation: Any) -> None:
+        with explaining_unresolved("a job's body"):
+            self._decoder = msgspec.msgpack.Decoder(annotation, dec_hook=models.decode)
+
+    def decode(self, encoded_body: bytes, subject: str) -> Any:
+        """Return the body; raises BadArguments, which names the `subject` that it was meant for."""
+        try:
+            decoded = self._decoder.decode(encoded_body)
+        except DECODE_ERRORS as error:
+            raise BadArguments(f"invalid body for {subject}: {error}") from None
+        if self._decoder.type is not Any:
+            _store_defaults(decoded, set())
+        return decoded
+
+
+def _store_defaults(value: Any, visited: set[int]) -> None:
+    """Copy the default values of fields into each dataclass instance within `value`, recursively.
+
+    When msgspec decodes a dataclass, an omitted field stays a class attribute. Encoding the instance again would lose
+    that field. `visited` has the ids of the objects that were handled already.
+    """
+    if id(value) in visited:
+        return
+    children: Iterable[object]
+    if isinstance(value, dict):
+        children = value.values()
+    elif isinstance(value, (list, tuple, set, frozenset)):
+        children = value
+    elif isinstance(value, msgspec.Struct):
+        children = msgspec.structs.astuple(value)
+    elif dataclasses.is_dataclass(type(value)):
+        names = [field.name for field in dataclasses.fields(value) if hasattr(value, field.name)]
+        fields = {name: getattr(value, name) for name in names}
+        if hasattr(value, "__dict__"):
+            vars(value).update(fields | vars(value))
+        children = fields.values()
+    else:
+        return
+    visited.add(id(value))
+    for child in children:
+        _store_defaults(child, visited)
