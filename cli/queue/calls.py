@@ -1,4 +1,4 @@
-"""The calls behind `covey queue`. Only adding a job starts the component."""
+"""The calls behind `covey queue`. Only adding a job, an event or a subscription starts the component."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+from ...bus.messages import topic_matches
 from ...bus.rpc.header_context import explicit_headers
 from ...components.client.queue_start import are_queues_unused, start_queues
+from ...components.client.queues.calls import require_events
+from ...components.client.queues.events import EventProducer
 from ...components.interfaces.queue import (
     MAX_JOBS_PER_CALL,
     SERVICE,
@@ -40,7 +43,7 @@ from ..core.node_names import COMPLETION_TIMEOUT_SECONDS
 from ..core.options import Settings
 from ..core.output import print_note
 from ..core.session import OUTAGES, Session, open_session
-from .views import format_job_count
+from .views import SubscriptionChange, format_job_count
 
 T = TypeVar("T")
 
@@ -96,12 +99,15 @@ async def list_queues(session: Session) -> list[QueueStats]:
 
 
 async def warn_of_restored_jobs(session: Session) -> None:
-    """Warn, in the plan of `covey cluster resume`, that the jobs restored from a backup may run a second time."""
+    """Warn, in the plan of `covey cluster resume`, that the jobs and subscriptions are those of a backup."""
     with suppress(CoveyError):  # Queues may be unused or down, and then no job starts.
         queues = (await call_queue(session).stats()).queues
         if count := sum(queue.ready + queue.delayed + queue.running for queue in queues):
             warning = f"{format_job_count(count)} will be handed out, and may have run since the backup"
             session.warnings.append(f"{warning}; see `covey queue ls`")
+        if any(queue.topics for queue in queues):
+            warning = "a queue that has subscribed since the backup gets no events until it subscribes again"
+            session.warnings.append(f"{warning}; restart its program, and see `covey queue ls`")
 
 
 async def list_jobs(
@@ -181,6 +187,39 @@ async def _put(session: Session, **arguments: Any) -> Added:
     await session.registry().status()  # Its error explains a node that is offline.
     await start_queues(session.bus)
     return await call_queue(session).put(**arguments)
+
+
+async def add_subscription(session: Session, queue: str, topic: str) -> SubscriptionChange:
+    """Subscribe a queue to a topic, retrying during an outage."""
+    from ...components.client.queues.api import Queue  # The other commands need none of the worker's modules.
+
+    await Queue(session.bus, queue).subscribe(topic)
+    return SubscriptionChange(queue=queue, topics=[topic])
+
+
+async def remove_subscriptions(session: Session, queue: str, topic: str | None) -> SubscriptionChange:
+    """End one subscription of a queue, or else all. Warn if there was none."""
+    call = require_events(call_queue(session).unsubscribe(queue=queue, topic=topic))
+    removed = await _result_if_queues_used(session, call) or []
+    if not removed:
+        session.warnings.append(f"the queue {queue} has no such subscription; see `covey queue ls`")
+    return SubscriptionChange(queue=queue, topics=removed)
+
+
+async def publish_durably(session: Session, topic: str, body: Any, given_id: str | None) -> None:
+    """Publish a durable event, retrying during an outage. Warn if no queue has subscribed to it."""
+    event_id = secrets.token_hex(12) if given_id is None else given_id
+    session.timeout_hint = f"the event may be stored; it is safe to repeat this with --id {shlex.quote(event_id)}"
+    try:
+        await EventProducer(session.bus).publish(topic, body, cause="", id=event_id)
+    except CoveyError as error:
+        if error.is_transient and error.may_have_run:
+            error.hint = session.timeout_hint
+        raise
+    with suppress(CoveyError):  # The event is stored, so the command has succeeded.
+        patterns = [pattern for queue in await list_queues(session) for pattern in queue.topics or ()]
+        if not any(topic_matches(pattern, topic) for pattern in patterns):
+            session.warnings.append("no queue has subscribed to this topic, so the event was not stored")
 
 
 async def retry_jobs(session: Session, queue: str, job_id: str | None) -> Changed:
