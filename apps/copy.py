@@ -222,7 +222,7 @@ class Copy:
         return task
 
     async def _watch_threads(self, threads: covey.HandlerThreads) -> None:
-        while (seconds := STUCK_SECONDS - threads.stuck_seconds) > 0:
+        while (seconds := STUCK_SECONDS - threads.stuck_seconds) > 0:  # noqa: ASYNC110  # It waits for a time.
             await asyncio.sleep(seconds)
         self._fail_as_stuck("threads for methods and events")
 

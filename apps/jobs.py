@@ -109,7 +109,7 @@ async def _handle_job_on_loop(routes: Routes, threads: covey.HandlerThreads, bod
 
 
 def _choose_handler(routes: Routes, job: covey.RunningJob) -> BodyHandler:
-    topic = job.topic or None
+    topic = job.topic
     for pattern, handler in routes.items():
         if _covers(pattern, topic):
             return handler

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import time
 from contextlib import suppress
 from typing import NoReturn
 
@@ -73,7 +74,7 @@ class Scheduler:
         """Add and remove jobs as needed, and return the seconds until the next check."""
         schedule = self._plan.schedule
         delayed = await list_jobs(self._bus, self._plan.name, "delayed")
-        now = delayed.cutoff.time
+        now = delayed.cutoff.time or time.time()  # A cluster that has never had a job gives no time.
         listed_at = asyncio.get_running_loop().time()
         if schedule:
             await self._add_jobs(schedule, now, {job.id for job in delayed.jobs})

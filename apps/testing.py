@@ -115,6 +115,8 @@ class Apps:
 def clear_node(bus: covey.SyncConnection) -> None:
     """Remove what a test's apps have stored: jobs, the subscriptions of queues, and the keys under /app/."""
     for queue in bus.call(QUEUE_SERVICE, "stats")["queues"]:
+        for topic in queue.get("topics", ()):
+            bus.queue(queue["name"]).unsubscribe(topic)
         while bus.call(QUEUE_SERVICE, "remove", queue=queue["name"])["remaining"]:
             pass
     bus.registry.delete_prefix("/app/")

@@ -13,7 +13,7 @@ from covey.config import capabilities
 pytestmark = pytest.mark.xdist_group("capabilities")  # One worker then reads all sources once.
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("bus", "cli", "components", "config", "controllers", "plugins")
+PACKAGES = ("apps", "bus", "cli", "components", "config", "controllers", "plugins")
 TABLES = [table for name, table in vars(capabilities).items() if re.fullmatch(r"\w+Capability", name)]
 ROWS = {
     f"{table.__name__}.{name}": row

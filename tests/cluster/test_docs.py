@@ -55,7 +55,7 @@ def test_no_example_ignores_a_failure() -> None:
 
 
 def test_source_paths_exist() -> None:
-    pattern = r"`((?:bench|bus|cli|components|config|controllers|examples|plugins|tests)/[\w./-]*)`"
+    pattern = r"`((?:apps|bench|bus|cli|components|config|controllers|examples|plugins|tests)/[\w./-]*)`"
     paths = {
         (page.name, path) for page in {*PAGES, *ROOT.glob("*.md")} for path in re.findall(pattern, page.read_text())
     }

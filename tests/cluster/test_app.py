@@ -1,0 +1,268 @@
+"""An app inside a test: its handlers, middleware, lifespan and schedules, and the fixture `apps`."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import threading
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+import covey
+import pytest
+from covey.apps import copy, events
+from covey.testing import Apps, _node_of_apps, apps, wait_until_idle  # noqa: F401
+from support.waiting import TIMEOUT_SECONDS, block_until, wait_until
+
+# ruff: noqa: F811  # The tests' parameters name the imported fixture.
+pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("app")]
+
+scope: ContextVar[str] = ContextVar("scope", default="")
+
+
+@dataclass
+class Order:
+    item: str
+
+
+def jobs(bus: covey.SyncConnection, queue: str, state: str | None = None) -> list[dict[str, Any]]:
+    return bus.call("covey-queue", "jobs", queue=queue, state=state, limit=1000)["jobs"]
+
+
+@pytest.mark.parametrize("repetition", range(2))
+def test_a_chain_of_plain_and_async_handlers_is_waited_for(apps: Apps, repetition: int) -> None:
+    app = covey.App("shop")
+    seen = []
+
+    @app.method
+    def order(item: str, bus: covey.SyncConnection, request: covey.Request) -> int:
+        bus.publish("order.placed", {"item": item}, durable=True, id="same in each test")
+        return request.uid
+
+    @app.event("order.placed", queue="audit")
+    async def placed(bus: covey.Connection, order: Order, job: covey.RunningJob) -> None:
+        seen.append((job.topic, order))
+        await bus.publish("payment.made", 3, durable=True)
+
+    @app.event("payment.*", queue="audit")
+    def paid(amount: int, bus: covey.SyncConnection) -> None:
+        bus.publish("chat.line", f"paid {amount}")
+
+    @app.event("chat.*")
+    def chat(line: str, event: covey.Event, bus: covey.SyncConnection) -> None:
+        time.sleep(0.02)
+        bus.queue("mail").put(f"{event.topic}: {line}")
+
+    @app.job("mail")
+    async def mail(text: str, job: covey.RunningJob) -> None:
+        seen.append((text, job.attempts > 100))
+
+    apps.start(app)
+    assert apps.bus.call("shop", "order", item="tea") == os.getuid()
+    apps.wait_until_idle()
+    assert seen == [("order.placed", Order("tea")), ("chat.line: paid 3", True)]
+    with pytest.raises(covey.BadArguments):
+        apps.bus.call("shop", "order", item="tea", bus=1)
+
+
+def test_plain_methods_block_side_by_side_and_keep_their_role(apps: Apps) -> None:
+    app = covey.App("gate")
+    barrier = threading.Barrier(3)
+
+    @app.method
+    @covey.verb(covey.Role.LOOK)
+    def meet() -> int:
+        """Wait for the others."""
+        return barrier.wait(TIMEOUT_SECONDS)
+
+    async def call_three(bus: covey.Connection) -> list[int]:
+        return await asyncio.gather(*(bus.call("gate", "meet") for _ in range(3)))
+
+    apps.start(app)
+    assert sorted(apps.bus.run_async(call_three)) == [0, 1, 2]
+    [described] = [each for each in apps.bus.call("gate", "describe") if each["verb"] == "meet"]
+    assert (described["role"], described["summary"]) == ("look", "Wait for the others.")
+
+
+def test_middleware_wraps_every_handler_once(apps: Apps) -> None:
+    log = []
+
+    class Scopes(covey.Middleware):
+        @contextmanager
+        def incoming(self, message: covey.Message) -> Iterator[None]:
+            scope.set(message.kind)
+            try:
+                yield
+            except ValueError:
+                log.append(f"{message.kind} failed")
+                raise
+            log.append(f"{message.kind} left")
+
+    app = covey.App("wrapped", middleware=[Scopes()])
+
+    @app.method
+    @app.event("wrapped.event")
+    @app.job("wrapped")
+    def handle(fails: bool) -> None:
+        log.append(f"{scope.get()} ran")
+        if fails:
+            raise ValueError("no")
+
+    apps.start(app)
+    apps.bus.call("wrapped", "handle", fails=False)
+    apps.bus.queue("wrapped").put(False).result(TIMEOUT_SECONDS)
+    apps.bus.publish("wrapped.event", True)
+    with pytest.raises(AssertionError, match="ValueError"):
+        apps.wait_until_idle()
+    assert log == ["call ran", "call left", "job ran", "job left", "event ran", "event failed"]
+
+
+def test_bad_events_harm_only_themselves(apps: Apps, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(events, "HANDLER_SECONDS", 0.2)
+    app = covey.App("reader")
+    seen = []
+
+    @app.event("words")
+    async def read(event: str) -> None:
+        if event == "hang":
+            await asyncio.Event().wait()
+        if event == "cancel":
+            raise asyncio.CancelledError
+        seen.append(event)
+
+    apps.bus.publish("words", "retained from before the start")
+    apps.bus.call("bus", "ping")
+    apps.start(app)
+    for body in (1, "hang", "cancel", "good"):
+        apps.bus.publish("words", body)
+    assert block_until(lambda: seen) == ["good"]
+
+
+def test_waiting_reports_failed_and_unfinished_jobs(apps: Apps) -> None:
+    app = covey.App("failing")
+
+    @app.job("failing")
+    def fail(number: int) -> None:
+        raise covey.Retry("not yet", after=number)
+
+    apps.start(app)
+    queue = apps.bus.queue("failing")
+    queue.put(1, delay=3600)
+    apps.wait_until_idle()
+    queue.put(3600)
+    with pytest.raises(AssertionError, match=r"still busy.*not yet"):
+        apps.wait_until_idle(timeout=1)
+    queue.put("no number")
+    with pytest.raises(AssertionError, match="invalid body"):
+        apps.wait_until_idle()
+
+
+def test_an_unsuitable_handler_is_refused_before_the_lifespan(apps: Apps) -> None:
+    app = covey.App("unsuitable", lifespan=lambda app: pytest.fail("entered"))
+    app.event("topic")(lambda body, database: None)
+    with pytest.raises(covey.UsageError, match="parameter `database`"):
+        apps.start(app)
+
+
+async def test_a_start_that_fails_halfway_leaves_the_lifespan(apps: Apps) -> None:
+    log = []
+
+    @asynccontextmanager
+    async def lifespan(app: covey.App) -> AsyncIterator[None]:
+        yield
+        log.append("closed")
+
+    app = covey.App("halfway", lifespan=lifespan)
+    app.method(lambda: None)
+    app.job("good")(lambda body: None)
+    app.job("bad", concurrency=-1)(lambda body: None)
+    tasks = asyncio.all_tasks()
+    with pytest.raises(covey.UsageError, match="concurrency"):
+        async with app.running():
+            pytest.fail("started")
+    assert log == ["closed"]
+    await wait_until(lambda: asyncio.all_tasks() <= tasks)
+
+
+async def test_hung_methods_and_a_hung_lifespan_end_the_block(apps: Apps, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"THREAD_COUNT": 1, "STUCK_SECONDS": 0.1, "STOP_SECONDS": 0.1}.items():
+        monkeypatch.setattr(copy, name, value)
+    release = threading.Event()
+
+    @asynccontextmanager
+    async def lifespan(app: covey.App) -> AsyncIterator[None]:
+        yield
+        await asyncio.Event().wait()
+
+    app = covey.App("hung", lifespan=lifespan)
+
+    @app.method
+    def hang() -> None:
+        release.wait()
+
+    with pytest.raises(covey.Timeout, match="lifespan") as caught:
+        async with app.running() as bus:
+            with pytest.raises(covey.Timeout):
+                await bus.call("hung", "hang", timeout=0.5)
+            try:
+                await asyncio.Event().wait()
+            finally:
+                release.set()
+    chain = itertools.accumulate(range(5), lambda error, _: error and error.__context__, initial=caught.value)
+    assert any("hold all threads" in str(error) for error in chain)
+
+
+def scheduled(runs: list[str], **options: Any) -> covey.App:
+    app = covey.App("clock")
+    app.job("ticks", **options)(lambda job: runs.append(job.id))
+    return app
+
+
+async def test_one_missed_run_is_made_up(apps: Apps) -> None:
+    runs: list[str] = []
+    app = scheduled(runs, every=0.5)
+    async with app.running():
+        await wait_until(lambda: runs)
+    await asyncio.sleep(2)
+    runs.clear()
+    restarted_at = time.time()
+    async with app.running() as bus:
+        await wait_until(lambda: len(runs) >= 2)
+        await wait_until_idle(bus)
+    assert sum(float(run.rpartition(":")[2]) < restarted_at for run in runs) == 1
+
+
+async def test_a_changed_schedule_leaves_nothing_behind(apps: Apps) -> None:
+    known: set[str] = set()
+    for options in ({"cron": "0 3 1 1 *"}, {"cron": "0 4 1 1 *"}, {"every": "300d"}):
+        async with scheduled([], **options).running():
+            await wait_until(lambda: (ids := {job["id"] for job in jobs(apps.bus, "ticks")}) and not ids & known)
+        [job] = jobs(apps.bus, "ticks")
+        known.add(job["id"])
+    async with scheduled([]).running():
+        await wait_until(lambda: not jobs(apps.bus, "ticks"))
+
+
+def test_two_schedules_both_run_during_a_deployment(apps: Apps) -> None:
+    runs: list[str] = []
+    apps.start(scheduled(runs, every=2, concurrency=2))
+    apps.start(scheduled(runs, every=3, concurrency=2))
+    block_until(lambda: len({run.split(":")[1] for run in runs}) == 2 and len(runs) >= 4)
+    assert len(runs) == len(set(runs))
+
+
+def test_a_slow_run_builds_no_backlog(apps: Apps, caplog: pytest.LogCaptureFixture) -> None:
+    release = threading.Event()
+    app = covey.App("slow")
+    app.job("slow", every=0.2)(lambda: release.wait())
+    apps.start(app)
+    try:
+        block_until(lambda: caplog.text.count("skipped a run") >= 5)
+        assert len(jobs(apps.bus, "slow", "ready")) <= 3
+    finally:
+        release.set()

@@ -1,0 +1,267 @@
+"""`covey run` as real processes: signals, systemd's notifications, several nodes, failures and `--reload`."""
+
+from __future__ import annotations
+
+import json
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import covey
+import pytest
+from covey.testing import Cluster, Node
+from support.waiting import TIMEOUT_SECONDS, block_until
+
+pytestmark = pytest.mark.cluster
+
+PRELUDE = """
+import asyncio, os, threading, time
+from contextlib import asynccontextmanager
+import covey
+
+def note(*words):
+    with open("notes", "a") as notes:
+        notes.write(" ".join(map(str, words)) + "\\n")
+
+@asynccontextmanager
+async def lifespan(app):
+    note("opening")
+    if os.path.exists("hang-opening"):
+        await asyncio.Event().wait()
+    if os.path.exists("fail-opening"):
+        raise ValueError("no database")
+    yield
+    note("closing")
+    if os.path.exists("hang-closing"):
+        await asyncio.Event().wait()
+
+app = covey.App("shop", lifespan=lifespan)
+
+@app.method
+def pid():
+    return os.getpid()
+"""
+
+
+class Program:
+    """The module `shop` in a directory, and the processes that run it."""
+
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self.directory = directory
+        self._stack = stack
+        (directory / "notes").touch()
+        (directory / "log").touch()
+
+    def write(self, code: str = "") -> None:
+        (self.directory / "shop.py").write_text(PRELUDE + code)
+
+    def start(self, node: Node, *words: str, **environment: str) -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-P", "-m", "covey.cli", "run", *(words or ["shop:app"])]
+        with (self.directory / "log").open("ab") as log:
+            process = subprocess.Popen(command, cwd=self.directory, env=node.environment | environment, stderr=log)
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        return process
+
+    def wait_for_log(self, text: str, count: int = 1) -> None:
+        block_until(lambda: self.log.count(text) >= count, f"{text!r} in the log")
+
+    @property
+    def log(self) -> str:
+        return (self.directory / "log").read_text()
+
+    def notes(self, prefix: str = "") -> list[str]:
+        return [line for line in (self.directory / "notes").read_text().splitlines() if line.startswith(prefix)]
+
+
+@pytest.fixture
+def program(tmp_path: Path) -> Iterator[Program]:
+    with ExitStack() as stack:
+        program = Program(tmp_path, stack)
+        program.write()
+        yield program
+    print(program.log)
+
+
+@pytest.fixture
+def node(cluster: Callable[..., Cluster]) -> Node:
+    return cluster(1)[1]
+
+
+def test_sigterm_stops_in_order_and_systemd_is_told(node: Node, program: Program, tmp_path: Path) -> None:
+    program.write("""
+@app.job("a", isolate=True)
+@app.job("b")
+def work(name: str, bus):
+    note("started", name)
+    while not os.path.exists("finish"):
+        time.sleep(0.01)
+    note("finished", name, bus.call("shop", "pid") == os.getpid())
+""")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, covey.connect_sync(node.state) as bus:
+        systemd.bind(str(tmp_path / "s"))
+        systemd.settimeout(TIMEOUT_SECONDS)
+        process = program.start(node, NOTIFY_SOCKET=str(tmp_path / "s"))
+        assert systemd.recv(100) == b"READY=1"
+        assert bus.call("shop", "pid") == process.pid
+        for name in "ab":
+            bus.queue(name).put(name)
+        block_until(lambda: len(program.notes("started")) == 2)
+        process.terminate()
+        assert systemd.recv(100) == b"STOPPING=1"
+        program.wait_for_log("waiting up to 30 s", 2)
+        late = [bus.queue(name).put("late") for name in "ab"]
+        (tmp_path / "finish").touch()
+        assert process.wait(TIMEOUT_SECONDS) == 0
+        assert [job.state() for job in late] == ["ready", "ready"]
+    assert sorted(program.notes("finished")) == ["finished a False", "finished b True"]
+    assert program.notes()[-1] == "closing"
+
+
+def test_a_second_signal_cancels_everything_that_hangs(node: Node, program: Program, tmp_path: Path) -> None:
+    program.write("""
+@app.method
+@app.job("q")
+@app.event("t")
+def hang(body):
+    note("hanging")
+    threading.Event().wait()
+""")
+    (tmp_path / "hang-closing").touch()
+    process = program.start(node)
+    program.wait_for_log("is ready")
+    with covey.connect_sync(node.state) as bus:
+        job = bus.queue("q").put()
+        bus.publish("t", None)
+        bus.send("shop", "hang", body=None)
+        block_until(lambda: len(program.notes("hanging")) == 3)
+        process.send_signal(signal.SIGINT)
+        program.wait_for_log("waiting up to 30 s")
+        process.send_signal(signal.SIGINT)
+        assert process.wait(25) == 0  # Each of the three steps would otherwise take 30 s.
+        assert job.state() == "ready"
+    assert "Traceback" not in program.log
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_signal_ends_a_start_that_waits(node: Node, program: Program, tmp_path: Path, number: int) -> None:
+    (tmp_path / "hang-opening").touch()
+    without_node = program.start(node, "shop:app", "--state", str(tmp_path / "none"))
+    in_lifespan = program.start(node)
+    program.wait_for_log("waiting for the node")
+    block_until(program.notes)
+    for process in (without_node, in_lifespan):
+        process.send_signal(number)
+        assert process.wait(TIMEOUT_SECONDS) == 0
+    assert "Traceback" not in program.log
+
+
+def test_failures_of_the_start_are_explained(node: Node, program: Program, tmp_path: Path) -> None:
+    (tmp_path / "fail-opening").touch()
+    (tmp_path / "broken.py").write_text("import missing_library")
+    cases = [
+        ("shop", 2, "not MODULE:NAME"),
+        ("shops:app", 2, "cannot find the module 'shops'"),
+        ("shop:ap", 2, "try shop:app"),
+        ("broken:app", 1, "No module named 'missing_library'"),
+        ("shop:app", 1, "ValueError: no database"),
+    ]
+    for target, code, message in cases:
+        assert program.start(node, target).wait(TIMEOUT_SECONDS) == code
+        assert message in program.log
+
+
+def test_hung_handlers_end_the_process_with_an_error(node: Node, program: Program) -> None:
+    program.write("""
+@app.job("q", timeout=0.1)
+def hang(body):
+    threading.Event().wait()
+""")
+    process = program.start(node, "shop:app", "--log-format", "json")
+    with covey.connect_sync(node.state) as bus:
+        bus.queue("q").put()
+    assert process.wait(TIMEOUT_SECONDS) == covey.Failed.exit_code
+    assert "hold all slots for the queue 'q'" in json.dumps(json.loads(program.log.splitlines()[-1]))
+    assert program.notes() == ["opening", "closing"]
+
+
+def test_a_thread_that_a_handler_has_left_does_not_prevent_the_exit(node: Node, program: Program) -> None:
+    program.write("""
+@app.job("q", timeout=0.1, attempts=1)
+async def hang(body):
+    await asyncio.to_thread(threading.Event().wait)
+""")
+    process = program.start(node)
+    with covey.connect_sync(node.state) as bus, pytest.raises(covey.JobFailed):
+        bus.queue("q").put().result(TIMEOUT_SECONDS)
+    process.terminate()
+    assert process.wait(TIMEOUT_SECONDS) == 1
+
+
+def test_copies_share_the_work_through_a_restart_of_a_node(cluster: Callable[..., Cluster], program: Program) -> None:
+    program.write("""
+@app.event("news")
+def plain(number: int):
+    note("plain", number, os.getpid())
+
+@app.event("orders", queue="audit")
+def durable(number: int):
+    note("durable", number)
+
+@app.job("ticks", every=1)
+def tick(job):
+    note("tick", job.id.rpartition(":")[2])
+""")
+    first, second = cluster(2)
+    second.stop()
+    copies = [program.start(node) for node in (first, second)]
+    program.wait_for_log("waiting for the node")
+    second.start()
+    program.wait_for_log("is ready", 2)
+    with covey.connect_sync(first.state, wait_for_ready=True) as bus:
+        for number in range(2):
+            block_until(lambda: bus.call("shop", "pid", node="any") == copies[0].pid)
+            assert bus.call("shop", "pid", node=2, timeout=TIMEOUT_SECONDS) == copies[1].pid
+
+            def reaches_both(number: int = number) -> bool:
+                bus.publish("news", number)
+                return len(set(program.notes(f"plain {number}"))) == 2
+
+            block_until(reaches_both)
+            if number == 0:
+                second.stop()
+            for order in range(10):
+                bus.publish("orders", 10 * number + order, durable=True)
+            if number == 0:
+                second.start()
+                second.wait_online()
+        block_until(lambda: len(program.notes("durable")) >= 20 and len(program.notes("tick")) >= 5)
+    for process in copies:
+        process.terminate()
+        assert process.wait(TIMEOUT_SECONDS) == 0
+    assert sorted(int(line.split()[1]) for line in program.notes("durable")) == list(range(20))
+    assert len(program.notes("tick")) == len(set(program.notes("tick")))
+
+
+def test_reload_restarts_after_each_edit_even_a_broken_one(node: Node, program: Program) -> None:
+    process = program.start(node, "shop:app", "--reload")
+    program.wait_for_log("is ready")
+    program.write("syntax error")
+    program.wait_for_log("save a file to start it again")
+    program.write("@app.method\ndef version(): return 2")
+    program.wait_for_log("is ready", 2)
+    assert node.call("shop", "version") == 2
+    process.terminate()
+    assert process.wait(TIMEOUT_SECONDS) == 0
+    assert program.notes() == ["opening", "closing"] * 2
+
+
+def test_the_app_stops_when_its_reloader_is_killed(node: Node, program: Program) -> None:
+    process = program.start(node, "shop:app", "--reload")
+    program.wait_for_log("is ready")
+    process.kill()
+    assert block_until(lambda: program.notes("closing"))

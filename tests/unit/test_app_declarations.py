@@ -1,0 +1,86 @@
+"""What an app's decorators accept, and when schedules are due."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from typing import Any
+
+import covey
+import pytest
+from covey.apps.jobs import RETRY_SECONDS, attempts_within
+from covey.apps.schedule import make_schedule
+
+
+def handler(body: int) -> None: ...
+
+
+def test_decorators_return_the_function() -> None:
+    app = covey.App("a")
+    for decorate in (app.method, app.event("t"), app.event("t", queue="q"), app.job("r", every=1)):
+        assert decorate(handler) is handler
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"cron": "61 * * * *"}, "invalid cron"),
+        ({"cron": "0 0 31 2 *"}, "invalid cron"),
+        ({"cron": "* * * * *", "every": 1}, "either"),
+        ({"cron": "* * * * *", "timezone": "Mars/Base"}, "unknown time zone"),
+        ({"every": 1, "timezone": "UTC"}, "needs `cron`"),
+        ({"every": 0}, "at least"),
+        ({"every": float("nan")}, "at least"),
+        ({"every": "soon"}, "not a duration"),
+        ({"concurency": 2}, "unknown option"),
+    ],
+)
+def test_invalid_options_are_refused(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(covey.UsageError, match=message):
+        covey.App("a").job("q", **options)(handler)
+
+
+def test_conflicting_handlers_are_refused() -> None:
+    app = covey.App("a")
+    app.method(handler)
+    app.job("q")(handler)
+    app.event("order.*", queue="q", concurrency=2)(handler)
+    conflicts = [
+        app.method,
+        app.job("q"),
+        app.event("order.placed", queue="q"),
+        app.event("*", queue="q"),
+        app.event("other", queue="q", concurrency=3),
+        app.job,
+        app.event,
+    ]
+    for decorate in conflicts:
+        with pytest.raises(covey.UsageError):
+            decorate(handler)
+
+
+def slots(start: str, count: int, cron: str | None = None, every: Any = None) -> list[str]:
+    """Return the slots after `start`, as days and times in the UTC offset of `start`."""
+    schedule = make_schedule(cron, cron and "Europe/Berlin", every)
+    assert schedule
+    first = datetime.fromisoformat(start)
+    times = [first.timestamp()]
+    for _ in range(count):
+        times.append(schedule.slot_after(times[-1]))
+    return [datetime.fromtimestamp(time, first.tzinfo).strftime("%d %H:%M") for time in times[1:]]
+
+
+def test_a_fixed_time_runs_once_when_summer_time_begins_and_ends() -> None:
+    assert slots("2027-03-27T12:00Z", 2, "30 2 * * *") == ["28 01:00", "29 00:30"]
+    assert slots("2027-10-30T12:00Z", 2, "30 2 * * *") == ["31 00:30", "01 01:30"]
+    assert slots("2027-10-31T01:10Z", 1, "30 2 * * *") == ["01 01:30"]
+    assert slots("2027-10-30T23:30Z", 3, "0 * * * *") == ["31 00:00", "31 01:00", "31 02:00"]
+
+
+@pytest.mark.parametrize("every", [300, "5m", timedelta(minutes=5)])
+def test_the_slots_of_an_interval_do_not_depend_on_the_start(every: Any) -> None:
+    assert slots("2027-01-01T10:03:07Z", 2, every=every) == ["01 10:05", "01 10:10"]
+
+
+def test_default_attempts_last_about_a_day() -> None:
+    seconds = sum(covey.backoff(1, 600, retry) for retry in range(attempts_within(RETRY_SECONDS) - 1))
+    assert 0.99 * RETRY_SECONDS < seconds <= RETRY_SECONDS
