@@ -160,7 +160,8 @@ class Worker:
         if unfinished:
             log.warning("giving back %d unfinished jobs of the queue '%s'", unfinished, self._queue)
         self._cancel_all()
-        await self._changed.until(lambda: not self._busy_slots, CLEANUP_SECONDS)
+        # This task may have been cancelled. In Python 3.11.2, a timeout would then raise CancelledError in it.
+        await asyncio.create_task(self._changed.until(lambda: not self._busy_slots, CLEANUP_SECONDS))
         with housekeeping():  # These calls skip the program's headers and middleware.
             await self._report_leaving(unfinished)
 
