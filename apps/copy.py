@@ -86,22 +86,23 @@ class Copy:
     async def running(self, state: State, cluster: str | None) -> AsyncIterator[covey.Connection]:
         """Run for the duration of the context. A failure cancels the block, and is raised after the stop."""
         try:
-            await self._start(state, cluster)
-            if self._failure:
-                raise self._failure
-            log.info("the app '%s' is ready", self.name)
-            running_copies[self] = asyncio.get_running_loop()
-            async with asyncio.timeout(None) as self._interruption:
-                yield self.connections.asyncio
-        except TimeoutError:
-            if self._failure:
-                raise self._failure from self._failure.__cause__
-            raise
-        finally:
-            self._interruption = None
-            running_copies.pop(self, None)
-            # The parts do not see the block's exception, so a lifespan's code after `yield` runs without a `finally`.
-            await self._stack.aclose()
+            try:
+                await self._start(state, cluster)
+                if self._failure:
+                    raise self._failure
+                log.info("the app '%s' is ready", self.name)
+                running_copies[self] = asyncio.get_running_loop()
+                async with asyncio.timeout(None) as self._interruption:
+                    yield self.connections.asyncio
+            finally:
+                await self._stop()
+        except Exception as error:
+            if self._failure is None:
+                raise
+            if not (error is self._failure or isinstance(error, TimeoutError)):  # That is the interruption.
+                log.error("the app '%s' has also failed to stop: %s", self.name, error)
+        if self._failure:
+            raise self._failure
 
     def _fail(self, error: BaseException) -> None:
         """Stop the app, because it can no longer work."""
@@ -231,6 +232,12 @@ class Copy:
         self._fail(covey.Failed(f"handlers that hang hold all {resource}", hint))
 
     # --- stopping -------------------------------------------------------------------------------------------
+
+    async def _stop(self) -> None:
+        self._interruption = None
+        running_copies.pop(self, None)
+        # The parts do not see the block's exception, so a lifespan's code after `yield` runs without a `finally`.
+        await self._stack.aclose()
 
     async def _stop_consumers(self) -> None:
         # With `return_exceptions`, even a cancelled stop waits until each worker has given its jobs back.

@@ -66,15 +66,18 @@ class BodyHandler:
         self._validate = signature.body_validator(body_name) if body_name else None
         takes_context = context_name in signature.parameters and context_name != body_name
         self._context_name = context_name if takes_context else None
+        # If a bound `bus` precedes the body, the body can only be passed by name.
+        is_named = body_name and signature.parameters[body_name].kind is inspect.Parameter.POSITIONAL_OR_KEYWORD
+        self._body_keyword = body_name if is_named and isinstance(function, partial) else None
+        self._check_callable(signature, {body_name, context_name})
+
+    def _check_callable(self, signature: covey.HandlerSignature, supplied: set[str | None]) -> None:
         for name, parameter in signature.parameters.items():
             is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-            if name not in (body_name, context_name) and parameter.default is parameter.empty and not is_variadic:
-                hint = f"a handler takes the body, and optionally `bus` and `{context_name}`"
+            if name not in supplied and parameter.default is parameter.empty and not is_variadic:
+                hint = "a handler takes the body, `bus`, and `job` if it has a queue or else `event`"
                 raise covey.UsageError(f"nothing supplies the parameter `{name}` of {self.name}", hint)
-        # A parameter that follows a bound `bus` can only be passed by name.
-        is_keyword_only = body_name and signature.parameters[body_name].kind is inspect.Parameter.KEYWORD_ONLY
-        self._body_keyword = body_name if is_keyword_only else None
-        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        if inspect.isgeneratorfunction(self._function) or inspect.isasyncgenfunction(self._function):
             raise covey.UsageError(f"{self.name} cannot be a handler: it is a generator", "return the result")
 
     def __reduce__(self) -> tuple[Any, ...]:

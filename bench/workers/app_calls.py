@@ -36,9 +36,9 @@ async def serve(options: dict[str, Any]) -> None:
         ):
             await wait_for_exit()
     else:
-        with covey.connect_sync(options["state"]) as blocking:
-            with blocking.serve(options["name"], methods, shared=options["shared"], concurrency=16):
-                await wait_for_exit()
+        blocking = covey.connect_sync(options["state"])
+        with blocking, blocking.serve(options["name"], methods, shared=options["shared"], concurrency=16):
+            await wait_for_exit()
 
 
 if __name__ == "__main__":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
 import threading
 import time
@@ -11,6 +10,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import covey
@@ -189,7 +189,9 @@ async def test_a_start_that_fails_halfway_leaves_the_lifespan(apps: Apps) -> Non
     await wait_until(lambda: asyncio.all_tasks() <= tasks)
 
 
-async def test_hung_methods_and_a_hung_lifespan_end_the_block(apps: Apps, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hung_methods_and_a_hung_lifespan_end_the_block(
+    apps: Apps, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     for name, value in {"THREAD_COUNT": 1, "STUCK_SECONDS": 0.1, "STOP_SECONDS": 0.1}.items():
         monkeypatch.setattr(copy, name, value)
     release = threading.Event()
@@ -205,7 +207,7 @@ async def test_hung_methods_and_a_hung_lifespan_end_the_block(apps: Apps, monkey
     def hang() -> None:
         release.wait()
 
-    with pytest.raises(covey.Timeout, match="lifespan") as caught:
+    with pytest.raises(covey.Failed, match="hold all threads"):
         async with app.running() as bus:
             with pytest.raises(covey.Timeout):
                 await bus.call("hung", "hang", timeout=0.5)
@@ -213,8 +215,7 @@ async def test_hung_methods_and_a_hung_lifespan_end_the_block(apps: Apps, monkey
                 await asyncio.Event().wait()
             finally:
                 release.set()
-    chain = itertools.accumulate(range(5), lambda error, _: error and error.__context__, initial=caught.value)
-    assert any("hold all threads" in str(error) for error in chain)
+    assert "the lifespan of 'hung' did not end" in caplog.text
 
 
 def scheduled(runs: list[str], **options: Any) -> covey.App:
@@ -259,7 +260,7 @@ def test_two_schedules_both_run_during_a_deployment(apps: Apps) -> None:
 def test_a_slow_run_builds_no_backlog(apps: Apps, caplog: pytest.LogCaptureFixture) -> None:
     release = threading.Event()
     app = covey.App("slow")
-    app.job("slow", every=0.2)(lambda: release.wait())
+    app.job("slow", every=0.2)(partial(release.wait, timeout=None))
     apps.start(app)
     try:
         block_until(lambda: caplog.text.count("skipped a run") >= 5)
