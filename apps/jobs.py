@@ -87,15 +87,15 @@ async def working(
     queue: covey.Queue, routes: Routes, options: dict[str, Any], on_stuck: Callable[[], object]
 ) -> AsyncIterator[None]:
     """Run a queue's jobs for the duration of the context."""
-    work = partial(queue.work, on_stuck=on_stuck, **{"attempts": attempts_within(RETRY_SECONDS), **options})
+    options = {"attempts": attempts_within(RETRY_SECONDS), "on_stuck": on_stuck, **options}
     if not any(handler.is_async for handler in routes.values()):
-        async with work(partial(handle_job, routes)):
+        async with queue.work(partial(handle_job, routes), **options):
             yield
         return
     # The worker runs an async function on the event loop, so the plain handlers among async ones need threads.
     has_plain = not all(handler.is_async for handler in routes.values())
     with closing(covey.HandlerThreads("job", (options.get("concurrency") or 1) if has_plain else 0)) as threads:
-        async with work(partial(_handle_job_on_loop, routes, threads)):
+        async with queue.work(partial(_handle_job_on_loop, routes, threads), **options):
             yield
 
 

@@ -6,6 +6,7 @@ import importlib
 import logging
 import os
 import sys
+import threading
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
     from ...apps.app import App
 
 log = logging.getLogger(__name__)
+
+EXIT_SECONDS = 15.0
+"""How long the exit hooks and the threads of an app that has failed may take."""
 
 
 @standalone_command("run", examples=["covey run shop:app", "covey run shop:app --reload"])
@@ -54,14 +58,23 @@ def command(target: str, reload: bool, log_level: str, log_format: str) -> int:
     try:
         _import_app(module_name, name).run(cluster=cluster)
     except CoveyError as error:
+        _limit_exit(error.exit_code)
         if log_format == "text":
             raise
         log.error("error[%s]: %s", error.code, error)
         return error.exit_code
     except Exception:  # This is the app's error, so it gets a traceback and is not reported as a bug in covey.
+        _limit_exit(CoveyError.exit_code)
         log.exception("%s has failed", target)
         return CoveyError.exit_code
     return 0
+
+
+def _limit_exit(code: int) -> None:
+    """Python waits for the app's own threads at its exit. If one hangs, systemd would never restart the app."""
+    timer = threading.Timer(EXIT_SECONDS, os._exit, [code])
+    timer.daemon = True
+    timer.start()
 
 
 def _set_up_log(process: str, level: str, log_format: str) -> None:

@@ -11,15 +11,17 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
+import click
 import covey
 import pytest
+from covey.cli.root import root
 from covey.testing import Cluster, Node
 from support.waiting import TIMEOUT_SECONDS, block_until
 
 pytestmark = pytest.mark.cluster
 
 PRELUDE = """
-import asyncio, os, threading, time
+import asyncio, concurrent.futures, os, threading, time
 from contextlib import asynccontextmanager
 import covey
 
@@ -175,17 +177,23 @@ def test_failures_of_the_start_are_explained(node: Node, program: Program, tmp_p
         assert message in program.log
 
 
+def test_a_plugins_run_command_has_precedence(monkeypatch: pytest.MonkeyPatch) -> None:
+    own = click.Command("run")
+    monkeypatch.setattr(root, "_plugins", {"run": own})
+    assert root.get_command(click.Context(root), "run") is own
+
+
 def test_hung_handlers_end_the_process_with_an_error(node: Node, program: Program) -> None:
     program.write("""
 @app.job("q", timeout=0.1)
 def hang(body):
-    threading.Event().wait()
+    concurrent.futures.ThreadPoolExecutor().submit(threading.Event().wait).result()
 """)
     process = program.start(node, "shop:app", "--log-format", "json")
     with covey.connect_sync(node.state) as bus:
         bus.queue("q").put()
     assert process.wait(TIMEOUT_SECONDS) == covey.Failed.exit_code
-    assert "hold all slots for the queue 'q'" in json.dumps(json.loads(program.log.splitlines()[-1]))
+    assert "hold all slots for the queue 'q'" in json.loads(program.log.splitlines()[-1])["message"]
     assert program.notes() == ["opening", "closing"]
 
 
