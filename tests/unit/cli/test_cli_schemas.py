@@ -14,7 +14,7 @@ from covey.cli.root import root
 from jsonschema import Draft202012Validator
 from support.nodes.output_schema import check
 
-COMMANDS_WITHOUT_RESULT = {"lock", "node.start", "plugin.dev"}
+COMMANDS_WITHOUT_RESULT = {"lock", "node.start", "plugin.dev", "run"}
 """Commands that print the output of a daemon or of another command instead of a result."""
 
 

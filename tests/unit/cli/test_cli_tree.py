@@ -40,7 +40,7 @@ GROUPS = {
     "tap": "read play snap hist dissector",
 }
 STANDALONE_COMMANDS = (
-    "lock components call publish subscribe ping tap top web metrics reload doctor support-bundle explain version"
+    "lock run components call publish subscribe ping tap top web metrics reload doctor support-bundle explain version"
 )
 
 

@@ -42,3 +42,7 @@ wait $watcher
 covey group state db ready
 covey group broadcast db 'maintenance at noon'
 covey group expel db app@n2 --yes
+
+printf 'import covey\napp = covey.App("shop")\n' >shop.py
+follow 'is ready' 0 covey run shop:app
+follow 'is ready' 0 covey run shop:app --reload
