@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from .bus.rpc.header_context import headers as headers
     from .bus.rpc.middleware import Message as Message
     from .bus.rpc.middleware import Middleware as Middleware
-    from .bus.rpc.middleware import run_in_middleware as run_in_middleware
     from .bus.rpc.services.handler_threads import HandlerThreads as HandlerThreads
     from .bus.rpc.services.service import Request as Request
     from .bus.rpc.services.service import Requests as Requests
     from .bus.rpc.services.service import Service as Service
     from .bus.rpc.services.service import verb as verb
+    from .bus.rpc.services.wrapped_handler import run_in_middleware as run_in_middleware
     from .bus.rpc.timing.retry_delay import RetryDelay as RetryDelay
     from .bus.rpc.typed.interface import Interface as Interface
     from .bus.server.grant_lookup import fetch_grant as fetch_grant
@@ -152,6 +152,7 @@ _HOMES: dict[str, str] = {
     "App": "apps.app",
     "HandlerSignature": "components.client.handler_signature",
     "HandlerThreads": "bus.rpc.services.handler_threads",
+    "run_in_middleware": "bus.rpc.services.wrapped_handler",
     "notify_systemd": "components.daemon.process.systemd_notify",
     **dict.fromkeys(("Client", "describe"), "bus.rpc.client"),
     **dict.fromkeys(("Role", "NodeInfo"), "bus.messages"),
@@ -160,7 +161,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Request", "Requests", "Service", "verb"), "bus.rpc.services.service"),
     "Interface": "bus.rpc.typed.interface",
     "headers": "bus.rpc.header_context",
-    **dict.fromkeys(("Message", "Middleware", "run_in_middleware"), "bus.rpc.middleware"),
+    **dict.fromkeys(("Message", "Middleware"), "bus.rpc.middleware"),
     "RetryDelay": "bus.rpc.timing.retry_delay",
     **dict.fromkeys(("Event", "Subscription"), "bus.rpc.events.subscription"),
     **dict.fromkeys(("Connection", "connect"), "components.client.connection"),

@@ -76,7 +76,7 @@ COMMANDS_BY_TASK: dict[str, dict[str, tuple[str, str]]] = {
 COMMANDS = {name: entry for commands in COMMANDS_BY_TASK.values() for name, entry in commands.items()}
 
 REPLACEABLE_COMMANDS = frozenset({"queue", "run"})
-"""Names that were free in an earlier release, so a plugin's command of that name keeps precedence."""
+"""Names that were free in release 0.6.0 or 0.7.0, so a plugin's command of that name keeps precedence."""
 
 
 class _PipeClosed(Exception):

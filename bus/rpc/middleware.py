@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import warnings
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from contextvars import Context, copy_context
 from types import TracebackType
@@ -22,7 +22,6 @@ from ..headers import check_headers
 from ..messages import Role
 from .contexts import run_in_context
 from .header_context import current_headers, explicit_headers, skips_middleware
-from .services.forked_children import await_ending_children
 
 log = logging.getLogger(__name__)
 
@@ -306,22 +305,6 @@ class Wrapping:
         """
         # A failed call sets `failed_call`. So does a middleware's failure, but that also has the detail "middleware".
         return bool(error.failed_call) and "middleware" not in error.details
-
-
-async def run_in_middleware(
-    middleware: Iterable[Middleware], message: Message, handler: Callable[[], Awaitable[object]]
-) -> None:
-    """Await `handler()` inside the incoming middleware, for a program that passes messages to handlers itself.
-
-    The handler has the headers and the context variables that the middleware has set.
-    """
-
-    async def handle() -> None:
-        await await_ending_children(handler())
-
-    wrapping = Wrapping(select_middleware(middleware, "incoming"), "incoming", message)
-    async with wrapping:
-        await asyncio.create_task(handle(), context=wrapping.handler_context())
 
 
 def _exit_arguments(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
 import msgspec
@@ -14,7 +14,7 @@ from ...codec import encode_item
 from ...messages import Envelope
 from ..contexts import adopt_context
 from ..header_context import FrozenHeaders
-from ..middleware import Wrapping
+from ..middleware import Message, Middleware, Wrapping, select_middleware
 from .forked_children import await_ending_children, call_ending_children
 from .handler_errors import report_returned, report_unsendable, split_results
 from .service import Request, Verb
@@ -109,3 +109,19 @@ class WrappedHandler:
             return msgspec.Raw(encode_item(result))
         except Exception as error:  # A registered encoder can raise anything.
             return report_unsendable(self._envelope, error)
+
+
+async def run_in_middleware(
+    middleware: Iterable[Middleware], message: Message, handler: Callable[[], Awaitable[object]]
+) -> None:
+    """Await `handler()` inside the incoming middleware, for a program that passes messages to handlers itself.
+
+    The handler has the headers and the context variables that the middleware has set.
+    """
+
+    async def handle() -> None:
+        await await_ending_children(handler())
+
+    wrapping = Wrapping(select_middleware(middleware, "incoming"), "incoming", message)
+    async with wrapping:
+        await asyncio.create_task(handle(), context=wrapping.handler_context())
