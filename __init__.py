@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from .bus.rpc.header_context import headers as headers
     from .bus.rpc.middleware import Message as Message
     from .bus.rpc.middleware import Middleware as Middleware
-    from .bus.rpc.middleware import run_in_middleware as run_in_middleware
     from .bus.rpc.services.handler_threads import HandlerThreads as HandlerThreads
     from .bus.rpc.services.service import Request as Request
     from .bus.rpc.services.service import Requests as Requests
     from .bus.rpc.services.service import Service as Service
     from .bus.rpc.services.service import verb as verb
+    from .bus.rpc.services.wrapped_handler import run_in_middleware as run_in_middleware
     from .bus.rpc.streams.reader import Stream as Stream
     from .bus.rpc.timing.retry_delay import RetryDelay as RetryDelay
     from .bus.rpc.typed.interface import Interface as Interface
@@ -154,6 +154,7 @@ _HOMES: dict[str, str] = {
     "App": "apps.app",
     "HandlerSignature": "components.client.handler_signature",
     "HandlerThreads": "bus.rpc.services.handler_threads",
+    "run_in_middleware": "bus.rpc.services.wrapped_handler",
     "notify_systemd": "components.daemon.process.systemd_notify",
     **dict.fromkeys(("Client", "describe"), "bus.rpc.client"),
     **dict.fromkeys(("Role", "NodeInfo"), "bus.messages"),
@@ -162,7 +163,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Request", "Requests", "Service", "verb"), "bus.rpc.services.service"),
     "Interface": "bus.rpc.typed.interface",
     "headers": "bus.rpc.header_context",
-    **dict.fromkeys(("Message", "Middleware", "run_in_middleware"), "bus.rpc.middleware"),
+    **dict.fromkeys(("Message", "Middleware"), "bus.rpc.middleware"),
     "RetryDelay": "bus.rpc.timing.retry_delay",
     "Stream": "bus.rpc.streams.reader",
     "SyncStream": "components.client.blocking.streams",
