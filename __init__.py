@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from .bus.rpc.middleware import Message as Message
     from .bus.rpc.middleware import Middleware as Middleware
     from .bus.rpc.services.handler_threads import HandlerThreads as HandlerThreads
+    from .bus.rpc.services.service import Offloaded as Offloaded
     from .bus.rpc.services.service import Request as Request
     from .bus.rpc.services.service import Requests as Requests
     from .bus.rpc.services.service import Service as Service
@@ -160,7 +161,7 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Role", "NodeInfo"), "bus.messages"),
     "Grant": "bus.server.grants",
     "fetch_grant": "bus.server.grant_lookup",
-    **dict.fromkeys(("Request", "Requests", "Service", "verb"), "bus.rpc.services.service"),
+    **dict.fromkeys(("Offloaded", "Request", "Requests", "Service", "verb"), "bus.rpc.services.service"),
     "Interface": "bus.rpc.typed.interface",
     "headers": "bus.rpc.header_context",
     **dict.fromkeys(("Message", "Middleware"), "bus.rpc.middleware"),

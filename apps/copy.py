@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 import covey
 
 from .events import EventReader
-from .handler import BodyHandler, Connections, Function, make_method, needs_blocking_connection
+from .handler import BodyHandler, Connections, Function, make_method, needs_blocking_connection, run_on_own_thread
 from .jobs import QueuePlan, working
 from .scheduler import Scheduler
 
@@ -131,7 +131,8 @@ class Copy:
         for topic, handler in events:
             self.readers.append(await self._when_node_allows(partial(self._subscribe, topic, handler, threads)))
         if methods:
-            await self._enter(self._stack, partial(bus.serve, self.name, methods, shared="cluster"))
+            offloaded = covey.Offloaded(methods, run_on_own_thread, one_thread=False)
+            await self._enter(self._stack, partial(bus.serve, self.name, offloaded, shared="cluster"))
 
         self._stack.push_async_callback(self._stop_consumers)
         for reader in self.readers:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial, wraps
 from typing import Any, NamedTuple
 
@@ -35,7 +36,7 @@ def needs_blocking_connection(function: Function) -> bool:
 def make_method(function: Function, connections: Connections, threads: covey.HandlerThreads) -> Function:
     """Return what `serve` gets for a function. An async one is not wrapped, so the app adds no cost to its calls."""
     signature = covey.HandlerSignature(function)
-    if signature.is_async:
+    if signature.is_async or signature.is_generator:  # `serve` passes a plain generator to `run_on_own_thread`.
         return connections.bind(function)
 
     @wraps(function)
@@ -43,6 +44,12 @@ def make_method(function: Function, connections: Connections, threads: covey.Han
         return await threads.run(partial(function, *arguments, **keywords))
 
     return partial(run_on_thread, bus=connections.blocking) if "bus" in signature.parameters else run_on_thread
+
+
+async def run_on_own_thread(function: Function, *arguments: Any) -> Any:
+    """Run a plain generator's stream. It can last for hours, so it takes none of the threads that methods share."""
+    with closing(covey.HandlerThreads("stream")) as thread:
+        return await thread.run(function, *arguments)
 
 
 class BodyHandler:

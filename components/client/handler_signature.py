@@ -25,7 +25,8 @@ class HandlerSignature:
     def __init__(self, function: Callable[..., object]) -> None:
         self._annotated = annotated_function(function)
         self.parameters = {parameter.name: parameter for parameter in unbound_parameters(function)}
-        self.is_async = inspect.iscoroutinefunction(self._annotated)
+        self.is_async = inspect.iscoroutinefunction(self._annotated) or inspect.isasyncgenfunction(self._annotated)
+        self.is_generator = inspect.isgeneratorfunction(self._annotated) or inspect.isasyncgenfunction(self._annotated)
 
     def annotation(self, name: str) -> Any:
         """Return the type of a parameter, or `Any`; raises UsageError."""

@@ -70,6 +70,28 @@ def test_a_chain_of_plain_and_async_handlers_is_waited_for(apps: Apps, repetitio
         apps.bus.call("shop", "order", item="tea", bus=1)
 
 
+def test_generator_methods_stream_side_by_side(apps: Apps) -> None:
+    app = covey.App("source")
+    barrier = threading.Barrier(2)
+
+    @app.method
+    def plain(bus: covey.SyncConnection, count: int) -> Iterator[int]:
+        barrier.wait(TIMEOUT_SECONDS)
+        bus.call("bus", "ping")
+        yield from range(count)
+
+    @app.method
+    async def awaiting(count: int, bus: covey.Connection) -> AsyncIterator[int]:
+        await bus.call("bus", "ping")
+        yield count
+
+    apps.start(app)
+    with apps.bus.stream("source", "plain", count=2) as one, apps.bus.stream("source", "plain", count=3) as two:
+        assert (list(one), list(two)) == ([0, 1], [0, 1, 2])
+    with apps.bus.stream("source", "awaiting", count=7) as items:
+        assert list(items) == [7]
+
+
 def test_plain_methods_block_side_by_side_and_keep_their_role(apps: Apps) -> None:
     app = covey.App("gate")
     barrier = threading.Barrier(3)

@@ -325,10 +325,14 @@ class Verb:
 
 
 class Offloaded(NamedTuple):
-    """Handlers that may block. Each plain one is called through `await run(function, *arguments)`."""
+    """Handlers that may block. Each plain one is called through `await run(function, *arguments)`.
+
+    If `run` has only `one_thread`, a service with only plain handlers takes one request at a time by default.
+    """
 
     verbs: object
     run: Callable[..., Awaitable[Any]]
+    one_thread: bool = True
 
 
 class _WrappedVerb(Verb):
@@ -421,7 +425,8 @@ class Service:
         own = {key: method for key, method in self.verbs.items() if method.function not in (self.ping, self.describe)}
         self.built_in_verbs = self.verbs.keys() - own.keys()
         """The methods that covey provides. Others poll them, so middleware does not wrap them."""
-        has_one_thread = offload is not None and not any(method.is_async for method in own.values())
+        is_serial = isinstance(verbs, Offloaded) and verbs.one_thread
+        has_one_thread = is_serial and not any(method.is_async for method in own.values())
         self.concurrency = concurrency or (1 if has_one_thread else None)
         """How many handlers can run at once, if that is limited."""
         for key, method in own.items():
