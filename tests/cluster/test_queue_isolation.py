@@ -58,6 +58,25 @@ if __name__ == "__main__":
             time.sleep(0.1)
 """
 
+IMPORTING = """
+import logging.handlers, os, socket, sqlite3, sys, time, covey
+from concurrent.futures import ThreadPoolExecutor
+from covey.components.client.queues.isolation import runner
+from covey.plugins.builtin.tracing.middleware import OpenTelemetry
+
+os.chdir(os.path.dirname(__file__))
+logging.basicConfig(filename="log")
+IMPORTED_BY = os.getpid()
+{setup}
+
+def handle(body):
+    return {expression}
+
+if __name__ == "__main__":
+    with covey.connect_sync() as own, own.queue(sys.argv[1]).work(handle, isolate=True):
+        time.sleep(600)
+"""
+
 
 class Recorder(covey.Middleware):
     """Sets a context variable around each job, and keeps the job's span and exception."""
@@ -279,6 +298,83 @@ def test_a_signal_to_all_processes_drains_a_job_that_uses_the_bus(node, tmp_path
         assert events.get(timeout=TIMEOUT_SECONDS).topic == "isolated.finished"
         worker.communicate(timeout=TIMEOUT_SECONDS)
         wait_until_gone(*(process.pid for process in descendants))
+
+
+@contextmanager
+def working_with(node: Node, directory: Path, setup: str, expression: str) -> Iterator[tuple[covey.SyncQueue, Path]]:
+    """Run a worker whose module runs `setup`, and whose handler returns `expression`. Yield its queue and its log."""
+    source = IMPORTING.format(setup=setup, expression=expression)
+    name = directory.name[-30:]
+    with covey.connect_sync(node.state) as bus, running_script(node, directory / "script.py", name, source):
+        yield bus.queue(name), directory / "log"
+
+
+@pytest.mark.parametrize(
+    ("setup", "expression", "named"),
+    [
+        ("a, b = socket.socketpair(); a.send(b'12')", "b.recv(1) == b'1'", "socket:["),
+        ("a, b = os.pipe(); os.write(b, b'12')", "os.read(a, 1) == b'1'", "pipe:["),
+        ("source = open(__file__)", "'import' in source.read()", "script.py"),
+        ("db = sqlite3.connect('db'); db.execute('pragma user_version=1')", "bool(db.execute('select 1'))", "/db"),
+        ("pool = ThreadPoolExecutor(1, 'pool'); pool.submit(int).result()", "pool.submit(bool, 1).result()", "pool_0"),
+    ],
+)
+def test_attempts_do_not_share_what_the_import_has_opened(node, tmp_path, setup, expression, named):
+    with working_with(node, tmp_path, setup, f"[{expression}, IMPORTED_BY == os.getpid()]") as (queue, log):
+        assert run(queue) == run(queue) == [True, True]
+    [line] = log.read_text().splitlines()
+    assert "each attempt imports the handler" in line
+    assert named in line
+
+
+def test_covey_connections_logs_and_output_files_need_no_further_import(node, tmp_path):
+    setup = (
+        "bus = covey.connect_sync(middleware=[OpenTelemetry()]); bus.call('bus', 'ping'); out = open('out', 'w');"
+        "sink = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); sink.bind(f'sink{os.getpid()}');"
+        "syslog = logging.handlers.SysLogHandler(sink.getsockname()); sink.close()"
+    )
+    with working_with(node, tmp_path, setup, "[IMPORTED_BY, bool(bus.call('bus', 'ping'))]") as (queue, log):
+        assert run(queue) == run(queue)
+    assert log.read_text() == ""
+
+
+@pytest.mark.parametrize("more", ["", "; pair = socket.socketpair()"])
+def test_files_are_flushed_and_a_failed_flush_fails_the_job(node, tmp_path, more):
+    expression = "[out.write('x'), kept.append(open(body[0], 'a')), kept[0].write('y')]"
+    with working_with(node, tmp_path, f"out = open('out', 'a'); kept = []{more}", expression) as (queue, _):
+        run(queue, "out")
+        run(queue, "out")
+        assert sorted((tmp_path / "out").read_text()) == list("xxyy")
+        with pytest.raises(covey.JobFailed, match="No space left"):
+            run(queue, "/dev/full")
+
+
+def test_numpys_global_generator_is_reseeded(node, tmp_path):
+    with working_with(node, tmp_path, "import numpy.random", "float(numpy.random.random())") as (queue, _):
+        assert run(queue) != run(queue)
+
+
+def test_an_import_that_fails_in_an_attempt_fails_only_that_attempt(node, tmp_path):
+    setup = "pair = socket.socketpair(); assert not os.path.exists('down'), 'the database is down'"
+    with working_with(node, tmp_path, setup, "1") as (queue, _):
+        assert run(queue) == 1
+        (tmp_path / "down").touch()
+        with pytest.raises(covey.JobFailed, match="the database is down"):
+            run(queue)
+        (tmp_path / "down").unlink()
+        assert run(queue) == 1
+
+
+def test_work_refuses_if_each_attempt_would_overwrite_a_file(node, tmp_path):
+    source = IMPORTING.format(setup="pair = socket.socketpair(); out = open('out', 'w')", expression="1")
+    with running_script(node, tmp_path / "script.py", "q", source) as worker:
+        assert f"would overwrite {tmp_path}/out" in worker.communicate(timeout=TIMEOUT_SECONDS)[1]
+
+
+def test_an_import_that_hangs_is_logged(node, tmp_path):
+    setup = "runner.SLOW_IMPORT_SECONDS = 0.1; __name__ == '__main__' or time.sleep(600)"
+    with working_with(node, tmp_path, setup, "1") as (_, log):
+        block_until(lambda: log.exists() and "has been importing" in log.read_text(), "the warning")
 
 
 def test_a_killed_worker_leaves_no_process(node, tmp_path):

@@ -11,9 +11,12 @@ program's signal handlers are wrapped while the main thread has something to dra
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import signal
+import sys
 import threading
+import traceback
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -46,6 +49,29 @@ def _is_exit(error: BaseException) -> bool:
     if isinstance(error, asyncio.CancelledError):
         return any(task.cancelling() and not task.done() for task in list(_interrupted_tasks))
     return isinstance(error, SystemExit | KeyboardInterrupt)
+
+
+def is_from_signal(error: BaseException) -> bool:
+    """Whether a signal handler has raised an exception, rather than the code that the signal interrupted."""
+    if not _is_main_thread():
+        return False
+    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
+    if isinstance(error, KeyboardInterrupt) and signal.default_int_handler in handlers:
+        return True  # Python's own handler leaves no frame, so this cannot be ruled out.
+    codes = {getattr(handler, "__code__", None) for handler in (*handlers, _ExitAfterDrain.__call__)}
+    return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))
+
+
+def find_task_exit() -> BaseException | None:
+    """In a loop's callback, return the SystemExit or KeyboardInterrupt with which a task has ended the loop, if any.
+
+    While `asyncio.run` handles that exception, it cancels the other tasks and runs the loop until they have ended.
+    """
+    error = sys.exception()
+    if not isinstance(error, SystemExit | KeyboardInterrupt) or is_from_signal(error):
+        return None
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    return error if any(frame.f_code.co_flags & inspect.CO_COROUTINE for frame in frames) else None
 
 
 @asynccontextmanager

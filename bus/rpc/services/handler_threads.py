@@ -46,10 +46,8 @@ class HandlerThreads:
             if outcome.set_running_or_notify_cancel():
                 try:
                     outcome.set_result(call_ending_children(function))
-                except (SystemExit, KeyboardInterrupt, StopIteration) as error:  # These would break the event loop.
-                    outcome.set_exception(RuntimeError(f"the handler raised {error!r}"))
                 except BaseException as error:
-                    outcome.set_exception(error)
+                    outcome.set_exception(make_harmless(error))
                 with suppress(RuntimeError):  # The loop is closed.
                     wake()
 
@@ -89,6 +87,13 @@ class HandlerThreads:
         """End the threads after the functions that were already submitted."""
         for _ in range(self._count):
             self._jobs.put(None)
+
+
+def make_harmless(error: BaseException) -> BaseException:
+    """Replace a handler's exception if it would break the event loop. The traceback still ends in the handler."""
+    if isinstance(error, SystemExit | KeyboardInterrupt | StopIteration):
+        return RuntimeError(f"the handler raised {error!r}").with_traceback(error.__traceback__)
+    return error
 
 
 def result_after(job: Future[Any], error: CoveyError) -> asyncio.Future[Any]:

@@ -122,11 +122,13 @@ before_child_exits.append(_process.deliver_before_exit)
 
 
 def close_connections() -> None:
-    """Deliver what is buffered and let middleware finish, in a process that will end without its exit hooks."""
+    """Deliver what is buffered, let middleware finish, and end the threads. A forked child still connects again."""
     _process.deliver_before_exit()
     for bus, (loop, _) in list(_process.open_connections.items()):
         with suppress(CoveyError):
             loop.run(bus.close)
+        loop.stop()
+        loop.join(EXIT_TIMEOUT_SECONDS)
 
 
 def _deliver(loop: LoopThread, bus: Connection) -> None:

@@ -16,8 +16,10 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
+from typing import IO, Any
 
 from ....bus.rpc.services.execution import Execution, thread_execution
+from ....bus.rpc.services.handler_threads import make_harmless
 from ....config.host.parent_death import die_with_parent
 from ....controllers.api import progress
 from ..blocking.connection import close_connections
@@ -27,15 +29,17 @@ from ..queues.isolation.exceptions import PackedError
 from ..queues.isolation.log_records import ForwardingHandler
 from ..queues.isolation.runner import STOP_SIGNALS
 from ..queues.results import encode_result
+from .import_state import find_files, flush_files
 
 
-def run_attempt(function: JobFunction, channel: socket.socket, leash: socket.socket) -> None:
-    """Read the request, call the handler, and send its result or its exception."""
+def run_attempt(
+    load: Callable[[], JobFunction], server_files: list[IO[Any]], channel: socket.socket, leash: socket.socket
+) -> None:
+    """Read the request, load and call the handler, and send its result or its exception."""
     pid = os.getpid()
     die_with_parent(os.getppid())
     os.setpgid(0, 0)  # A handler that signals its process group must not reach other jobs.
-    _reset_signals_in_forks()
-    logging.root.addHandler(ForwardingHandler(leash))
+    _reseed_numpy()
     try:
         with channel.makefile("rb") as reader:
             job, encoded_body, context = pickle.load(reader)
@@ -43,15 +47,23 @@ def run_attempt(function: JobFunction, channel: socket.socket, leash: socket.soc
         return
     outcome: bytes | PackedError | None
     try:
+        function = load()
+        _reset_signals_in_forks()
+        logging.root.addHandler(ForwardingHandler(leash))
         context.restore()
         _watch_for_cancellation(leash)
         outcome = _call(function.bind(job, encoded_body))
     except BaseException as error:
         if os.getpid() != pid:
             raise
-        outcome = PackedError.pack(_make_harmless(error))
+        outcome = PackedError.pack(make_harmless(error))
     if os.getpid() != pid:  # The handler has forked, and its child has returned from it.
         return
+    try:
+        flush_files([*server_files, *find_files()])
+    except OSError as error:
+        if not isinstance(outcome, PackedError):  # A job whose writes are lost has not succeeded.
+            outcome = PackedError.pack(error)
     _deliver_output()
     with suppress(ConnectionError):  # The worker has died or given up.
         channel.sendall(pickle.dumps(outcome))
@@ -66,11 +78,10 @@ def _call(call: Callable[[], object]) -> bytes | None:
     return None if encoded is None else bytes(encoded)
 
 
-def _make_harmless(error: BaseException) -> BaseException:
-    """Replace the exceptions that would break the worker's event loop."""
-    if isinstance(error, SystemExit | KeyboardInterrupt | StopIteration):
-        return RuntimeError(f"the handler raised {error!r}").with_traceback(error.__traceback__)
-    return error
+def _reseed_numpy() -> None:
+    """Keep numpy's global generator from repeating its numbers in each attempt. `random` does this by itself."""
+    if numpy_random := sys.modules.get("numpy.random"):
+        numpy_random.seed()
 
 
 def _watch_for_cancellation(leash: socket.socket) -> None:

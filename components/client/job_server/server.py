@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
@@ -27,8 +27,9 @@ from ..queues.handler import JobFunction
 from ..queues.isolation.context import find_variables
 from ..queues.isolation.exceptions import PackedError
 from ..queues.isolation.log_records import reset_loggers
-from ..queues.isolation.runner import STOP_SIGNALS
+from ..queues.isolation.runner import STOP_SIGNALS, ImportReport, Setup
 from .attempt import run_attempt
+from .import_state import Baseline, find_files, flush_files
 
 PR_SET_CHILD_SUBREAPER = 36
 """From linux/prctl.h. Python has no wrapper for it."""
@@ -54,26 +55,52 @@ def main() -> None:
     attempts = _take_socket(attempts_descriptor)
     worker = pidfd_open(worker_pid)
     threading.Thread(target=_exit_after_worker, args=(worker, attempts), daemon=True).start()
-    with _take_socket(setup_descriptor) as setup, setup.makefile("rb") as reader:
+    with _take_socket(setup_descriptor) as channel, channel.makefile("rb") as reader:
         try:
-            program, concurrency, levels, modules = pickle.load(reader)
-            function = JobFunction(program.load())
-            for name in modules:
-                import_module(name)
+            setup: Setup = pickle.load(reader)
+            load, report = _preload(setup) if setup.preload else (partial(_load, setup), ImportReport([], []))
+            files = find_files()
+            flush_files(files)  # Each copy of a buffer would be written.
         except BaseException as error:
-            _respond(setup, PackedError.pack(error))
+            _kill_descendants()
+            _respond(channel, PackedError.pack(error))
             return
-        _set_signals()  # The handler's module may have set its own.
-        reset_loggers(levels)
-        _respond(setup, list(find_variables()))
+        _respond(channel, report)
+    if report.unshareable:  # The worker starts another server, which does not preload.
+        _kill_descendants()
+        return
     gc.freeze()  # A collection in a child would write to, and so copy, the pages of all these objects.
-    _supervise(_Keeper(function, attempts, worker), concurrency)
+    _supervise(_Keeper(partial(run_attempt, load, files), attempts, worker), setup.concurrency)
 
 
-def _respond(setup: socket.socket, report: object) -> None:
+def _preload(setup: Setup) -> tuple[Callable[[], JobFunction], ImportReport]:
+    """Import the handler for all attempts. Return a function that returns it, and the report for the worker."""
+    baseline = Baseline()
+    function = _import_handler(setup)
+    report = ImportReport(list(find_variables()), baseline.find_unshareable())
+    reset_loggers(setup.levels)  # Until now, the baseline could see the files of the logging handlers.
+    return lambda: function, report
+
+
+def _load(setup: Setup) -> JobFunction:
+    """Import the handler for one attempt, in its process."""
+    function = _import_handler(setup)
+    reset_loggers(setup.levels)
+    return function
+
+
+def _import_handler(setup: Setup) -> JobFunction:
+    function = JobFunction(setup.program.load())
+    for name in setup.modules:
+        import_module(name)
+    _set_signals()  # The handler's module may have set its own.
+    return function
+
+
+def _respond(channel: socket.socket, report: ImportReport | PackedError) -> None:
     with suppress(ConnectionError):  # The worker has given up meanwhile.
-        setup.sendall(pickle.dumps(report))
-        setup.shutdown(socket.SHUT_WR)
+        channel.sendall(pickle.dumps(report))
+        channel.shutdown(socket.SHUT_WR)
 
 
 def _set_signals() -> None:
@@ -166,8 +193,10 @@ def _reap_orphans(attempt_pid: int) -> None:
 class _Keeper:
     """Runs one attempt after another, each in a new process. `worker` is a pidfd."""
 
-    def __init__(self, function: JobFunction, attempts: socket.socket, worker: int) -> None:
-        self._function = function
+    def __init__(
+        self, run: Callable[[socket.socket, socket.socket], None], attempts: socket.socket, worker: int
+    ) -> None:
+        self._run = run
         self._attempts = attempts
         self._worker = worker
 
@@ -212,4 +241,4 @@ class _Keeper:
     def _enter_attempt(self, channel: socket.socket, leash: socket.socket) -> None:
         self._attempts.close()
         os.close(self._worker)
-        run_attempt(self._function, channel, leash)
+        self._run(channel, leash)

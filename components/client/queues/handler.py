@@ -19,8 +19,9 @@ from ....bus.rpc.client import Client
 from ....bus.rpc.header_context import NO_HEADERS, context_without_headers, current_headers
 from ....bus.rpc.middleware import Message, Wrapping, select_middleware
 from ....bus.rpc.services.execution import Execution, executions
+from ....bus.rpc.services.exit_signal import is_from_signal
 from ....bus.rpc.services.forked_children import await_ending_children
-from ....bus.rpc.services.handler_threads import HandlerThreads
+from ....bus.rpc.services.handler_threads import HandlerThreads, make_harmless
 from ....bus.rpc.services.service import annotated_function, unbound_parameters
 from ....controllers.api import progress
 from ....errors import BadArguments, UsageError
@@ -72,13 +73,14 @@ class JobHandler:
 
     def __init__(self, bus: Client, function: Callable[..., object], concurrency: int, *, isolate: bool) -> None:
         self._function = JobFunction(function)
+        self.is_async = self._function.is_async
         self._isolation: Isolation | None = None
         self._threads: HandlerThreads | None = None
         if isolate:
             from .isolation import runner  # Only a program that isolates its jobs pays for this import.
 
             self._isolation = runner.Isolation(function, concurrency)
-        elif not self._function.is_async:
+        elif not self.is_async:
             self._threads = HandlerThreads("job", concurrency)
         self.middleware = select_middleware(bus.middleware, "incoming")
         self.context = context_without_headers()
@@ -101,8 +103,13 @@ class JobHandler:
         if self._isolation:
             return await self._isolation.run(job, encode_item(body))
         call = self._function.bind(job, encode_item(body))
-        running = self._threads.run(call) if self._threads else await_ending_children(call())
-        return encode_result(await running)
+        try:
+            running = self._threads.run(call) if self._threads else await_ending_children(call())
+            return encode_result(await running)
+        except (SystemExit, KeyboardInterrupt) as error:
+            if is_from_signal(error):
+                raise
+            raise make_harmless(error) from None
 
 
 def _store_defaults(value: Any, visited: set[int]) -> None:

@@ -31,6 +31,8 @@ from ....bus.codec import encode_item
 from ....bus.lease_clock import lease_clock
 from ....bus.rpc.client import Client
 from ....bus.rpc.header_context import FrozenHeaders, housekeeping
+from ....bus.rpc.services.exit_signal import find_task_exit
+from ....bus.rpc.timing.deadlines import STALL_SECONDS
 from ....bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from ....bus.rpc.timing.wakeups import Signal
 from ....errors import BadArguments, CoveyError, Denied, Timeout
@@ -70,6 +72,9 @@ LEAVE_SECONDS = 3.0
 STUCK_SECONDS = 10.0
 """How long cancelled handlers may hold all slots before the worker no longer counts as one."""
 
+AFTER_STALL_SECONDS = 1.0
+"""How long a timeout that fires late waits for an outcome. An isolated attempt's processes must end within it."""
+
 MAX_OUTCOME_BYTES = 128 * 1024
 """An exchange ends with the outcome that reaches this size."""
 
@@ -102,6 +107,10 @@ class Worker:
         self._running: dict[Claim, Attempt] = {}
         self._unreported: dict[Claim, Outcome] = {}
         self._parked: dict[Claim, RunningJob] = {}
+        self._overdue: set[Claim] = set()
+        """The claims whose timeouts have passed during a stall of this process, and wait for `AFTER_STALL_SECONDS`."""
+        self._abandoned: list[Claim] = []
+        """The claims that the worker keeps until its lease expires, because their jobs may have ended the program."""
         self._busy_slots: set[str] = set()
         """The ids of the jobs whose handlers have not ended, including those that are lost or have timed out."""
         self._last_usable_at = lease_clock()
@@ -293,7 +302,7 @@ class Worker:
             queue=self._queue,
             worker=self._id,
             sequence=self._sequence,
-            running=(*self._running, *self._parked, *postponed),
+            running=(*self._running, *self._parked, *self._abandoned, *postponed),
             outcomes=tuple(outcomes.values()),
             take=take,
             leaving=leaving,
@@ -303,7 +312,10 @@ class Worker:
         for claim in outcomes:
             del self._unreported[claim]
         for claim in response.lost:
-            self._drop_lost_job(claim)
+            # The dispatcher accepts a late outcome while nobody else has the job, so it gets to see each one.
+            may_report_late = claim in self._unreported or claim in self._overdue
+            if not may_report_late:
+                self._drop_lost_job(claim)
         if take:
             self._queue_may_have_jobs = len(response.jobs) == take
         elapsed = lease_clock() - sent_at
@@ -346,7 +358,8 @@ class Worker:
         self._busy_slots.add(job.id)
         attempt.task.add_done_callback(partial(self._finish, claim, attempt))
         if assignment.timeout is not None:
-            timer = self._loop.call_later(assignment.timeout, self._time_out, claim, assignment.timeout)
+            due_at = self._loop.time() + assignment.timeout
+            timer = self._loop.call_at(due_at, self._on_timeout_due, claim, assignment.timeout, due_at)
             attempt.task.add_done_callback(lambda _: timer.cancel())
 
     def _park(self, claim: Claim, job: RunningJob, timeout: float | None) -> None:
@@ -372,14 +385,31 @@ class Worker:
         self._give_back_parked(claim.id)
         self._changed.notify()
         attempt = self._running.pop(claim, None)
-        if attempt is None:
+        if task.cancelled() and self._handler.is_async and (error := find_task_exit()):
+            self._abandon(claim, error)
+        elif attempt is None:
             ended.context.copy().run(log_late_failure, ended.job, task)
         elif task.cancelled() and self._is_interrupted():
             attempt.cancel()  # This reaches a thread. The job is not at fault, so it has no outcome.
         else:
             self._unreported[claim] = attempt.context.copy().run(read_outcome, claim, attempt.job, task)
 
+    def _abandon(self, claim: Claim, error: BaseException) -> None:
+        """Treat a job as in a crash. Its handler may have started the task that exits, and would end each worker."""
+        message = "a task has ended the event loop, so the job %s of '%s' loses its worker"
+        log.error(message, claim.id, self._queue, exc_info=error)
+        self._abandoned.append(claim)
+
+    def _on_timeout_due(self, claim: Claim, seconds: float, due_at: float) -> None:
+        """Time a job out. After a stall, first let this process read an outcome that may have been ready in time."""
+        if self._loop.time() > due_at + STALL_SECONDS:
+            self._overdue.add(claim)
+            self._loop.call_later(AFTER_STALL_SECONDS, self._time_out, claim, seconds)
+        else:
+            self._time_out(claim, seconds)
+
     def _time_out(self, claim: Claim, seconds: float) -> None:
+        self._overdue.discard(claim)
         attempt = self._running.get(claim)
         if attempt is None or attempt.task.done():
             return

@@ -7,6 +7,9 @@ The worker has threads and sockets, so forking it is unsafe. It starts a new int
 which imports the handler once and forks a *keeper* for each slot. A keeper forks a process for each attempt. It adopts
 that process's orphans, so it can end everything that the handler has started, even a daemon.
 
+If the import leaves something that forked processes cannot share, such as a connection, the server reports that and
+exits. The worker then starts one that does not import the handler, and each attempt's process imports it instead.
+
 `multiprocessing`'s fork server does not fit. A program has only one, with one list of modules to import, which the
 program may need itself. It also dies of SIGTERM, and its children outlive a worker that is killed.
 
@@ -22,6 +25,7 @@ Only the worker ends these processes. They ignore SIGTERM and SIGINT, so that a 
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import pickle
 import signal
@@ -40,7 +44,12 @@ from .exceptions import PackedError
 from .log_records import MAX_RECORD_BYTES, handle_record, read_levels
 from .program import IMPORTING_VARIABLE, Program
 
+log = logging.getLogger(__name__)
+
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
+SLOW_IMPORT_SECONDS = 10.0
+"""How long a fork server may import the handler before the worker logs a warning."""
 
 BUSY_RETRY_SECONDS = 0.01
 """How long to wait while the keepers' socket is full, which takes hundreds of attempts that start at once."""
@@ -49,6 +58,23 @@ _RECEIVE_BYTES = 64 * 1024
 _SERVER_CODE = (
     "import sys; sys.path[:] = sys.argv[4:]; from covey.components.client.job_server.server import main; main()"
 )
+
+
+class Setup(msgspec.Struct, frozen=True):
+    """What a new fork server is told. With `preload` it imports the handler and `modules`; else each attempt does."""
+
+    program: Program
+    concurrency: int
+    levels: dict[str, int]
+    modules: list[str]
+    preload: bool
+
+
+class ImportReport(msgspec.Struct, frozen=True):
+    """A fork server's context variables, and the names of the descriptors and threads that attempts cannot share."""
+
+    variables: list[VariableName]
+    unshareable: list[str]
 
 
 class Isolation:
@@ -60,7 +86,7 @@ class Isolation:
         self._server: _ForkServer | None = None
 
     async def start(self) -> _ForkServer:
-        """Return a fork server that has imported the handler. Start one if there is none, or if it has died."""
+        """Return a fork server that is ready. Start one if there is none, or if it has died."""
         if self._server is None or self._server.has_ended:
             self.close()
             self._server = _ForkServer(self._program, self._concurrency)
@@ -95,31 +121,38 @@ class Isolation:
 
 
 class _ForkServer:
-    """A fork server's process. `ready` ends when it has imported the handler, or raises UsageError."""
+    """A fork server's process. `ready` ends when it can run attempts, or raises UsageError."""
 
     def __init__(self, program: Program, concurrency: int) -> None:
-        self._attempts, server_attempts = _socket_pair(socket.SOCK_SEQPACKET)
-        setup, server_setup = _socket_pair(socket.SOCK_STREAM)
-        with server_attempts, server_setup:
-            self._process = _start_server([server_attempts.fileno(), server_setup.fileno()])
-        threading.Thread(target=self._process.wait, name="covey-fork-server", daemon=True).start()  # This reaps it.
-        self.ready = asyncio.create_task(self._set_up(setup, program, concurrency))
+        setup = Setup(program, concurrency, read_levels(), tracing_modules(), preload=True)
+        self.ready = asyncio.create_task(self._set_up(self._start_process(), setup))
 
     @property
     def has_ended(self) -> bool:
         """Whether the server has died, or has failed to import the handler."""
         return self.ready.done() and (self._process.returncode is not None or self.ready.exception() is not None)
 
-    async def _set_up(self, setup: socket.socket, program: Program, concurrency: int) -> ContextCarrier:
-        with setup:
-            response = await _exchange(setup, pickle.dumps((program, concurrency, read_levels(), tracing_modules())))
-        problem = f"a new process cannot import the handler {program.handler_name}"
-        if not response:
-            raise UsageError(f"{problem}: it has ended while importing")
-        report: list[VariableName] | PackedError = pickle.loads(response)
-        if isinstance(report, PackedError):
-            raise UsageError(f"{problem}: {report.name}: {report.text}") from report.unpack()
-        return ContextCarrier(report)
+    def _start_process(self) -> socket.socket:
+        """Start the process, and return the socket on which it expects its `Setup`."""
+        self._attempts, server_attempts = _socket_pair(socket.SOCK_SEQPACKET)
+        channel, server_channel = _socket_pair(socket.SOCK_STREAM)
+        with server_attempts, server_channel:
+            self._process = _start_server([server_attempts.fileno(), server_channel.fileno()])
+        threading.Thread(target=self._process.wait, name="covey-fork-server", daemon=True).start()  # This reaps it.
+        return channel
+
+    def _end_process(self) -> None:
+        with self._attempts, suppress(OSError):  # It may be closed already.
+            self._attempts.shutdown(socket.SHUT_RDWR)  # Unlike closing, this works while a forked child has a copy.
+
+    async def _set_up(self, channel: socket.socket, setup: Setup) -> ContextCarrier:
+        report = await _send_setup(channel, setup)
+        if report.unshareable:
+            message = "each attempt imports the handler %s again, which is slower, because attempts cannot share %s"
+            log.warning(message, setup.program.handler_name, ", ".join(report.unshareable))
+            self._end_process()
+            await _send_setup(self._start_process(), msgspec.structs.replace(setup, preload=False))
+        return ContextCarrier(report.variables)
 
     async def open_attempt(self) -> tuple[socket.socket, socket.socket]:
         """Have a keeper fork a process, and return the channel and the leash."""
@@ -141,8 +174,27 @@ class _ForkServer:
     def close(self) -> None:
         """Let the server and its keepers exit."""
         self.ready.cancel()
-        with self._attempts, suppress(OSError):  # It may be closed already.
-            self._attempts.shutdown(socket.SHUT_RDWR)  # Unlike closing, this works while a forked child has a copy.
+        self._end_process()
+
+
+async def _send_setup(channel: socket.socket, setup: Setup) -> ImportReport:
+    """Set up a new fork server, and return its report; raises UsageError."""
+    name = setup.program.handler_name
+    message = "a new process has been importing the handler %s for %g s; no job starts until it has finished"
+    loop = asyncio.get_running_loop()
+    warning = loop.call_later(SLOW_IMPORT_SECONDS, log.warning, message, name, SLOW_IMPORT_SECONDS)
+    try:
+        with channel:
+            response = await _exchange(channel, pickle.dumps(setup))
+    finally:
+        warning.cancel()
+    problem = f"a new process cannot import the handler {name}"
+    if not response:
+        raise UsageError(f"{problem}: it has ended while importing")
+    report: ImportReport | PackedError = pickle.loads(response)
+    if isinstance(report, PackedError):
+        raise UsageError(f"{problem}: {report.name}: {report.text}") from report.unpack()
+    return report
 
 
 def _socket_pair(kind: socket.SocketKind) -> tuple[socket.socket, socket.socket]:
