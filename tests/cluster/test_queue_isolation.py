@@ -44,12 +44,12 @@ def handle(body, job):
         raise Unwanted("no")
     if isinstance(body, list):
         return isolated.handle(body, job)
-    bus.publish("isolated.started", None)
+    bus.publish(f"{job.queue}.started", None)
     while not Path(body).exists():
         time.sleep(0.01)
     with covey.connect_sync() as own:
         own.call("bus", "ping")
-    imported.publish("isolated.finished", None)
+    imported.publish(f"{job.queue}.finished", None)
     return job.attempt
 
 if __name__ == "__main__":
@@ -285,17 +285,17 @@ def test_work_raises_if_a_new_process_cannot_import_the_handler(node, tmp_path, 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_to_all_processes_drains_a_job_that_uses_the_bus(node, tmp_path, number):
     with covey.connect_sync(node.state) as bus, running_script(node, tmp_path / "script.py", number.name) as worker:
-        events = bus.subscribe("isolated.*")
+        events = bus.subscribe(f"{number.name}.*")  # A shared topic would retain the other case's last event.
         with pytest.raises(covey.JobFailed, match="attempt 1: no"):
             bus.queue(number.name).put("unwanted").result(TIMEOUT_SECONDS)
         job = bus.queue(number.name).put(tmp_path / "go", attempts=1)
-        assert events.get(timeout=TIMEOUT_SECONDS).topic == "isolated.started"
+        assert events.get(timeout=TIMEOUT_SECONDS).topic == f"{number.name}.started"
         descendants = psutil.Process(worker.pid).children(recursive=True)
         for process in (*descendants, worker):
             process.send_signal(number)
         (tmp_path / "go").touch()
         assert job.result(TIMEOUT_SECONDS) == 1
-        assert events.get(timeout=TIMEOUT_SECONDS).topic == "isolated.finished"
+        assert events.get(timeout=TIMEOUT_SECONDS).topic == f"{number.name}.finished"
         worker.communicate(timeout=TIMEOUT_SECONDS)
         wait_until_gone(*(process.pid for process in descendants))
 

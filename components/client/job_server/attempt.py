@@ -59,12 +59,12 @@ def run_attempt(
         outcome = PackedError.pack(make_harmless(error))
     if os.getpid() != pid:  # The handler has forked, and its child has returned from it.
         return
+    _deliver_output()
     try:
         flush_files([*server_files, *find_files()])
     except OSError as error:
         if not isinstance(outcome, PackedError):  # A job whose writes are lost has not succeeded.
             outcome = PackedError.pack(error)
-    _deliver_output()
     with suppress(ConnectionError):  # The worker has died or given up.
         channel.sendall(pickle.dumps(outcome))
         channel.shutdown(socket.SHUT_WR)
