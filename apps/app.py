@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 import covey
 
+from .asgi import running_in_server
 from .copy import Copy, Handlers
 from .jobs import QueuePlan
 from .process import run_until_signal
@@ -104,6 +105,13 @@ class App:
         If the app can no longer work, the block is cancelled, and the reason is raised once the app has stopped.
         """
         return Copy(self.name, self._handlers, self._lifespan, self._middleware).running(state, cluster)
+
+    def asgi_lifespan(self, web: object) -> AbstractAsyncContextManager[dict[str, covey.Connection]]:
+        """Run the app in a web server, as in `FastAPI(lifespan=app.asgi_lifespan)`. Requests get `state.bus`.
+
+        Unlike `running`, this ends the process if the app can no longer work, or on a signal while the app starts.
+        """
+        return running_in_server(self.running())
 
     def run(self, state: str | os.PathLike[str] | None = None, *, cluster: str | None = None) -> None:
         """Run the app until SIGTERM or SIGINT, and tell systemd when it is ready. Raises as `running` does."""

@@ -24,7 +24,7 @@ import covey
 
 from .events import EventReader
 from .handler import BodyHandler, Connections, Function, make_method, needs_blocking_connection
-from .jobs import QueuePlan, working
+from .jobs import QueuePlan, check_can_work, working
 from .scheduler import Scheduler
 
 log = logging.getLogger(__name__)
@@ -141,7 +141,13 @@ class Copy:
             await self._enter(
                 self._add_consumer(), partial(working, bus.queue(name), routes[name], plan.options, on_stuck)
             )
-        await self._start_schedulers(state, cluster)
+        if self.handlers.queues:
+            # The checks and the schedulers' polls are not the program's messages, so they pass no middleware.
+            own_bus = await self._stack.enter_async_context(covey.connect(state, cluster=cluster, wait_for_ready=True))
+            for plan in self.handlers.queues.values():
+                await self._when_node_allows(partial(check_can_work, own_bus, plan.name))
+                if None in plan.functions:
+                    self._stack.push_async_callback(_cancel, self._spawn(Scheduler(own_bus, plan).run()))
         self._stack.push_async_callback(_cancel, self._spawn(self._watch_threads(threads)))
 
     async def _connect(self, state: State, cluster: str | None, threads: covey.HandlerThreads) -> None:
@@ -166,14 +172,6 @@ class Copy:
         reader = EventReader(self.connections.asyncio, topic, handler, threads)
         await self._stack.enter_async_context(reader.subscription)
         return reader
-
-    async def _start_schedulers(self, state: State, cluster: str | None) -> None:
-        plans = [plan for plan in self.handlers.queues.values() if None in plan.functions]
-        if plans:
-            # The schedulers' polls are not the program's messages, so their connection has no middleware.
-            bus = await self._stack.enter_async_context(covey.connect(state, cluster=cluster, wait_for_ready=True))
-            for plan in plans:
-                self._stack.push_async_callback(_cancel, self._spawn(Scheduler(bus, plan).run()))
 
     def _add_consumer(self) -> AsyncExitStack:
         self._consumers.append(AsyncExitStack())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from functools import partial
@@ -11,6 +12,7 @@ from typing import Any
 import covey
 
 from .handler import BodyHandler, Connections, Function
+from .listing import QUEUE_SERVICE
 from .schedule import Schedule
 
 RETRY_SECONDS = 86_400.0
@@ -97,6 +99,14 @@ async def working(
     with closing(covey.HandlerThreads("job", (options.get("concurrency") or 1) if has_plain else 0)) as threads:
         async with queue.work(partial(_handle_job_on_loop, routes, threads), **options):
             yield
+
+
+async def check_can_work(bus: covey.Connection, queue: str) -> None:
+    """Raise the error that a worker of the queue would get now, by acting as one that leaves at once.
+
+    That `work` has started proves nothing: during an outage, it goes on trying in the background.
+    """
+    await bus.call(QUEUE_SERVICE, "exchange", queue=queue, worker=os.urandom(12).hex(), sequence=1, leaving=True)
 
 
 def handle_job(routes: Routes, body: Any, job: covey.RunningJob) -> Any:

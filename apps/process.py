@@ -20,6 +20,8 @@ HURRIED_STEP_SECONDS = 2.0
 LEFTOVER_SECONDS = 5.0
 """How long the tasks and threads that handlers have left may take to end, once the app has stopped."""
 
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
 Running = Callable[[], AbstractAsyncContextManager[object]]
 
 
@@ -30,12 +32,19 @@ def run_until_signal(running: Running) -> None:
         runner.run(_run(running))
     finally:
         # Closing waits for all tasks and for the threads of `asyncio.to_thread`, even if they never end.
-        timer = threading.Timer(LEFTOVER_SECONDS, _exit_at_once)
-        timer.start()
+        timer = start_exit_timer()
         try:
             runner.close()
         finally:
             timer.cancel()
+
+
+def start_exit_timer() -> threading.Timer:
+    """End the process after `LEFTOVER_SECONDS`, unless it has ended by then or the timer is cancelled."""
+    timer = threading.Timer(LEFTOVER_SECONDS, _exit_at_once)
+    timer.daemon = True
+    timer.start()
+    return timer
 
 
 def _exit_at_once() -> None:
@@ -70,7 +79,7 @@ async def _run(running: Running) -> None:
             hurry()
 
     app = asyncio.create_task(serve())
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in STOP_SIGNALS:
         loop.add_signal_handler(number, on_signal, number)
     await asyncio.wait([app])
     if not (app.cancelled() and app.cancelling()):  # A CancelledError that no signal has caused is a failure.

@@ -107,7 +107,7 @@ async def warn_of_restored_jobs(session: Session) -> None:
             session.warnings.append(f"{warning}; see `covey queue ls`")
         if any(queue.topics for queue in queues):
             warning = "a queue that has subscribed since the backup gets no events until it subscribes again"
-            session.warnings.append(f"{warning}; restart its program, and see `covey queue ls`")
+            session.warnings.append(f"{warning}; only running workers do that by themselves, so see `covey queue ls`")
 
 
 async def list_jobs(
@@ -203,6 +203,9 @@ async def remove_subscriptions(session: Session, queue: str, topic: str | None) 
     removed = await _result_if_queues_used(session, call) or []
     if not removed:
         session.warnings.append(f"the queue {queue} has no such subscription; see `covey queue ls`")
+    elif any(each.name == queue and each.workers for each in (await call_queue(session).stats()).queues):
+        warning = f"the queue {queue} has workers, which restore the subscriptions that their programs have made"
+        session.warnings.append(f"{warning}; stop such a program first")
     return SubscriptionChange(queue=queue, topics=removed)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import socket
 import subprocess
@@ -253,6 +254,45 @@ def tick(job):
         assert process.wait(TIMEOUT_SECONDS) == 0
     assert sorted(int(line.split()[1]) for line in program.notes("durable")) == list(range(20))
     assert len(program.notes("tick")) == len(set(program.notes("tick")))
+
+
+def test_a_running_app_misses_no_event_after_a_restore(node: Node, program: Program, tmp_path: Path) -> None:
+    program.write('app.event("orders", queue="audit")(lambda body: note("order", body))')
+    backup = str(tmp_path / "registry.backup")
+    assert node.covey("registry", "backup", backup).code == 0
+    process = program.start(node)
+    program.wait_for_log("is ready")
+    node.stop()
+    shutil.rmtree(node.state)
+    assert node.covey("registry", "restore", backup, "--node", str(node.file), "--hold", "--yes").code == 0
+    node.start()
+    node.wait_online()
+    with covey.connect_sync(node.state) as bus:
+        bus.publish("orders", "first", durable=True)
+    assert node.call("covey-queue", "jobs", queue="audit")["total"] == 1
+    assert node.covey("cluster", "resume", "--yes").code == 0
+    assert block_until(lambda: program.notes("order")) == ["order first"]
+    assert "stop such a program first" in node.covey("queue", "unsubscribe", "audit").err
+    program.wait_for_log("subscribed the queue 'audit' to 'orders' again", 2)
+    process.terminate()
+    assert process.wait(TIMEOUT_SECONDS) == 0
+
+
+def test_an_app_is_not_ready_without_its_queues(cluster: Callable[..., Cluster], program: Program) -> None:
+    program.write('app.job("q")(lambda body: body)')
+    server, other = cluster(2)
+    server.kill()
+    stopped, waiting = program.start(other), program.start(other)
+    program.wait_for_log("cannot work on the queue 'q' yet", 2)
+    program.wait_for_log("the app 'shop' waits for its node", 2)
+    stopped.terminate()
+    assert stopped.wait(TIMEOUT_SECONDS) == 0
+    assert "is ready" not in program.log
+    server.start()
+    program.wait_for_log("is ready")
+    with covey.connect_sync(other.state) as bus:
+        assert bus.queue("q").put(7).result(TIMEOUT_SECONDS) == 7
+    assert waiting.poll() is None
 
 
 def test_reload_restarts_after_each_edit_even_a_broken_one(node: Node, program: Program) -> None:

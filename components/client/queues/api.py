@@ -6,7 +6,7 @@ import asyncio
 import math
 import os
 import warnings
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from datetime import timedelta
 from functools import partial
@@ -34,9 +34,10 @@ from ...interfaces.queue import (
     call_queue,
 )
 from ..queue_start import are_queues_unused, start_queues
-from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, require_events, start_component_if_missing
+from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage
 from .handler import JobHandler
 from .producer import PUT_SECONDS, Producer
+from .subscriptions import Subscriptions
 from .worker import Worker
 from .working import working
 
@@ -192,25 +193,17 @@ class Queue:
         """Get each later durable event of a topic, or of all that match `prefix.*`, as a job.
 
         The subscription is stored, and lasts until `unsubscribe`, also while the queue has no workers. Repeating the
-        call changes nothing. Raises Denied, Refused until all nodes are upgraded, or the error of an outage of 20 s.
+        call changes nothing. While this connection works on the queue, it restores the subscription if that is missing.
+
+        Raises Denied, Refused until all nodes are upgraded, or the error of an outage of 20 s.
         """
         if isinstance(topic, str) and (hint := wildcard_hint(topic)):
             warnings.warn(hint, stacklevel=2)
-        await self._change_subscription(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).subscribe, topic)
+        await Subscriptions(self._bus, self.name).add(topic)
 
     async def unsubscribe(self, topic: str) -> None:
         """End the subscription to exactly this topic or pattern, if there is one. The queue keeps its jobs."""
-        await self._change_subscription(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).unsubscribe, topic)
-
-    async def _change_subscription(self, method: Callable[..., Awaitable[object]], topic: str) -> None:
-        if not isinstance(topic, str):  # None would end all subscriptions.
-            raise UsageError(f"a topic is a string, not {topic!r}")
-
-        async def call() -> None:
-            await require_events(start_component_if_missing(self._bus, method(queue=self.name, topic=topic)))
-
-        with housekeeping():
-            await repeat_in_outage(self._bus, call, PUT_SECONDS)
+        await Subscriptions(self._bus, self.name).remove(topic)
 
     def work(
         self,
@@ -249,7 +242,7 @@ class Queue:
             job_handler = JobHandler(self._bus, handler, slots, isolate=isolate)
             return Worker(self._bus, self.name, job_handler, slots, defaults, on_stuck)
 
-        return working(make_worker, drain)
+        return Subscriptions(self._bus, self.name).repeating_during(working(make_worker, drain))
 
 
 def _given_options(attempts: int | None, timeout: float | timedelta | None) -> dict[str, Any]:

@@ -29,6 +29,9 @@ TICK_SECONDS = 0.25
 MAX_TICK_SECONDS = 1.0
 """A longer gap means that the dispatcher has stalled, which must not count against the workers' leases."""
 
+RESUBSCRIBE_SECONDS = 10.0
+"""How long events wait after a restore, while running workers repeat the subscriptions that the backup may lack."""
+
 LANE_BYTES = 512 * 1024
 """A lane's part of a commit ends with the request that reaches this size."""
 
@@ -78,6 +81,8 @@ class Dispatcher:
     async def publish(self, events: list[Publication]) -> list[Delivery]:
         """Add events in their order, over several commits if they are large. Raises NoQuorum or Refused."""
         await self._storage.require_newest_format("a durable event")
+        if self._machine.is_held and self._machine.table.uptime < RESUBSCRIBE_SECONDS:
+            raise covey.NoQuorum("after a restore, durable events wait for workers to subscribe again", "repeat it")
         return await self._execute_each(QueueMachine.publish, events, ("publish", events[0].topic))
 
     async def subscribe(self, queue: str, pattern: str) -> bool:

@@ -100,8 +100,11 @@ class QueueService:
     @covey.verb()
     async def subscribe(self, request: covey.Request, *, queue: QueueName, topic: Topic) -> bool:
         """Make the later durable events of a topic or pattern jobs of the queue. Return whether that is a change."""
-        await self._require_grant(request, queue)
         check_pattern(topic, await self._reserved_names.fetch())
+        if (grant := await self._fetch_grant(request)) is not None:
+            grant.require("queues", queue)
+            # A full queue stops the publishers of its topics. Whoever may publish them could fill their queues anyway.
+            grant.require("topics", topic)
         format_subscription_key(queue, topic)  # Only to check that it can be stored.
         await self._router.enable()
         arguments = {"queue": queue, "topic": topic}

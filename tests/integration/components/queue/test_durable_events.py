@@ -203,3 +203,23 @@ async def test_an_abandoned_subscription_is_reported_with_the_command_that_ends_
     (finding,) = await read_findings(node.bus, "doctor.jobs_waiting")
     assert "order.* seems abandoned" in finding.message
     assert "`covey queue unsubscribe audit`" in finding.hint
+
+
+@on_node
+async def test_only_a_running_worker_restores_what_its_connection_has_subscribed(node):
+    bus = node.bus
+
+    async def read_topics_later():
+        await asyncio.sleep(10)
+        return [topic for queue in (await call_queue(bus).stats()).queues for topic in queue.topics or ()]
+
+    await bus.queue("q").subscribe("before")
+    await call_queue(bus).subscribe(queue="q", topic="foreign")
+    async with bus.queue("q").work(lambda body: None):
+        await bus.queue("q").subscribe("during")
+        await bus.queue("q").subscribe("ended")
+        await bus.queue("q").unsubscribe("ended")
+        await call_queue(bus).unsubscribe(queue="q")
+        assert await read_topics_later() == ["before", "during"]
+    await call_queue(bus).unsubscribe(queue="q")
+    assert await read_topics_later() == []

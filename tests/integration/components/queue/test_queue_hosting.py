@@ -85,7 +85,7 @@ def test_an_application_starts_queues_and_may_use_only_its_own(cluster: Callable
     first.run(main())
 
 
-def test_an_application_needs_the_queue_to_subscribe_and_the_topic_to_publish(
+def test_an_application_needs_the_topic_at_both_ends_and_the_queue_to_subscribe(
     cluster: Callable[..., HostedCluster],
 ) -> None:
     first, second = cluster(2)
@@ -96,6 +96,10 @@ def test_an_application_needs_the_queue_to_subscribe_and_the_topic_to_publish(
         await first.bus.queue("bank").subscribe("*")
         async with covey.connect(second.state, name=AS_USER) as app:
             await app.queue("mail").subscribe("order.*")
+            await app.queue("mail").subscribe("order.eu.*")
+            for foreign in ("*", "bank.paid", "orders.*"):
+                with pytest.raises(Denied, match="the topic"):
+                    await app.queue("mail").subscribe(foreign)
             for change in (app.queue("bank").subscribe, app.queue("bank").unsubscribe):
                 with pytest.raises(Denied, match="the queue 'bank'"):
                     await change("*")
