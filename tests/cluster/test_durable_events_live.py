@@ -15,7 +15,7 @@ from covey.plugins.builtin.queue.machine import LIMIT_BYTES
 from covey.testing import Cluster
 from support.queues.faults import Fault, add_jobs_through_fault, kill_component, restart, restart_worker
 from support.queues.site import EventSite, running_site
-from support.waiting import TIMEOUT_SECONDS
+from support.waiting import TIMEOUT_SECONDS, block_until
 
 pytestmark = pytest.mark.cluster
 
@@ -99,3 +99,13 @@ def test_a_full_queue_is_reported_early_then_named_and_can_be_unsubscribed(clust
         bus.queue("abandoned").unsubscribe("order.*")
         bus.publish("order.large", body, durable=True)
         assert node.call("covey-queue", "jobs", queue="mail")["total"] == 1
+
+
+@pytest.mark.parametrize("wait_for_ready", [False, True])
+def test_a_blocking_worker_restores_its_subscription(cluster: Callable[..., Cluster], wait_for_ready: bool) -> None:
+    node = cluster(1)[1]
+    with covey.connect_sync(node.state, wait_for_ready=wait_for_ready) as bus:
+        bus.queue("q").subscribe("t")
+        with bus.queue("q").work(lambda body: None):
+            assert node.call("covey-queue", "unsubscribe", queue="q") == ["t"]
+            block_until(lambda: node.call("covey-queue", "stats")["queues"][0].get("topics"))
