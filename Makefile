@@ -318,8 +318,10 @@ check: $(INSTALLED)
 	$(BIN)/ruff format --check .
 	@mkdir -p $(VENV)/src && ln -sfn "$(CURDIR)" $(VENV)/src/covey
 	cd $(VENV)/src && MYPYPATH=. ../bin/mypy --strict --explicit-package-bases --exclude '/(tests|examples|bench|docs|build|\.venv)/' covey
-	cd $(VENV)/src && MYPYPATH=.:$(CURDIR)/examples/webapp ../bin/mypy --strict --disallow-any-expr --follow-imports=silent \
-		--cache-dir=.mypy_cache/webapp -m app -m worker -m shop
+	cd $(VENV)/src && MYPYPATH=.:$(CURDIR)/examples/webapp ../bin/mypy --strict --follow-imports=silent \
+		--cache-dir=.mypy_cache/webapp -m web -m shop -m warehouse -m orders
+	cd $(VENV)/src && MYPYPATH=.:$(CURDIR)/tests/support/wsgi_shop ../bin/mypy --strict --disallow-any-expr --follow-imports=silent \
+		--cache-dir=.mypy_cache/wsgi_shop -m app -m worker -m shop
 	$(BIN)/pytest -q $(STRUCTURAL_TESTS)
 	$(BIN)/pytest -qq --collect-only --suite=long
 

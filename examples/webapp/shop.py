@@ -1,16 +1,24 @@
-"""What the web application and the workers agree on."""
+"""The service that takes orders and mails their receipts: `covey run shop:app`."""
 
-from dataclasses import dataclass
+from mailbox import Maildir
 
-SERVICE = "shop"
-PRICES = "/app/shop/prices/"
-MIDDLEWARE = ["opentelemetry"]
+import covey
+from orders import MIDDLEWARE, Order
+
+app = covey.App("shop", middleware=MIDDLEWARE)
 
 
-@dataclass(frozen=True)
-class Quote:
-    """The price of an order in cents, and the node that computed it."""
+@app.method
+async def place(order: Order, bus: covey.Connection) -> int:
+    """Return the price in cents, once every subscribed queue has stored the order."""
+    price = await bus.registry.get(f"/app/shop/prices/{order.item}")
+    await bus.publish("order.placed", order, durable=True, id=order.id)
+    return price.value_as(int)
 
-    item: str
-    total: int
-    node: str
+
+@app.event("order.placed", queue="mail", concurrency=4, timeout=60, isolate=True)
+def mail_receipt(order: Order) -> None:
+    """Write a receipt to the directory `outbox`. A mail library may hang, so each attempt has its own process."""
+    Maildir("outbox").add(
+        f"To: {order.email}\nSubject: Order {order.id}\n\nYour {order.item} is on its way.\n".encode()
+    )

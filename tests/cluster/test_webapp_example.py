@@ -1,177 +1,160 @@
-"""examples/webapp under gunicorn, with workers on two nodes."""
+"""examples/webapp under uvicorn and `covey run`. tests/netns/test_webapp_units.py runs it under systemd."""
 
 from __future__ import annotations
 
-import http.client
-import json
-import os
-import signal
+import itertools
 import socket
 import subprocess
-import sys
 import threading
-from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import closing, contextmanager
+from mailbox import Maildir
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 from covey.testing import Cluster, Node
 from support.http_receiver import http_receiver
-from support.nodes.fake_packages import put_package
 from support.otlp import read_spans
+from support.programs import Start, fetch, start, terminate
 from support.waiting import block_until
 
-EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "webapp"
-NOTES = EXAMPLE.parent / "controller-notes" / "src" / "covey_notes"
-LOAD_THREADS = 6
+__all__ = ["start"]  # fixtures
 
-Start = Callable[..., subprocess.Popen[str]]
+EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "webapp"
+APPS = ("shop", "warehouse")
+ORDER_INTERVAL_SECONDS = 0.05
+
+
+class Shop:
+    """Starts the example's programs in `directory`, and uses them as a customer does."""
+
+    def __init__(self, start: Start, directory: Path) -> None:
+        self._start = start
+        self._directory = directory
+        self._outbox = Maildir(directory / "outbox")
+        self._port = 0
+
+    def start_web(self, node: Node) -> subprocess.Popen[str]:
+        node.call("registry", "put", key="/app/shop/prices/apple", value=40)
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            self._port = listener.getsockname()[1]
+            arguments = f"uvicorn --no-access-log --fd {listener.fileno()} web:api".split()
+            return self._start(node, EXAMPLE, *arguments, pass_fds=[listener.fileno()])
+
+    def start_app(self, node: Node, name: str) -> subprocess.Popen[str]:
+        log = self._directory / f"{name}-{node.name}.log"
+        with log.open("w") as errors:
+            app = self._start(node, EXAMPLE, "covey.cli", "run", f"{name}:app", cwd=self._directory, stderr=errors)
+        block_until(lambda: "is ready" in log.read_text() or app.poll() is not None, f"the app {name}")
+        assert app.poll() is None, log.read_text()
+        return app
+
+    def order(self, order_id: str, item: str = "apple", email: str = "ada@example.org") -> tuple[int, Any]:
+        return fetch(self._port, "/orders", "POST", {"id": order_id, "item": item, "email": email})
+
+    def parcel(self, order_id: str) -> tuple[int, Any]:
+        return fetch(self._port, f"/orders/{order_id}")
+
+    def receipts(self) -> list[str]:
+        """Return the id of the order in each mail."""
+        return [mail["Subject"].removeprefix("Order ") for mail in self._outbox]
 
 
 @pytest.fixture
-def start() -> Iterator[Start]:
-    """Start Python modules on a node, and kill what is left of them at the end."""
-
-    def kill(process: subprocess.Popen[str]) -> None:
-        if process.poll() is None:
-            os.killpg(process.pid, signal.SIGKILL)
-
-    def start_module(node: Node, *arguments: str, **options: Any) -> subprocess.Popen[str]:
-        environment = {**node.environment, "PYTHONPATH": str(EXAMPLE), "PYTHONDONTWRITEBYTECODE": "1"}
-        command = [sys.executable, "-m", *arguments]
-        process = subprocess.Popen(
-            command, env=environment, stdout=subprocess.PIPE, text=True, start_new_session=True, **options
-        )
-        stack.enter_context(process)
-        stack.callback(kill, process)
-        return process
-
-    with ExitStack() as stack:
-        yield start_module
+def shop(start: Start, tmp_path: Path) -> Shop:
+    pytest.importorskip("fastapi")
+    pytest.importorskip("uvicorn")
+    return Shop(start, tmp_path)
 
 
-def start_worker(start: Start, node: Node) -> subprocess.Popen[str]:
-    worker = start(node, "worker")
-    assert worker.stdout.readline() == "ready\n"
-    return worker
+@contextmanager
+def ordering(shop: Shop) -> Iterator[dict[str, int]]:
+    """Place orders in the background, and yield their statuses by id."""
+    statuses: dict[str, int] = {}
+    stopping = threading.Event()
+
+    def place_orders() -> None:
+        while not stopping.wait(ORDER_INTERVAL_SECONDS):
+            order_id = str(len(statuses))
+            statuses[order_id], _ = shop.order(order_id)
+
+    with ThreadPoolExecutor(1) as threads:
+        customer = threads.submit(place_orders)
+        try:
+            yield statuses
+        finally:
+            stopping.set()
+            customer.result()
 
 
-def terminate(process: subprocess.Popen[str]) -> None:
-    process.terminate()
-    assert process.wait(60) == 0
+@pytest.mark.cluster
+def test_an_order_waits_for_the_warehouse_and_is_one_trace(shop: Shop) -> None:
+    with http_receiver() as collector, closing(Cluster(1)) as nodes:
+        node = nodes[1]
+        nodes.up()
+        node.environment |= {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, "OTEL_BSP_SCHEDULE_DELAY": "50"}
+        node.environment["OTEL_SERVICE_NAME"] = "example"
+        shop.start_web(node)
+        shop.start_app(node, "shop")
+        terminate(shop.start_app(node, "warehouse"))
 
+        assert shop.order("a1") == (200, {"price": 40})
+        shop.start_app(node, "warehouse")
+        expected = {"SERVER shop/place", "PRODUCER send order.placed", "CONSUMER process mail", "CLIENT registry/put"}
+        expected |= {"CLIENT shop/place", "CONSUMER process packing"}
 
-def fetch(port: int, path: str, method: str = "GET") -> tuple[int, Any]:
-    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
-        connection.request(method, path)
-        response = connection.getresponse()
-        return response.status, json.load(response)
+        def read_traces() -> dict[str, object]:
+            return {str(span).removeprefix("example "): span.trace_id for span in read_spans(collector)}
+
+        block_until(lambda: expected <= read_traces().keys(), "the order's spans")
+        assert len({read_traces()[name] for name in expected}) == 1
+        assert shop.parcel("a1") == (200, {"packed": "apple"})
+
+        assert shop.order("a1") == (200, {"price": 40})
+        assert shop.order("a2", item="pear") == (404, {"error": "not found"})
+        assert shop.order("a3", email="ada@example.org\n")[0] == 422
+        assert shop.parcel("a2") == shop.parcel("no%20id") == (404, {"error": "not found"})
+        assert node.call("covey-queue", "jobs", queue="mail")["total"] == 1
+        assert shop.receipts() == ["a1"]
 
 
 @pytest.mark.extended
 @pytest.mark.cluster
-def test_a_rolling_restart_under_load_fails_no_request(
-    cluster: Callable[..., Cluster], start: Start, tmp_path: Path
-) -> None:
-    pytest.importorskip("gunicorn")
-    nodes = cluster(2)  # The workers start the queue's component, which would stay in a shared cluster.
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        nodes[1].call("registry", "put", key="/app/shop/prices/apple", value=40)
-        workers = {number: start_worker(start, nodes[number]) for number in (1, 2)}
-        port, descriptor, log = listener.getsockname()[1], listener.fileno(), tmp_path / "gunicorn.log"
-        options = f"--preload --workers {LOAD_THREADS} --bind fd://{descriptor} --error-logfile {log} app".split()
-        web = start(nodes[1], "gunicorn", "--no-control-socket", *options, pass_fds=[descriptor])
-        assert fetch(port, "/") == (200, {"apple": 40})
-        assert fetch(port, "/pear/1") == (404, {"error": "'pear' is not for sale"})
+def test_each_accepted_order_is_packed_and_mailed_through_restarts(cluster: Callable[..., Cluster], shop: Shop) -> None:
+    nodes = cluster(3)
+    shop.start_web(nodes[1])
+    apps = {(number, name): shop.start_app(nodes[number], name) for number, name in itertools.product((2, 3), APPS)}
 
-        served: Counter[str] = Counter()
-        failures: list[object] = []
-        stopping = threading.Event()
+    with ordering(shop) as statuses:
 
-        def send_requests() -> None:
-            while not stopping.is_set():
-                try:
-                    status, body = fetch(port, "/apple/3")
-                    assert (status, body.get("total")) == (200, 120), body
-                    served[body["node"]] += 1
-                except Exception as error:
-                    failures.append(error)
+        def wait_for_accepted_orders() -> None:
+            target = [*statuses.values()].count(200) + 3
+            block_until(lambda: [*statuses.values()].count(200) >= target, "accepted orders")
 
-        def wait_for_requests_on(name: str) -> None:
-            target = served[name] + 10
-            block_until(lambda: failures or served[name] >= target)
-            assert not failures
+        wait_for_accepted_orders()
+        for number, name in apps:
+            terminate(apps[number, name])
+            apps[number, name] = shop.start_app(nodes[number], name)
+            wait_for_accepted_orders()
+        assert {*statuses.values()} == {200}
 
-        with ThreadPoolExecutor(LOAD_THREADS) as threads:
-            try:
-                for _ in range(LOAD_THREADS):
-                    threads.submit(send_requests)
-                wait_for_requests_on("n2")  # n1's worker is running too, so this shows balancing.
-                for number, other in ((1, "n2"), (2, "n1")):
-                    terminate(workers[number])
-                    wait_for_requests_on(other)
-                    workers[number] = start_worker(start, nodes[number])
-                    wait_for_requests_on(f"n{number}")
-                replaced = psutil.Process(web.pid).children()
-                web.send_signal(signal.SIGHUP)
-                block_until(lambda: not any(child.is_running() for child in replaced))
-                wait_for_requests_on("n1")
-            finally:
-                stopping.set()
-        assert not failures
-
-        children = psutil.Process(web.pid).children()
-        for process in (web, *workers.values()):
-            terminate(process)
-        assert children and not any(child.is_running() for child in children)
-        assert "SIGKILL" not in log.read_text() and "Traceback" not in log.read_text()
-
-
-@pytest.mark.cluster
-def test_an_order_is_one_trace_across_three_nodes(start: Start, tmp_path: Path) -> None:
-    pytest.importorskip("gunicorn")
-    files = {f"covey_notes/{path.name}": path.read_text() for path in NOTES.iterdir() if path.is_file()}
-    put_package(tmp_path / "site", "covey-notes", files, {"notes": "covey_notes:Notes"})
-    orders = tmp_path / "orders.txt"
-    orders.touch()
-    with http_receiver() as collector, closing(Cluster(3)) as nodes, socket.create_server(("127.0.0.1", 0)) as listener:
         for node in nodes:
-            node.environment |= {
-                "OTEL_EXPORTER_OTLP_ENDPOINT": collector.url,
-                "OTEL_SERVICE_NAME": node.name,
-                "OTEL_BSP_SCHEDULE_DELAY": "50",
-            }
-        nodes[3].environment |= {"PYTHONPATH": str(tmp_path / "site"), "COVEY_NOTES": str(tmp_path)}
-        nodes[3].file.write_text(nodes[3].file.read_text() + "middleware: [opentelemetry]\n")
-        nodes.up()
-        nodes[1].call("registry", "put", key="/app/shop/prices/apple", value=40)
-        options = f"--no-control-socket --preload --bind fd://{listener.fileno()} app".split()
-        web = start(nodes[1], "gunicorn", *options, pass_fds=[listener.fileno()])
-        worker = start_worker(start, nodes[2])
+            assert node.stop() == 0
+            node.start()
+            node.wait_online()
+            wait_for_accepted_orders()
 
-        response = fetch(listener.getsockname()[1], "/apple/3", "POST")
-        assert response == (200, {"item": "apple", "total": 120, "node": "n2"})
-        block_until(lambda: "3 apple" in orders.read_text())
-        block_until(lambda: {"n1", "n3"} <= {span.service for span in read_spans(collector)})
-        block_until(
-            lambda: {"n2 SERVER shop/order", "n2 CONSUMER process orders"} <= {*map(str, read_spans(collector))}
-        )
-        terminate(web)
-        terminate(worker)
-        assert nodes[3].stop() == 0
+        for name in APPS:
+            killed = apps.pop((2, name))
+            assert killed.poll() is None, "the app has not survived its node's restart"
+            killed.kill()
+            wait_for_accepted_orders()
 
-    spans = {span.id: span for span in read_spans(collector)}
-    assert len({span.trace_id for span in spans.values()}) == 1, list(map(str, spans.values()))
-    parents = {str(span): str(spans[span.parent_id]) if span.parent_id else None for span in spans.values()}
-    assert parents.pop("n1 CLIENT shop/order") is None
-    assert parents.pop("n2 SERVER shop/order") == "n1 CLIENT shop/order"
-    assert parents.pop("n3 SERVER controller.notes/action") == "n2 CLIENT resources/run"
-    assert parents.pop("n2 CLIENT registry/get") == "n2 SERVER shop/order"
-    assert parents.pop("n2 PRODUCER send orders") == "n2 SERVER shop/order"
-    assert parents.pop("n2 CONSUMER process orders") == "n2 PRODUCER send orders"
-    assert "n2 CLIENT resources/run" in parents
-    assert set(parents.values()) == {"n2 CONSUMER process orders"}
+    assert {*statuses.values()} <= {200, 503}
+    accepted = {order_id for order_id, status in statuses.items() if status == 200}
+    block_until(lambda: accepted <= {*shop.receipts()}, "a receipt for each order")
+    block_until(lambda: all(shop.parcel(order_id)[0] == 200 for order_id in accepted), "a parcel for each order")
+    for app in apps.values():
+        terminate(app)

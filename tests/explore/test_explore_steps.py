@@ -34,7 +34,7 @@ WITHOUT_STEP = {
     **dict.fromkeys(("plugin dev", "plugin test"), "It runs a throwaway node of its own."),
     **dict.fromkeys(("registry adopt", "registry accept-rollback"), "It needs the etcd engine; see `make etcd-test`."),
     "node start": "Every boot of a host runs it, or in this process the function behind it.",
-    "run": "It runs a program of the user's, whose calls, events and jobs have steps of their own.",
+    "run": "It runs a program of the user's. The step `start_app` runs an app in the explorer's process.",
     "node restart": "It needs systemd; see `make ha-test`.",
     "failover fence": "It needs a fence device, and the explorer's services have commands; see `make ha-test`.",
     "group join": "It streams until it is stopped. The step `join_group` joins through the same client.",

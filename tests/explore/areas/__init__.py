@@ -3,6 +3,7 @@
 from .actors import Actors
 from .alerts import Alerts
 from .applications import Applications
+from .apps import Apps
 from .calls import Calls
 from .commands import Commands
 from .declared import Declared
@@ -71,6 +72,7 @@ AREAS = (
     Locks,
     OneUseNames,
     Queues,
+    Apps,
     Applications,
     Recorders,
     Logs,

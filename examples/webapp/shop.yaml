@@ -1,0 +1,8 @@
+covey: 1
+applications:
+  shop:
+    users: [shop]
+    services: [shop, warehouse]
+    topics: [order.placed]
+    queues: [mail, packing]
+    keys: [/app/warehouse/]

@@ -1,0 +1,35 @@
+"""The web front end: `uvicorn web:api`."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import covey
+from fastapi import FastAPI, Request
+from fastapi.responses import JSONResponse
+from orders import MIDDLEWARE, Order
+
+
+@asynccontextmanager
+async def lifespan(_api: FastAPI) -> AsyncIterator[dict[str, covey.Connection]]:
+    async with covey.connect(middleware=MIDDLEWARE, wait_for_ready=True) as bus:
+        yield {"bus": bus}
+
+
+api = FastAPI(lifespan=lifespan)
+
+
+@api.post("/orders")
+async def place_order(order: Order, request: Request) -> dict[str, int]:
+    return {"price": await request.state.bus.call_as(int, "shop", "place", order=order, node="any")}
+
+
+@api.get("/orders/{order_id}")
+async def show_parcel(order_id: str, request: Request) -> dict[str, str]:
+    return {"packed": await request.state.bus.call_as(str, "warehouse", "parcel", order_id=order_id, node="any")}
+
+
+@api.exception_handler(covey.CoveyError)
+async def report_error(_request: Request, error: covey.CoveyError) -> JSONResponse:
+    if isinstance(error, covey.KeyNotFound | covey.BadKey):
+        return JSONResponse({"error": "not found"}, 404)
+    return JSONResponse({"error": error.code}, 503 if error.is_transient else 500)

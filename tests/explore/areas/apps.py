@@ -1,0 +1,151 @@
+"""Copies of an app, and the promises that each queue gets an accepted order, and that each slot has one run."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from functools import partial
+
+import covey
+
+from ..sites import NODES
+from ..steps import step
+from ..world import GRACE_SECONDS, Area, Unsettled, World, cancel_all
+
+APP = "kiosk"
+TOPIC = "kiosk.ordered"
+EVENT_QUEUES = ("kiosk.packing", "kiosk.mail")
+SCHEDULED_QUEUE = "kiosk.report"
+SLOT_SECONDS = 10
+
+
+class Apps(Area):
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._copies: list[asyncio.Task[None]] = []
+        self._ready_since: dict[object, float] = {}
+        """When each running copy became ready."""
+        self._order_count = 0
+        self._accepted: dict[int, float] = {}
+        """When each acknowledged order was placed."""
+        self._handled: dict[str, set[int]] = defaultdict(set)
+        self._slot_runs: dict[int, float] = {}
+        """When each slot last ran. A slot's number is its time divided by the interval."""
+        self._is_used = False
+        self._wound_down = False
+
+    # --- the app ---
+
+    def _make_app(self) -> covey.App:
+        app = covey.App(APP)
+
+        @app.method
+        async def order(number: int, bus: covey.Connection) -> None:
+            await bus.publish(TOPIC, number, durable=True, id=str(number))
+
+        for queue in EVENT_QUEUES:
+            app.event(TOPIC, queue=queue)(partial(self._handle_order, queue))
+        app.job(SCHEDULED_QUEUE, every=SLOT_SECONDS)(self._run_slot)
+        return app
+
+    async def _handle_order(self, queue: str, number: int) -> None:
+        await asyncio.sleep(1)
+        self._handled[queue].add(number)
+
+    async def _run_slot(self, job: covey.RunningJob) -> None:
+        slot = round(float(job.id.rpartition(":")[2]) / SLOT_SECONDS)
+        if slot in self._slot_runs and self._is_undisturbed_since(self._slot_runs[slot]):
+            self.world.report("slot-repeated", f"{job.id} ran again without a fault")
+        self._slot_runs[slot] = self.world.now()
+        is_after_gap = slot - 1 not in self._slot_runs
+        if is_after_gap and self._has_served_for(2 * SLOT_SECONDS):
+            self.world.report("slot-skipped", f"the slot before {job.id} had no run, although a copy was running")
+
+    def _is_undisturbed_since(self, time: float) -> bool:
+        since = time - GRACE_SECONDS
+        return self.world.is_calm_since(since) and not self._may_be_discarded(time)
+
+    def _has_served_for(self, seconds: float) -> bool:
+        """Whether a copy has been ready for that long, without a fault."""
+        since = self.world.now() - seconds
+        return min(self._ready_since.values(), default=math.inf) <= since and self._is_undisturbed_since(since)
+
+    def _may_be_discarded(self, time: float) -> bool:
+        """Whether a restore may have undone what was stored then, or it may have gone to another cluster."""
+        since = time - GRACE_SECONDS
+        return bool(self.world.recovered.since(since) or self.world.moved.since(since))
+
+    async def _run_copy(self, node: str) -> None:
+        copy = object()
+        try:
+            async with self._make_app().running(self.world.site.nodes[node].state):
+                self._ready_since[copy] = self.world.now()
+                try:
+                    await asyncio.Future()
+                finally:
+                    del self._ready_since[copy]
+        except covey.CoveyError as error:
+            if not self._may_be_discarded(self.world.now()):
+                self.world.report("app-failed", f"the copy on {node} ended with {error.code}: {error}")
+
+    # --- steps ---
+
+    @step("locks", weight=3, node=NODES)
+    async def start_app(self, node: str) -> None:
+        self._is_used = True
+        self._copies.append(self.world.spawn(self._run_copy(node)))
+
+    @step("locks")
+    async def stop_app(self) -> None:
+        await cancel_all(self._copies[:1])
+        del self._copies[:1]
+
+    @step("locks", weight=3, node=NODES, count=(1, 8))
+    async def order_from_app(self, node: str, count: int) -> None:
+        """Place orders in the background, one each second. Start a copy if there is none."""
+        if not self._copies:
+            await self.start_app(node)
+        self.world.spawn(self._place_orders(node, count))
+
+    async def _place_orders(self, node: str, count: int) -> None:
+        for _ in range(count):
+            await asyncio.sleep(1)
+            self._order_count += 1
+            number, placed_at = self._order_count, self.world.now()
+            was_served = self._has_served_for(1)
+            try:
+                await self.world.buses[node].call(APP, "order", node="any", number=number)
+            except covey.CoveyError as error:
+                if was_served and self._ready_since and self._is_undisturbed_since(placed_at):
+                    self.world.report("order-refused", f"a call of the app on {node} failed with {error.code}")
+            else:
+                self._accepted[number] = placed_at
+
+    # --- settling ---
+
+    async def repair(self) -> None:
+        """Keep a copy running for the remaining jobs. After the last copy, remove its queues as an operator would."""
+        if not self._is_used:
+            return
+        if self._wound_down:
+            for queue in (*EVENT_QUEUES, SCHEDULED_QUEUE):
+                await self.world.query("covey-queue", "unsubscribe", queue=queue, topic=TOPIC)
+                await self.world.query("covey-queue", "remove", queue=queue)
+        elif all(copy.done() for copy in self._copies):
+            await self.start_app(NODES[0])
+
+    async def wind_down(self) -> None:
+        await cancel_all(self._copies)
+        self._wound_down = True
+
+    async def unsettled(self) -> AsyncIterator[Unsettled]:
+        if not self._is_used or self._wound_down:
+            return
+        expected = {number for number, placed_at in self._accepted.items() if not self._may_be_discarded(placed_at)}
+        for queue in EVENT_QUEUES:
+            if missing := expected - self._handled[queue]:
+                yield Unsettled("app-event-lost", f"{queue} has not handled the orders {sorted(missing)}")
+        if max(self._slot_runs.values(), default=-math.inf) < self.world.now() - 2 * SLOT_SECONDS:
+            yield Unsettled("schedule-stopped", "the app's schedule has not run for two slots")
