@@ -19,6 +19,5 @@ async def place(order: Order, bus: covey.Connection) -> int:
 @app.event("order.placed", queue="mail", concurrency=4, timeout=60, isolate=True)
 def mail_receipt(order: Order) -> None:
     """Write a receipt to the directory `outbox`. A mail library may hang, so each attempt has its own process."""
-    Maildir("outbox").add(
-        f"To: {order.email}\nSubject: Order {order.id}\n\nYour {order.item} is on its way.\n".encode()
-    )
+    text = f"To: {order.email}\nSubject: Order {order.id}\n\nYour {order.item} is on its way.\n"
+    Maildir("outbox").add(text.encode())

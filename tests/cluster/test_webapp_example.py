@@ -134,8 +134,8 @@ def test_each_accepted_order_is_packed_and_mailed_through_restarts(cluster: Call
             block_until(lambda: [*statuses.values()].count(200) >= target, "accepted orders")
 
         wait_for_accepted_orders()
-        for number, name in apps:
-            terminate(apps[number, name])
+        for (number, name), app in apps.items():
+            terminate(app)
             apps[number, name] = shop.start_app(nodes[number], name)
             wait_for_accepted_orders()
         assert {*statuses.values()} == {200}
