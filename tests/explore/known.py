@@ -317,6 +317,23 @@ REPRODUCTIONS = {
         """,
         {},
     ),
+    "app-through-restore": Reproduction(
+        """
+        back_up
+        start_app node=n2
+        wait seconds=3
+        restore_backup node=n1 hold=0
+        wait seconds=50
+        order_from_app node=n2 count=3
+        wait seconds=10
+        """,
+        {
+            "app-event-lost/after-recovery": (
+                "A running app does not renew the subscriptions that a restore has undone. "
+                "Later durable events are acknowledged, and reach none of its queues."
+            )
+        },
+    ),
     "processes": Reproduction(
         """
         break_controller node=n1 fault=slow-changes seconds=null
