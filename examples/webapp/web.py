@@ -1,21 +1,11 @@
 """The web front end: `uvicorn web:api`."""
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-
 import covey
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 from orders import MIDDLEWARE, Order
 
-
-@asynccontextmanager
-async def lifespan(_api: FastAPI) -> AsyncIterator[dict[str, covey.Connection]]:
-    async with covey.connect(middleware=MIDDLEWARE, wait_for_ready=True) as bus:
-        yield {"bus": bus}
-
-
-api = FastAPI(lifespan=lifespan)
+api = FastAPI(lifespan=covey.App("web", middleware=MIDDLEWARE).asgi_lifespan)
 
 
 @api.post("/orders")

@@ -327,12 +327,7 @@ REPRODUCTIONS = {
         order_from_app node=n2 count=3
         wait seconds=10
         """,
-        {
-            "app-event-lost/after-recovery": (
-                "A running app does not renew the subscriptions that a restore has undone. "
-                "Later durable events are acknowledged, and reach none of its queues."
-            )
-        },
+        {},
     ),
     "processes": Reproduction(
         """

@@ -144,9 +144,8 @@ class Apps(Area):
         if not self._is_used or self._wound_down:
             return
         expected = {number for number, placed_at in self._accepted.items() if not self._may_be_discarded(placed_at)}
-        kind = "app-event-lost/after-recovery" if self.world.recovered.since(-math.inf) else "app-event-lost"
         for queue in EVENT_QUEUES:
             if missing := expected - self._handled[queue]:
-                yield Unsettled(kind, f"{queue} has not handled the orders {sorted(missing)}")
+                yield Unsettled("app-event-lost", f"{queue} has not handled the orders {sorted(missing)}")
         if max(self._slot_runs.values(), default=-math.inf) < self.world.now() - 2 * SLOT_SECONDS:
             yield Unsettled("schedule-stopped", "the app's schedule has not run for two slots")
