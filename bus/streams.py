@@ -23,6 +23,11 @@ SILENCE_SECONDS = 15.0
 """How long either side waits for a sign of life from the other."""
 
 
+def is_stream(topic: str) -> bool:
+    """Whether a topic is that of a stream's own request, whose response comes only when the stream ends."""
+    return topic.endswith(START_SUFFIX)
+
+
 class Started(msgspec.Struct, frozen=True):
     """The result of a start: the secret that admits the reader, and where to present it."""
 

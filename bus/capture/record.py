@@ -13,7 +13,7 @@ from ...errors import Malformed, TooLarge
 from .. import codec
 from ..headers import check_received_headers, decoded_size
 from ..messages import Envelope, Kind, NodeInfo
-from ..streams import START_SUFFIX
+from ..streams import is_stream
 from ..transport.priorities import without_user_label
 
 Key = tuple[Kind, str, str, str, str]
@@ -150,7 +150,7 @@ class CapturedMessage:
         for index, item in enumerate(items):
             if has_item_variants:
                 kind, topic, _cluster, timeout = envelope.item_variant(index)
-            if topic.endswith(START_SUFFIX):
+            if is_stream(topic):
                 timeout = 0.0  # It limits only the start, whereas the response comes at the end of the stream.
             request_id = envelope.ids[index] if index < len(envelope.ids) else 0
             trace_id = f"{caller}#{request_id}" if request_id else ""

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from ..codec import MAX_BATCH_BYTES
 from ..messages import HELLO, SUBSCRIBE, SUBSCRIBED, TALLY, Envelope, Kind, Role
+from ..streams import PROVIDER_PREFIX
 from ..transport.priorities import SMALL_BYTES, Priority, is_for_user, is_urgent
 from ..transport.traffic import BULK_TOPIC_SUFFIXES
 
@@ -63,6 +64,9 @@ def _belongs_to_events(envelope: Envelope) -> bool:
 
 def _request_flow(envelope: Envelope, sender: str, size: int) -> Flow:
     """A client's requests keep their order, so that a cancellation or a later write follows the earlier request."""
+    if envelope.topic.startswith(PROVIDER_PREFIX):
+        # A stream's renewals are the exception. Behind the reader's own large request, they would come too late.
+        return Flow(Priority.CALL, sender, PROVIDER_PREFIX)
     if envelope.role != Role.COMPONENT or is_for_user(envelope.topic):
         return Flow(Priority.CALL, sender)
     if is_urgent(envelope.topic):

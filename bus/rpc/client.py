@@ -380,6 +380,7 @@ class Client:
             raise not_run(Refused("this node is too old for streams", "upgrade and restart its daemon"))
         topic = f"{service}.{verb}"
         message = self._describe_request("call", topic, self._destination(service, node), arguments, keywords)
+        message.is_stream = True
         keywords = dict(keywords, node=node, request_id=request_id, cause=cause, cluster=cluster)
         request = partial(Client.call, self, service, verb + START_SUFFIX, arguments, **keywords)
         source = StreamSource(

@@ -35,7 +35,8 @@ class Message(msgspec.Struct):
     `kind` is "call", "send" or "event". `topic` is `service.method` or the event's topic. `body` has the arguments or
     the event's body. `peer` is the destination of an outgoing request, or the source of an incoming message.
 
-    `welcome` marks an incoming event that was retained, as in `Event`.
+    `welcome` marks an incoming event that was retained, as in `Event`. `is_stream` marks a call that lasts until
+    its stream ends.
 
     For a queue, `kind` is "job", `topic` is the queue's name, `body` is the job's, and there is no `peer`.
     `job_id` is the job's id. `attempt` counts from 1 around its handler, and is 0 while the job is added.
@@ -54,6 +55,7 @@ class Message(msgspec.Struct):
     job_id: str = ""
     attempt: int = 0
     welcome: bool = False
+    is_stream: bool = False
 
 
 class Middleware:

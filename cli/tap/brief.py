@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from ...bus.capture.flight_recorder import MAX_STORED_BODY_BYTES
 from ...bus.capture.record import Record
-from ...config.utilities.routine import is_long_poll
+from ...bus.streams import is_stream
 from ..core.output import Stream
 from .brief_lines import BriefLines, Unanswered
 from .calls import Call, Calls
@@ -22,6 +22,7 @@ from .criteria import Criteria
 from .jobs import JOB_TOPICS, Jobs, JobStep
 from .own_steps import OwnSteps
 from .pairs import GRACE_SECONDS
+from .routine import is_open_ended
 from .shown_names import ShownNames
 from .view import Gap, View
 
@@ -132,6 +133,8 @@ class BriefView(View):
         self._open[entry.call] = entry
         if len(self._open) > MAX_QUEUED_CALLS:
             self._open.popitem(last=False)
+        if is_stream(entry.call.request.topic):
+            return  # It may be open for hours, and gets its line when it ends.
         if entry.request_matches and not self._is_hidden(entry.call):
             self._enqueue(entry)
 
@@ -187,7 +190,7 @@ class BriefView(View):
     def _wants_call(self, entry: _Entry) -> bool:
         call = entry.call
         topic = call.request.topic
-        if self._hides_long_polls and is_long_poll(topic) and topic not in self._filter:
+        if self._hides_long_polls and is_open_ended(topic) and topic not in self._filter:
             return False
         if self._slower is not None and not call.is_open and (call.seconds or 0) < self._slower:
             return False

@@ -79,5 +79,5 @@ def latency_rows(histograms: Iterable[Mapping[str, LatencyHistogram]]) -> list[d
         row = {"topic": topic, "count": sum(sums.values()), **others[topic]}
         times = {name: percentile(sums.items(), part) for name, part in QUANTILES.items()}
         rows.append(row | {name: None if time is None else round(time * 1000, 3) for name, time in times.items()})
-    rows = [row for row in rows if row["count"] or row["unanswered"]]
+    rows = [row for row in rows if row["count"] or row["errors"] or row["unanswered"]]
     return sorted(rows, key=lambda row: (-row["count"], row["topic"]))

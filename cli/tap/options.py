@@ -9,11 +9,10 @@ from typing import Any, Literal
 
 import click
 
-from ...config.utilities.routine import is_long_poll
 from ..core.command_types import command_summary
 from ..core.options import DURATION, Converter, settings
 from ..core.output import Fields, Stream, print_note
-from .routine import is_terminal, long_polls_option, routine_option
+from .routine import is_open_ended, is_terminal, long_polls_option, routine_option
 from .view import View
 from .window import Moment, MomentType
 
@@ -101,8 +100,8 @@ class TapOptions:
         return view_type(stream, self.payload, self.count, folds=folds, short_id=short_id)
 
     def _hides_topic(self, topic: str) -> bool:
-        """Whether --slower leaves out a topic: a long poll that neither --long-polls nor the filter asks for."""
-        return self.slower is not None and not self.long_polls and is_long_poll(topic) and topic not in self.filter
+        """Whether --slower leaves out a topic: an open-ended one that neither --long-polls nor the filter asks for."""
+        return self.slower is not None and not self.long_polls and is_open_ended(topic) and topic not in self.filter
 
 
 def _is_w3c_trace(trace: str | None) -> bool:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Literal
 
+from ...bus.streams import is_stream
 from ...config.utilities.control_characters import one_line
 from .open_requests import latency_ms
 from .view import View, format_ending, format_message, format_route, format_sighting
@@ -94,6 +95,8 @@ class PairView(View):
         line |= fields or {}
         if request is None:
             return {**line, "answer": "unseen"}, format_message(line, first.at, self.node_names) + body
+        if response is None and request.id and is_stream(request.topic):
+            return {**line, "answer": "awaited"}, self._format_pair(line, first.at, "still open") + body
         if response is None:
             outcome = "one-way" if not request.id else "no response" if missing == "none" else "no response yet"
             return {**line, "answer": missing}, self._format_pair(line, first.at, outcome) + body

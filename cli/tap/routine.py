@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...config.utilities.routine import is_expected_error, is_routine_traffic
+from ...bus.streams import is_stream
+from ...config.utilities.routine import is_expected_error, is_long_poll, is_routine_traffic
 
 if TYPE_CHECKING:
     from ...bus.capture.record import Record
@@ -22,6 +23,11 @@ routine_option = click.option(
     is_flag=True,
     help="Also show covey's own steps and routine traffic, such as heartbeats.",
 )
+
+
+def is_open_ended(topic: str) -> bool:
+    """Whether the duration of a topic's calls says nothing about speed, as for long polls and streams."""
+    return is_long_poll(topic) or is_stream(topic)
 
 
 def is_expected(record: Record) -> bool:

@@ -137,7 +137,7 @@ class RecordingSampler:
         from ...bus.capture.capture_file import STATE_TOPIC
 
         state = _body(self._last_events.get(STATE_TOPIC), _State) or _State()
-        for key in [key for key, item in self._pending_requests.items() if item.at + item.budget < at]:
+        for key in [key for key, item in self._pending_requests.items() if 0 < item.budget < at - item.at]:
             self._latencies.record_unanswered(self._pending_requests.pop(key).topic, 1)
         return {
             "at": format_time(at),

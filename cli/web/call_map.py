@@ -11,10 +11,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ...bus.capture.record import Record
-from ...config.utilities.routine import is_long_poll
 from ..tap.open_requests import OpenRequests, latency_ms
 from ..tap.processes import ANONYMOUS, Processes, service_of
-from ..tap.routine import is_expected, is_routine
+from ..tap.routine import is_expected, is_open_ended, is_routine
 
 MAX_EDGES = 200
 """Pairs of caller and service. Calls between further pairs are counted as `unmapped`, until some are idle."""
@@ -94,10 +93,10 @@ class CallMap:
             self._unmapped += 1
 
     def _count_response(self, request: Record, response: Record) -> None:
-        """Add a response to its request's edge: any unexpected error, and the latency unless it is a long poll."""
+        """Add a response to its request's edge: any unexpected error, and the latency unless it is open-ended."""
         if edge := self._edge(request):
             edge.errors += response.kind == "error" and not is_expected(response)
-            if not is_long_poll(request.topic):
+            if not is_open_ended(request.topic):
                 edge.latencies.append(latency_ms(request, response))
 
     def _is_counted(self, request: Record) -> bool:

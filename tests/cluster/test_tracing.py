@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import shutil
 import socket
@@ -10,14 +11,14 @@ import sys
 import threading
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from importlib.metadata import distribution
 from pathlib import Path
 from textwrap import dedent
 
 import covey
 import pytest
-from covey.plugins.builtin.tracing import export, middleware, names
+from covey.plugins.builtin.tracing import durations, export, middleware, names
 from covey.testing import Cluster
 from opentelemetry import baggage, context, trace
 from opentelemetry.sdk.trace import TracerProvider
@@ -69,7 +70,14 @@ async def bus(shared: Cluster, spans: InMemorySpanExporter) -> AsyncIterator[cov
     async def refuse(password: str) -> None:
         raise covey.Refused(f"{password} is wrong")
 
-    handlers = {handler.__name__: handler for handler in (echo, relay, announce, refuse)}
+    async def count(crashes: bool = False) -> AsyncIterator[int]:
+        for number in range(10_000):  # These need several pulls.
+            yield number
+        await bus.call("traced", "echo")
+        if crashes:
+            raise RuntimeError("a bug")
+
+    handlers = {handler.__name__: handler for handler in (echo, relay, announce, refuse, count)}
     async with covey.connect(shared[1].state, middleware=["opentelemetry"]) as bus, bus.serve("traced", handlers):
         yield bus
 
@@ -87,6 +95,45 @@ async def test_nested_calls_continue_the_current_span(bus: covey.Connection, spa
     ]
     assert [span.parent.span_id for span in chain[:-1]] == [span.context.span_id for span in chain[1:]]
     assert dict(chain[0].attributes).items() >= {"rpc.system.name": "covey", "rpc.method": "traced/echo"}.items()
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_a_stream_has_one_span_on_each_side_and_no_duration(
+    bus: covey.Connection, spans: InMemorySpanExporter, monkeypatch: pytest.MonkeyPatch, crashes: bool
+) -> None:
+    timed = []
+    for histogram in (durations.CLIENT_CALL, durations.SERVER_CALL):
+        monkeypatch.setattr(histogram, "record", lambda _, attributes: timed.append(attributes["rpc.method"]))
+    with pytest.raises(covey.InternalError) if crashes else nullcontext():
+        async with bus.stream("traced", "count", crashes=crashes) as numbers:
+            _ = [number async for number in numbers]
+    chain = spans.get_finished_spans()
+    assert [(span.kind.name, span.name, span.status.is_ok) for span in reversed(chain)] == [
+        ("CLIENT", "traced/count", not crashes),
+        ("SERVER", "traced/count", not crashes),
+        ("CLIENT", "traced/echo", True),
+        ("SERVER", "traced/echo", True),
+    ]
+    assert [span.parent.span_id for span in chain[:-1]] == [span.context.span_id for span in chain[1:]]
+    assert timed == ["traced/echo", "traced/echo"]
+
+
+async def test_both_spans_fail_if_a_streams_provider_stops(
+    shared: Cluster, bus: covey.Connection, spans: InMemorySpanExporter
+) -> None:
+    def count() -> Iterator[int]:
+        yield from itertools.count()
+
+    async with (
+        covey.connect(shared[1].state, middleware=["opentelemetry"]) as provider,
+        provider.serve("doomed", {"count": count}),
+        bus.stream("doomed", "count") as numbers,
+    ):
+        await provider.close()
+        with pytest.raises(covey.ServiceDied):
+            _ = [number async for number in numbers]
+    await wait_until(lambda: len(spans.get_finished_spans()) == 2)
+    assert [(span.name, span.status.is_ok) for span in spans.get_finished_spans()] == [("doomed/count", False)] * 2
 
 
 async def test_a_send_has_a_producer_and_a_linked_consumer(bus: covey.Connection, spans: InMemorySpanExporter) -> None:

@@ -189,6 +189,25 @@ def test_a_stream_above_the_rate_fails_no_call(load: Load, pythons: dict[int, st
         assert stakes.cluster.count_bytes("to_far") > REMOTE.bytes_per_second * BRIEF_SECONDS / 10, "nothing streamed"
 
 
+@pytest.mark.parametrize("rivals", [(), (Traffic.replies, Traffic.requests)], ids=["alone", "beside_calls"])
+def test_bulk_streams_survive_and_cost_nothing(rivals: Sequence[Load]) -> None:
+    with cluster_with_stakes(LOSSY, {}) as stakes:
+        traffics = both_directions(stakes, 2 * LOSSY.bytes_per_second)
+        asyncio.run(run_traffic(stakes, traffics, [([Traffic.streams, *rivals], BRIEF_SECONDS)]))
+    assert_only_overload(traffics)
+    if not rivals:
+        for traffic in traffics:
+            assert_no_errors(traffic)
+            assert traffic.outcomes["large item"][OK] and traffic.outcomes["small item"][OK]
+
+
+def test_a_stream_survives_its_readers_upload() -> None:
+    with cluster_with_stakes(LOSSY, {}) as stakes:
+        traffic = Traffic(stakes.cluster[NEAR], stakes.cluster[FAR], LOSSY.bytes_per_second)
+        asyncio.run(run_traffic(stakes, [traffic], [([Traffic.stream_beside_upload], BRIEF_SECONDS)]))
+    assert_only_overload([traffic])
+
+
 async def exchange_largest_messages(traffic: Traffic) -> None:
     async with traffic.connected(), traffic.source.connect() as source, traffic.sink.connect() as sink:
         await traffic.send_request(source, MAX_BODY_BYTES)

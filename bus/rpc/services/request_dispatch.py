@@ -293,6 +293,7 @@ class RequestDispatcher:
             envelope.source,
             uid=envelope.uid,
             role=role_of(envelope),
+            is_stream=verb.is_stream,
         )
         wrapping = Wrapping(service.middleware, "incoming", message)
         try:

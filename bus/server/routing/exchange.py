@@ -174,12 +174,11 @@ class Exchange:
         """Drop requests that have timed out, which their callers report themselves, and retry those that wait."""
         for source, number in self.pending.select(lambda entry: entry.expires_at < now):
             pending = self.pending.pop(source, number)
-            self._counters["expired"] += 1
-            self.latencies.record_unanswered(pending.topic, 1, pending.route)
+            self.failures.record_expired(source, (number,), pending.topic, pending.causes, pending.route)
             self._record_missed_call(pending)
         for job in self.pools.expire(now):
-            self._counters["expired"] += 1
-            self.latencies.record_unanswered(job.envelope.topic, 1, job.origin.route)
+            request = job.envelope
+            self.failures.record_expired(job.source, request.ids, request.topic, request.causes, job.origin.route)
         self.latencies.sweep(now)
         self.responses.sweep(now)
         outputs = self.locator.sweep(now)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from ....errors import (
     CoveyError,
     Overloaded,
+    Timeout,
     not_run,
 )
 from ... import codec
@@ -22,8 +23,10 @@ from ...peers.endpoints import (
     LocalClient,
     Output,
     Pending,
+    Route,
     broker_message,
 )
+from ...streams import is_stream
 from .directory import Directory
 from .jobs import Job
 from .latencies import Latencies
@@ -86,6 +89,19 @@ class Failures:
             error = make_error(pending)
             outputs += self.make_error(pending.origin, tuple(ids), pending.source, pending.topic, pending.causes, error)
         return outputs
+
+    def record_expired(
+        self, source: str, ids: tuple[int, ...], topic: str, causes: tuple[str, ...], route: Route
+    ) -> None:
+        """Count a request that has timed out. Its caller reports that itself, and gets no response.
+
+        A tap cannot tell a stream that never started from one that is open, so that gets an error for the taps alone.
+        """
+        self._counters["expired"] += 1
+        self._latencies.record_unanswered(topic, 1, route)
+        if ids and is_stream(topic):
+            envelope = Envelope(Kind.ERROR, ids, f"bus@{self._directory.node.number}", source, topic, causes=causes)
+            self.on_error(envelope, codec.encode_error(Timeout("the stream did not start within its timeout")))
 
     def replace_dropped_reply(self, origin: Endpoint, response: Envelope) -> list[Output]:
         """Return the error that replaces a response which can be neither sent nor held."""

@@ -12,7 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-from ...streams import PROVIDER_PREFIX, START_SUFFIX
+from ...streams import PROVIDER_PREFIX, START_SUFFIX, is_stream
 from ...transport.counted_names import CountedNames
 from ...transport.priorities import without_user_label
 from ..interface import LatencyHistogram, Side
@@ -66,8 +66,13 @@ class Latencies:
         """For the previous and the current period, the buckets of each histogram before its first use in it."""
 
     def record_response(self, topic: str, seconds: float, count: int, error: bool, route: Route = "local") -> None:
-        """Record `count` responses with the same latency."""
-        histogram = self._cache[route].get(topic) or self._ensure_cached_histogram(route, topic)
+        """Record `count` responses with the same latency. The end of a stream counts only if it is an error."""
+        histogram = self._cache[route].get(topic)
+        if histogram is None:
+            histogram = self._ensure_cached_histogram(route, topic)
+            if is_stream(topic):  # Its latency is that of its start, which was recorded under the method's topic.
+                histogram.errors += count if error else 0
+                return
         bucket = int(seconds * 1e6)
         # Small values get one bucket per microsecond. Larger ones keep only their leading `_BITS` bits, and each bit
         # that is dropped moves them up by one doubling's worth of buckets.
@@ -113,8 +118,9 @@ class Latencies:
 
     def _ensure_cached_histogram(self, route: Route, topic: str) -> Histogram:
         """Return and cache a topic's histogram. If there are too many topics, return the shared histogram `OTHER`."""
-        if topic.startswith(PROVIDER_PREFIX) or topic.endswith(START_SUFFIX):
-            return Histogram()  # Neither a stream's duration nor the wait for its items is a latency.
+        if topic.startswith(PROVIDER_PREFIX):
+            return Histogram()  # The wait for a stream's items is not a latency.
+        topic = topic.removesuffix(START_SUFFIX)  # So the end of a stream is always a cache miss.
         name = without_user_label(topic)
         if not self._names.admit(name):
             return self._ensure_histogram(route, OTHER)

@@ -11,7 +11,7 @@ import msgspec
 
 from ...messages import Envelope, Kind
 from ...peers.endpoints import Connection, LocalClient, Output, broker_message
-from ...streams import START_SUFFIX, STARTED
+from ...streams import START_SUFFIX, STARTED, is_stream
 from .latencies import Latencies
 from .pending import PendingRequests
 
@@ -27,7 +27,7 @@ def forward_start(
     """Forward the control message `STARTED` towards the caller, which gets it as a first reply."""
     caller, ids = envelope.destination, envelope.ids[:1]
     pending = requests.find(caller, ids[0]) if ids else None
-    if pending is None or pending.target != sender or not pending.topic.endswith(START_SUFFIX):
+    if pending is None or pending.target != sender or not is_stream(pending.topic):
         return []
     if len(body) > MAX_CONFIRMATION_BYTES:
         return []

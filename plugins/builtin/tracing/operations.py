@@ -51,7 +51,8 @@ def describe_call(message: Message, kind: SpanKind) -> Operation:
         span_attributes |= _controller_attributes(method, message.body)
     name = rpc_method if template else SYSTEM
     duration = durations.SERVER_CALL if kind is SpanKind.SERVER else durations.CLIENT_CALL
-    return Operation(name, kind, metric_attributes, span_attributes, duration)
+    # A stream may last for hours, and would look like a slow call.
+    return Operation(name, kind, metric_attributes, span_attributes, None if message.is_stream else duration)
 
 
 def _to_rpc_method(topic: str) -> str:

@@ -331,6 +331,12 @@ def test_batches_have_the_priority_of_bulk_transfers_but_renewals_do_not() -> No
     assert {priority(Kind.REQUEST, RENEW), priority(Kind.REPLY, RENEW)} == {Priority.CALL}
 
 
+def test_a_renewal_may_overtake_the_readers_other_requests() -> None:
+    renewal = Envelope(Kind.REQUEST, (1,), "client-1@1", "stream/client-2@2", f"stream/client-2.{RENEW}")
+    upload = Envelope(Kind.REQUEST, (2,), "client-1@1", "files@2", "files.write")
+    assert flow_of(renewal, 100) != flow_of(upload, 10_000_000)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("stopped", [1, 2])
 async def test_a_broker_that_stops_breaks_the_stream(folder: Path, stopped: int, short_silence: None) -> None:

@@ -77,7 +77,8 @@ class Traffic:
             subscriber = await enter(self.sink.connect())
             self._subscription = await enter(subscriber.subscribe("load.*", node=self.source.name))
             giver = await enter(self.source.connect())
-            await enter(giver.serve("source", {"give": self._make_body}))
+            methods = {"give": self._make_body, "pour": self._yield_bodies, "count": lambda data: len(data)}
+            await enter(giver.serve("source", methods))
             taker = await enter(self.sink.connect())
             await enter(taker.serve("sink", {"take": self._is_intact}))
             self._reader = asyncio.create_task(self._read_events())
@@ -87,6 +88,10 @@ class Traffic:
     def _make_body(self, number: int, size: int) -> bytes:
         offset = number * size % MIB
         return self._noise[offset : offset + size]
+
+    async def _yield_bodies(self, size: int) -> AsyncIterator[bytes]:
+        for number in itertools.count():
+            yield self._make_body(number, size)
 
     def _is_intact(self, number: int, size: int, data: bytes) -> bool:
         return data == self._make_body(number, size)
@@ -181,6 +186,35 @@ class Traffic:
             self._repeat_on(self.sink, "small write", write, self.bytes_per_second),
             self._repeat_on(self.sink, "brief lock", lock, self.bytes_per_second),
         )
+
+    # Streams, which take what the line carries
+
+    async def streams(self) -> None:
+        async with self.sink.connect() as bus:
+            large = self._read_stream(bus, "large item", MIB)
+            await run_until_first_ends(large, self._read_stream(bus, "small item", 100))
+
+    async def stream_beside_upload(self) -> None:
+        """The reader's own huge requests take longer on a slow line than a stream may be silent."""
+
+        async def upload() -> None:
+            data = self._make_body(0, MAX_BODY_BYTES)
+            await bus.call("source", "count", data=data, node=self.source.name, timeout=CALL_TIMEOUT_SECONDS)
+
+        async def upload_once_started() -> None:
+            await wait_until(lambda: self.outcomes["small item"][OK])
+            await self._repeat("upload", upload, MAX_BODY_BYTES)
+
+        async with self.sink.connect() as bus:
+            await run_until_first_ends(self._read_stream(bus, "small item", 100), upload_once_started())
+
+    async def _read_stream(self, bus: covey.Connection, name: str, size: int) -> None:
+        numbers = itertools.count()
+        async with bus.stream("source", "pour", size=size, node=self.source.name) as items:
+            async for item in items:
+                assert self._is_intact(next(numbers), size, item)
+                self.outcomes[name][OK] += 1
+        raise AssertionError("an endless stream has ended")
 
     # The registry. Its data crosses the line to and from the primary, wherever that is.
 
