@@ -77,7 +77,7 @@ class Traffic:
             subscriber = await enter(self.sink.connect())
             self._subscription = await enter(subscriber.subscribe("load.*", node=self.source.name))
             giver = await enter(self.source.connect())
-            methods = {"give": self._make_body, "pour": self._yield_bodies, "count": lambda data: len(data)}
+            methods = {"give": self._make_body, "pour": self._yield_bodies, "take": self._is_intact}
             await enter(giver.serve("source", methods))
             taker = await enter(self.sink.connect())
             await enter(taker.serve("sink", {"take": self._is_intact}))
@@ -198,8 +198,8 @@ class Traffic:
         """The reader's own huge requests take longer on a slow line than a stream may be silent."""
 
         async def upload() -> None:
-            data = self._make_body(0, MAX_BODY_BYTES)
-            await bus.call("source", "count", data=data, node=self.source.name, timeout=CALL_TIMEOUT_SECONDS)
+            arguments = {"number": 0, "size": MAX_BODY_BYTES, "data": self._make_body(0, MAX_BODY_BYTES)}
+            assert await bus.call("source", "take", arguments, node=self.source.name, timeout=CALL_TIMEOUT_SECONDS)
 
         async def upload_once_started() -> None:
             await wait_until(lambda: self.outcomes["small item"][OK])
