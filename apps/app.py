@@ -45,6 +45,9 @@ class App:
 
     def method(self, function: Function) -> Function:
         """Serve a function as the method of its name. `covey.verb` can give it another role than operator."""
+        if not (callable(function) and hasattr(function, "__name__")):
+            hint = "write @app.method without arguments: the method has the name of its function"
+            raise covey.UsageError(f"expected a function, not {function!r}", hint)
         if function.__name__ in self._handlers.methods:
             raise covey.UsageError(f"the app '{self.name}' already has a method '{function.__name__}'")
         self._handlers.methods[function.__name__] = function
@@ -83,7 +86,7 @@ class App:
         """Run the jobs of a queue. The function's parameters and `options` are those of `Queue.work`.
 
         With `cron` or `every`, the app also adds a job without a body for each slot, once in the cluster. `cron` is in
-        UTC unless `timezone` names another zone. `every` is in seconds, or is a text such as "5m".
+        UTC unless `timezone` names another zone. `every`, `timeout` and `drain` are seconds, or texts such as "5m".
         """
         _require_name(queue, '@app.job("QUEUE")')
         schedule = make_schedule(cron, timezone, every)
@@ -110,7 +113,7 @@ class App:
         run_until_signal(partial(self.running, state, cluster=cluster))
 
     def _plan(self, queue: str) -> QueuePlan:
-        return self._handlers.queues.setdefault(queue, QueuePlan(queue))
+        return self._handlers.queues.setdefault(queue, QueuePlan(queue, self.name))
 
 
 def _require_name(name: object, usage: str) -> None:

@@ -15,9 +15,10 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import filterfalse
 from typing import Any, TypeVar
 
 import covey
@@ -25,7 +26,9 @@ import covey
 from .events import EventReader
 from .handler import BodyHandler, Connections, Function, make_method, needs_blocking_connection, run_on_own_thread
 from .jobs import QueuePlan, working
+from .listing import list_subscriptions
 from .scheduler import Scheduler
+from .unhandled import UnhandledJobs
 
 log = logging.getLogger(__name__)
 
@@ -134,15 +137,26 @@ class Copy:
             offloaded = covey.Offloaded(methods, run_on_own_thread, one_thread=False)
             await self._enter(self._stack, partial(bus.serve, self.name, offloaded, shared="cluster"))
 
+        # The workers have a connection of their own, so that calls do not pay for their middleware.
+        workers_bus = bus
+        if routes:
+            middleware = [*self._middleware, UnhandledJobs()]
+            connecting = covey.connect(state, cluster=cluster, middleware=middleware, wait_for_ready=True)
+            workers_bus = await self._stack.enter_async_context(connecting)
+        schedulers = await self._prepare_schedulers(state, cluster)
+
         self._stack.push_async_callback(self._stop_consumers)
         for reader in self.readers:
             self._add_consumer().push_async_callback(self._stop_reading, reader, self._spawn(reader.run()))
         for name, plan in self.handlers.queues.items():
             on_stuck = partial(self._fail_as_stuck, f"slots for the queue '{name}'")
             await self._enter(
-                self._add_consumer(), partial(working, bus.queue(name), routes[name], plan.options, on_stuck)
+                self._add_consumer(), partial(working, workers_bus.queue(name), routes[name], plan.options, on_stuck)
             )
-        await self._start_schedulers(state, cluster)
+        for scheduler in schedulers:
+            self._stack.push_async_callback(_cancel, self._spawn(scheduler.run()))
+        if routes:
+            await self._warn_of_unhandled_subscriptions(workers_bus)
         self._stack.push_async_callback(_cancel, self._spawn(self._watch_threads(threads)))
 
     async def _connect(self, state: State, cluster: str | None, threads: covey.HandlerThreads) -> None:
@@ -168,13 +182,25 @@ class Copy:
         await self._stack.enter_async_context(reader.subscription)
         return reader
 
-    async def _start_schedulers(self, state: State, cluster: str | None) -> None:
+    async def _prepare_schedulers(self, state: State, cluster: str | None) -> list[Scheduler]:
         plans = [plan for plan in self.handlers.queues.values() if None in plan.functions]
-        if plans:
-            # The schedulers' polls are not the program's messages, so their connection has no middleware.
-            bus = await self._stack.enter_async_context(covey.connect(state, cluster=cluster, wait_for_ready=True))
-            for plan in plans:
-                self._stack.push_async_callback(_cancel, self._spawn(Scheduler(bus, plan).run()))
+        if not plans:
+            return []
+        # The schedulers' polls are not the program's messages, so their connection has no middleware.
+        # Nor does it wait for the queue's component, which in a new cluster only the first worker starts.
+        connect = partial(covey.connect, state, cluster=cluster)
+        bus = await self._when_node_allows(lambda: self._stack.enter_async_context(connect()))
+        schedulers = [Scheduler(bus, plan) for plan in plans]
+        await asyncio.gather(*(scheduler.prepare() for scheduler in schedulers))
+        return schedulers
+
+    async def _warn_of_unhandled_subscriptions(self, bus: covey.Connection) -> None:
+        with suppress(covey.CoveyError):  # A warning is not worth a failed start.
+            subscriptions = await list_subscriptions(bus)
+            for name, plan in self.handlers.queues.items():
+                for topic in filterfalse(plan.handles, subscriptions.get(name, ())):
+                    message = "the queue '%s' gets '%s', which has no handler here; see `covey queue unsubscribe`"
+                    log.warning(message, name, topic)
 
     def _add_consumer(self) -> AsyncExitStack:
         self._consumers.append(AsyncExitStack())

@@ -1,4 +1,4 @@
-"""Hands the plain events of a topic to one function, one at a time and in order."""
+"""Hands the plain events of a topic to one function, in order, and one at a time unless a thread hangs."""
 
 from __future__ import annotations
 
@@ -57,7 +57,14 @@ class EventReader:
             reader = asyncio.current_task()
             if reader and reader.cancelling():  # Any other CancelledError is the handler's own failure.
                 raise
-            self.last_error = error
-            reason = f"it took more than {HANDLER_SECONDS:g} s" if limit.expired() else error
-            unexpected = None if isinstance(error, covey.CoveyError) else error
-            log.error("%s failed on an event of '%s': %s", self._handler.name, event.topic, reason, exc_info=unexpected)
+            failure = self._make_timeout() if limit.expired() else error
+            self.last_error = failure
+            unexpected = None if isinstance(failure, covey.CoveyError) else failure
+            name = self._handler.name
+            log.error("%s failed on an event of '%s': %s", name, event.topic, failure, exc_info=unexpected)
+
+    def _make_timeout(self) -> covey.Timeout:
+        message = f"it took more than {HANDLER_SECONDS:g} s"
+        if self._handler.is_async:
+            return covey.Timeout(f"{message}, and was cancelled")
+        return covey.Timeout(f"{message}; its thread cannot be stopped, so the next events are handled while it runs")

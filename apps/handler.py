@@ -57,12 +57,13 @@ class BodyHandler:
 
     Its first parameter, if any, gets the body. A later one named `context_name` gets the *context*, which is the
     `RunningJob` or the `Event`. The first one gets the context instead if it has that name, and either its annotation
-    says so or the body `is_empty`.
+    says so or the body `is_empty`, as in a scheduled job. A parameter for such a body needs a default.
     """
 
     def __init__(self, function: Function, context_name: str, is_empty: bool = False) -> None:
         self._arguments = function, context_name, is_empty
         self._function = function
+        self._is_empty = is_empty
         signature = covey.HandlerSignature(function)
         self.is_async = signature.is_async
         first = next(iter(signature.parameters), None)
@@ -76,13 +77,15 @@ class BodyHandler:
         # If a bound `bus` precedes the body, the body can only be passed by name.
         is_named = body_name and signature.parameters[body_name].kind is inspect.Parameter.POSITIONAL_OR_KEYWORD
         self._body_keyword = body_name if is_named and isinstance(function, partial) else None
-        self._check_callable(signature, {body_name, context_name})
+        self._check_callable(signature, {context_name} if is_empty else {body_name, context_name})
 
     def _check_callable(self, signature: covey.HandlerSignature, supplied: set[str | None]) -> None:
         for name, parameter in signature.parameters.items():
             is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
             if name not in supplied and parameter.default is parameter.empty and not is_variadic:
                 hint = "a handler takes the body, `bus`, and `job` if it has a queue or else `event`"
+                if self._is_empty:
+                    hint = "a scheduled job has no body, so its handler takes only `bus` and `job`"
                 raise covey.UsageError(f"nothing supplies the parameter `{name}` of {self.name}", hint)
         if inspect.isgeneratorfunction(self._function) or inspect.isasyncgenfunction(self._function):
             raise covey.UsageError(f"{self.name} cannot be a handler: it is a generator", "return the result")
@@ -100,7 +103,7 @@ class BodyHandler:
     def call(self, body: Any, context: object) -> Any:
         """Validate the body, and call the function on this thread. Raises BadArguments if the body is invalid."""
         keywords = {self._context_name: context} if self._context_name else {}
-        if self._validate is None:
+        if self._validate is None or (self._is_empty and body is None):
             return self._function(**keywords)
         if self._body_keyword:
             return self._function(**keywords, **{self._body_keyword: self._validate(body)})

@@ -1,4 +1,4 @@
-"""Lists a queue's jobs, with the method that the manual describes for programs in any language."""
+"""Lists jobs and subscriptions, with the methods that the manual describes for programs in any language."""
 
 from __future__ import annotations
 
@@ -34,6 +34,20 @@ class Listing(msgspec.Struct):
 
     jobs: list[ListedJob]
     cutoff: _Cutoff
+
+
+class _QueueStats(msgspec.Struct):
+    name: str
+    topics: list[str] = []
+
+
+class _Stats(msgspec.Struct):
+    queues: list[_QueueStats]
+
+
+async def list_subscriptions(bus: covey.Connection) -> dict[str, list[str]]:
+    """Return the patterns that each queue is subscribed to."""
+    return {queue.name: queue.topics for queue in (await bus.call_as(_Stats, QUEUE_SERVICE, "stats")).queues}
 
 
 async def list_jobs(bus: covey.Connection, queue: str, state: str | None = None) -> Listing:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, tzinfo
@@ -14,12 +15,39 @@ from cronsim import CronSim, CronSimError
 
 MIN_INTERVAL_SECONDS = 0.1
 
+SLOT_ID_PREFIX = "covey-schedule:"
+
+CRON_FIELD_COUNT = 5
+CRON_ALIASES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+
 
 class Schedule(NamedTuple):
-    """`text` identifies the schedule, and `slot_after` returns the first slot after a time."""
+    """`slot_after` returns the first slot after a time."""
 
-    text: str
     slot_after: Callable[[float], float]
+
+    def latest_slot(self, first: float, now: float) -> float:
+        """Return the last slot from `first` up to `now`, without visiting all of a long outage's slots."""
+        seconds = 1.0
+        while now - seconds > first and self.slot_after(now - seconds) > now:
+            seconds *= 2
+        latest = max(first, now - seconds)
+        while (following := self.slot_after(latest)) <= now:
+            latest = following
+        return latest
+
+
+def slot_id_prefix(app_name: str) -> str:
+    """Return how the ids of an app's scheduled jobs begin. The slot follows. Not every name would fit into an id."""
+    return f"{SLOT_ID_PREFIX}{hashlib.sha256(app_name.encode()).hexdigest()[:16]}:"
 
 
 def make_schedule(cron: str | None, timezone: str | None, every: float | timedelta | str | None) -> Schedule | None:
@@ -31,8 +59,7 @@ def make_schedule(cron: str | None, timezone: str | None, every: float | timedel
     if timezone is not None:
         raise covey.UsageError("`timezone` needs `cron`")
     if every is not None:
-        seconds = _read_interval(every)
-        return Schedule(f"every {seconds!r}", partial(_multiple_after, seconds))
+        return Schedule(partial(_multiple_after, _read_interval(every)))
     return None
 
 
@@ -42,12 +69,16 @@ def _make_cron_schedule(cron: str, timezone: str | None) -> Schedule:
         zone = UTC if timezone is None else ZoneInfo(timezone)
     except (KeyError, ValueError, OSError):
         raise covey.UsageError(f"unknown time zone {timezone!r}", "write it like Europe/Berlin") from None
+    hint = "the fields are minute, hour, day of the month, month and weekday; for seconds, use `every`"
+    # The library would read a sixth field as seconds and put it first, whereas some others read it as the year.
+    if not isinstance(cron, str) or len(CRON_ALIASES.get(cron, cron).split()) != CRON_FIELD_COUNT:
+        raise covey.UsageError(f"invalid cron expression {cron!r}: expected five fields or a name like @daily", hint)
+    cron = CRON_ALIASES.get(cron, cron)
     try:
         next(CronSim(cron, datetime.now(zone)))
     except (CronSimError, StopIteration) as error:
-        message = f"invalid cron expression {cron!r}: {str(error) or 'it never matches'}"
-        raise covey.UsageError(message, "the fields are minute, hour, day of the month, month and weekday") from None
-    return Schedule(f"{' '.join(cron.split())} {zone}", partial(_match_after, cron, zone))
+        raise covey.UsageError(f"invalid cron expression {cron!r}: {str(error) or 'it never matches'}", hint) from None
+    return Schedule(partial(_match_after, cron, zone))
 
 
 def _match_after(cron: str, zone: tzinfo, time: float) -> float:
@@ -64,15 +95,20 @@ def _multiple_after(seconds: float, time: float) -> float:
     return count * seconds
 
 
-def _read_interval(every: float | timedelta | str) -> float:
-    if isinstance(every, str):
+def read_seconds(duration: float | timedelta | str) -> float:
+    """Return a duration in seconds; raises UsageError for an invalid text."""
+    if isinstance(duration, str):
         from pydantic import TypeAdapter, ValidationError  # Only a program that uses a text pays for this import.
 
         try:
-            every = TypeAdapter[float](covey.Duration).validate_python(every)
+            return TypeAdapter[float](covey.Duration).validate_python(duration)
         except ValidationError:
-            raise covey.UsageError(f"{every!r} is not a duration", 'write it like "30s" or "5m"') from None
-    seconds = every.total_seconds() if isinstance(every, timedelta) else every
+            raise covey.UsageError(f"{duration!r} is not a duration", 'write it like "30s" or "5m"') from None
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def _read_interval(every: float | timedelta | str) -> float:
+    seconds = read_seconds(every)
     if not MIN_INTERVAL_SECONDS <= seconds < math.inf:
         raise covey.UsageError(f"`every` must be at least {MIN_INTERVAL_SECONDS:g} seconds, not {every!r}")
     return float(seconds)

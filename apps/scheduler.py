@@ -1,38 +1,39 @@
 """Turns a schedule into jobs, without a leader and without state outside the queue.
 
-Every copy of the app keeps a delayed job for the next slot in the queue. Its id names the schedule and the slot, so the
-copies add one job between them. They all read the time from the queue, so their own clocks do not matter. If no copy
-runs at the slot, that job waits, and is the one run that is made up.
+Every copy of the app keeps a delayed job for the next slot in the queue. Its id names the app and the slot, so the
+copies add one job between them, even if their schedules differ. They all read the time from the queue, so their own
+clocks do not matter.
 
-A copy also removes the delayed jobs of other schedules. While a deployment has copies with two schedules, they remove
-each other's jobs. So each adds its job again when the slot has come, and a schedule lasts as long as its last copy.
+When slots have passed, a copy adds the job of the latest one, which usually exists already. That makes up for an
+outage. A copy that starts learns of an outage from the job that has been waiting since its beginning.
+
+A copy also removes its app's jobs for other future slots. While a deployment has copies with two schedules, they remove
+each other's jobs. But each adds its job again when the slot has come, so a schedule lasts as long as its last copy.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 import time
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import NoReturn
 
 import covey
 
 from .jobs import QueuePlan, attempts_within
 from .listing import QUEUE_SERVICE, ListedJob, list_jobs
-from .schedule import Schedule
+from .schedule import Schedule, slot_id_prefix
 
 log = logging.getLogger(__name__)
-
-ID_PREFIX = "covey-schedule:"
 
 CHECK_SECONDS = 10.0
 UNSCHEDULED_CHECK_SECONDS = 60.0
 """A queue without a schedule is checked too, because an earlier version of the app may have had one."""
 
 MAX_LATE_SECONDS = 60.0
-"""How long after its slot a job may be added. The queue keeps a done job for longer, so it cannot run twice."""
+"""For this long after its slot, adding a job cannot run it twice, because the queue keeps a done job for longer."""
 
 IMMINENT_SECONDS = 0.5
 """Another schedule's job stays if it is due this soon. Its copy may have seen it at the slot, and not look again."""
@@ -41,22 +42,33 @@ MAX_DELAY_SECONDS = 366 * 86_400
 """The longest delay that `put` accepts."""
 
 
-def _id_prefix(schedule: Schedule) -> str:
-    return f"{ID_PREFIX}{hashlib.sha256(schedule.text.encode()).hexdigest()[:8]}:"
+def _slot_of(job: ListedJob) -> float:
+    return float(job.id.rpartition(":")[2])
 
 
-def _is_unstarted_slot(job: ListedJob) -> bool:
-    return job.id.startswith(ID_PREFIX) and job.attempt == 0 and job.error is None
+def _format_slot(slot: float) -> str:
+    return datetime.fromtimestamp(slot, UTC).isoformat()
 
 
 class Scheduler:
-    """Keeps the scheduled jobs of one queue in line with its plan."""
+    """Keeps an app's scheduled jobs in one queue in line with its plan."""
 
     def __init__(self, bus: covey.Connection, plan: QueuePlan) -> None:
         self._bus = bus
         self._plan = plan
         self._queue = bus.queue(plan.name)
+        self._id_prefix = slot_id_prefix(plan.app_name)
         self._next_slot: float | None = None
+        """The first slot that this copy has yet to see pass."""
+        self._queued_slot: float | None = None
+        """The latest slot that is known to have had a job."""
+
+    async def prepare(self) -> None:
+        """Make the first check, before a worker takes the job that shows an outage. `run` repeats one that fails."""
+        with suppress(covey.CoveyError):
+            with suppress(covey.JobNotFound):  # Unlike a listing, this waits for the queue's component to start.
+                await self._queue.job(self._id_prefix).state()
+            await self.check()
 
     async def run(self) -> NoReturn:
         """Check the queue at each slot and in between, also through outages."""
@@ -76,39 +88,67 @@ class Scheduler:
         delayed = await list_jobs(self._bus, self._plan.name, "delayed")
         now = delayed.cutoff.time or time.time()  # A cluster that has never had a job gives no time.
         listed_at = asyncio.get_running_loop().time()
+        planned = {job.id: job for job in self._unstarted_slots(delayed.jobs)}
         if schedule:
-            await self._add_jobs(schedule, now, {job.id for job in delayed.jobs})
+            if self._next_slot is None:
+                await self._find_next_slot(schedule, now, [_slot_of(job) for job in planned.values()])
+            await self._add_passed_slot(schedule, now, any(_slot_of(job) > now for job in planned.values()))
+            slot = self._next_slot = schedule.slot_after(now)
+            if not planned.pop(self._job_id(slot), None) and slot - now <= MAX_DELAY_SECONDS:
+                await self._add_job(schedule, slot, now)
+            self._queued_slot = slot
             await self._merge_waiting_runs()
-        for job in filter(_is_unstarted_slot, delayed.jobs):
-            is_own = schedule is not None and job.id.startswith(_id_prefix(schedule))
-            is_imminent = job.due is not None and job.due < now + IMMINENT_SECONDS
-            if not (is_own or is_imminent):
+        for job in planned.values():
+            if _slot_of(job) >= now + IMMINENT_SECONDS:
                 await self._remove(job)
         if self._next_slot is None:
             return UNSCHEDULED_CHECK_SECONDS
         elapsed = asyncio.get_running_loop().time() - listed_at
         return min(self._next_slot - now - elapsed, CHECK_SECONDS)
 
-    async def _add_jobs(self, schedule: Schedule, now: float, delayed_ids: set[str]) -> None:
-        """Add the job of the next slot, and that of a slot that has just come, in case it was removed."""
-        slots = [schedule.slot_after(now)]
-        if self._next_slot is not None and 0 <= now - self._next_slot < MAX_LATE_SECONDS:
-            slots.insert(0, self._next_slot)
-        for slot in slots:
-            job_id = f"{_id_prefix(schedule)}{slot:.3f}"
-            # By default, retries end at about the following slot. Otherwise failing runs would pile up.
-            attempts = self._plan.options.get("attempts") or attempts_within(schedule.slot_after(slot) - slot)
-            if job_id not in delayed_ids and slot - now <= MAX_DELAY_SECONDS:
-                await self._queue.put(id=job_id, delay=slot - now, attempts=attempts)
-        self._next_slot = slots[-1]
+    def _job_id(self, slot: float) -> str:
+        return f"{self._id_prefix}{slot:.3f}"
+
+    def _unstarted_slots(self, jobs: list[ListedJob]) -> list[ListedJob]:
+        """Return this app's scheduled jobs that no worker has taken yet, the earliest first."""
+        own = (job for job in jobs if job.id.startswith(self._id_prefix))
+        return sorted((job for job in own if job.attempt == 0 and job.error is None), key=_slot_of)
+
+    async def _list_waiting_runs(self) -> list[ListedJob]:
+        return self._unstarted_slots((await list_jobs(self._bus, self._plan.name, "ready")).jobs)
+
+    async def _find_next_slot(self, schedule: Schedule, now: float, delayed_slots: list[float]) -> None:
+        """Continue after the run that waits for a worker, or else from now."""
+        waiting = [_slot_of(job) for job in await self._list_waiting_runs()]
+        overdue = [slot for slot in delayed_slots if slot <= now]  # A queue that has just started may have these.
+        self._next_slot = schedule.slot_after(max(waiting + overdue, default=now))
+
+    async def _add_passed_slot(self, schedule: Schedule, now: float, has_future_job: bool) -> None:
+        """Add the job of the latest slot that has passed since the last check, and log the slots before it."""
+        first = self._next_slot
+        if first is None or first > now:
+            return
+        latest = schedule.latest_slot(first, now)
+        # A job for a future slot shows that another copy has dealt with this one, whose job may have expired since.
+        if has_future_job and now - latest >= MAX_LATE_SECONDS:
+            return
+        job = await self._add_job(schedule, latest, now)
+        skipped = schedule.slot_after(first) if first == self._queued_slot else first
+        if skipped < latest and job.is_new is not False:
+            message = "making up the run of '%s' for %s; skipped those from %s on, unless another copy ran them"
+            log.warning(message, self._plan.name, _format_slot(latest), _format_slot(skipped))
+
+    async def _add_job(self, schedule: Schedule, slot: float, now: float) -> covey.Job:
+        # By default, retries end at about the following slot. Otherwise failing runs would pile up.
+        attempts = self._plan.options.get("attempts") or attempts_within(schedule.slot_after(slot) - slot)
+        return await self._queue.put(id=self._job_id(slot), delay=slot - now, attempts=attempts)
 
     async def _merge_waiting_runs(self) -> None:
         """Keep only the latest of the runs that wait for a worker, so that slow runs build no backlog."""
-        ready = await list_jobs(self._bus, self._plan.name, "ready")
-        waiting = sorted(filter(_is_unstarted_slot, ready.jobs), key=lambda job: job.id.rpartition(":")[2])
-        for job in waiting[:-1]:
+        for job in (await self._list_waiting_runs())[:-1]:
             if await self._remove(job):
-                log.warning("skipped a run of '%s': no worker was free until the next one was due", self._plan.name)
+                message = "skipped a run of '%s' for %s: no worker was free until the next one was due"
+                log.warning(message, self._plan.name, _format_slot(_slot_of(job)))
 
     async def _remove(self, job: ListedJob) -> bool:
         """Remove a job unless it has left the state in which it was listed. Return whether it was removed."""

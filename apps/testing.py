@@ -11,6 +11,7 @@ from .listing import QUEUE_SERVICE, list_jobs
 
 POLL_SECONDS = 0.005
 IDLE_TIMEOUT_SECONDS = 20.0
+DURABLE_HEADER = "covey-durable"
 
 
 async def wait_until_idle(bus: covey.Connection, timeout: float = IDLE_TIMEOUT_SECONDS) -> None:
@@ -68,6 +69,20 @@ async def _look(bus: covey.Connection, copies: list[Copy]) -> tuple[list[str], i
     return pending, finished_count
 
 
+def _make_durability_check(copy: Copy) -> covey.App:
+    """Return an app whose handler fails on a plain event that was meant for the queues of `copy`."""
+
+    async def require_durable(event: covey.Event) -> None:
+        if DURABLE_HEADER not in event.headers:
+            raise covey.UsageError(f"'{event.topic}' was published without durable=True, so no queue got it")
+
+    app = covey.App(f"{copy.name}-check")
+    topics = {topic for plan in copy.handlers.queues.values() for topic in plan.topics}
+    for topic in topics - {"*"}:  # That also matches covey's own events.
+        app.event(topic)(require_durable)
+    return app
+
+
 class Apps:
     """Runs apps in the background of a test. `bus` is a blocking connection to their node."""
 
@@ -78,7 +93,7 @@ class Apps:
 
     def start(self, app: covey.App) -> None:
         """Run an app until the test ends. Return once it is ready, or raise the error of its start."""
-        self.bus.run_async(lambda _: self._start(app))
+        self.bus.run_async(lambda _: self._start_with_check(app))
 
     def wait_until_idle(self, timeout: float = IDLE_TIMEOUT_SECONDS) -> None:
         """The blocking form of `covey.testing.wait_until_idle`."""
@@ -88,6 +103,12 @@ class Apps:
     def stop(self) -> None:
         """Stop all apps, and raise the error of one that has failed."""
         self.bus.run_async(lambda _: self._stop_all())
+
+    async def _start_with_check(self, app: covey.App) -> None:
+        await self._start(app)
+        copy = next(each for each in reversed(running_copies) if each.name == app.name)
+        if any(plan.topics for plan in copy.handlers.queues.values()):
+            await self._start(_make_durability_check(copy))
 
     async def _start(self, app: covey.App) -> None:
         ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -114,7 +135,11 @@ class Apps:
 
 def clear_node(bus: covey.SyncConnection) -> None:
     """Remove what a test's apps have stored: jobs, the subscriptions of queues, and the keys under /app/."""
-    for queue in bus.call(QUEUE_SERVICE, "stats")["queues"]:
+    try:
+        queues = bus.call(QUEUE_SERVICE, "stats")["queues"]
+    except covey.NoService:  # The component starts only when a queue is first used.
+        queues = []
+    for queue in queues:
         for topic in queue.get("topics", ()):
             bus.queue(queue["name"]).unsubscribe(topic)
         while bus.call(QUEUE_SERVICE, "remove", queue=queue["name"])["remaining"]:

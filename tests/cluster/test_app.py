@@ -15,7 +15,7 @@ from typing import Any
 
 import covey
 import pytest
-from covey.apps import copy, events
+from covey.apps import copy, events, scheduler, unhandled
 from covey.testing import Apps, _node_of_apps, apps, wait_until_idle  # noqa: F401
 from support.waiting import TIMEOUT_SECONDS, block_until, wait_until
 
@@ -240,13 +240,86 @@ async def test_hung_methods_and_a_hung_lifespan_end_the_block(
     assert "the lifespan of 'hung' did not end" in caplog.text
 
 
+def test_a_scheduled_handler_needs_no_body(apps: Apps) -> None:
+    app = covey.App("needy")
+    app.job("ticks", every=1)(lambda body: None)
+    with pytest.raises(covey.UsageError, match="parameter `body`"):
+        apps.start(app)
+    app = covey.App("modest")
+    seen = []
+
+    @app.job("ticks", every=0.2, timeout="30s", drain="1s")
+    def tick(count: int = 7) -> None:
+        seen.append(count)
+
+    apps.start(app)
+    assert block_until(lambda: seen)[0] == 7
+
+
+def test_an_old_copy_leaves_a_new_topic_to_the_new_one(apps: Apps, caplog: pytest.LogCaptureFixture) -> None:
+    seen: list[int] = []
+    old = covey.App("shop")
+    old.event("old", queue="audit", attempts=1)(lambda body: None)
+    apps.bus.queue("audit").subscribe("new")
+    apps.start(old)
+    assert "gets 'new', which has no handler" in caplog.text
+    for number in range(20):
+        apps.bus.publish("new", number, durable=True)
+    block_until(lambda: all(job["error"] for job in jobs(apps.bus, "audit")))
+    new = covey.App("shop")
+    new.event("new", queue="audit", attempts=1)(lambda body, job: seen.append(body))
+    apps.start(new)
+    apps.wait_until_idle()
+    assert sorted(seen) == list(range(20))
+    assert caplog.text.count("leaving such jobs to other copies") == 1
+
+
+@pytest.mark.parametrize("isolate", [False, True])
+def test_a_job_that_nobody_handles_fails(apps: Apps, monkeypatch: pytest.MonkeyPatch, isolate: bool) -> None:
+    monkeypatch.setattr(unhandled, "PATIENCE_SECONDS", 2)
+    app = covey.App("shop")
+    app.event("new", queue="audit", isolate=isolate)(os.path.basename)
+    apps.bus.queue("audit").subscribe("old")
+    apps.start(app)
+    apps.bus.publish("old", 1, durable=True)
+    with pytest.raises(AssertionError, match="is failed: no copy with a handler for the topic 'old'"):
+        apps.wait_until_idle()
+
+
+def test_waiting_reports_a_forgotten_durable(apps: Apps) -> None:
+    app = covey.App("shop")
+    app.event("order.*", queue="audit")(lambda body: None)
+    apps.start(app)
+    apps.bus.publish("order.placed", 1)
+    with pytest.raises(AssertionError, match="without durable=True"):
+        apps.wait_until_idle()
+
+
+def test_a_hung_plain_handler_is_reported(apps: Apps, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(events, "HANDLER_SECONDS", 0.1)
+    release = threading.Event()
+    app = covey.App("reader")
+    app.event("hang")(lambda body: release.wait())
+    apps.start(app)
+    apps.bus.publish("hang", 1)
+    try:
+        with pytest.raises(AssertionError, match="next events are handled while it runs"):
+            apps.wait_until_idle()
+    finally:
+        release.set()
+
+
 def scheduled(runs: list[str], **options: Any) -> covey.App:
     app = covey.App("clock")
     app.job("ticks", **options)(lambda job: runs.append(job.id))
     return app
 
 
-async def test_one_missed_run_is_made_up(apps: Apps) -> None:
+def slot_of(job_id: str) -> float:
+    return float(job_id.rpartition(":")[2])
+
+
+async def test_the_latest_missed_run_is_made_up(apps: Apps, caplog: pytest.LogCaptureFixture) -> None:
     runs: list[str] = []
     app = scheduled(runs, every=0.5)
     async with app.running():
@@ -257,7 +330,42 @@ async def test_one_missed_run_is_made_up(apps: Apps) -> None:
     async with app.running() as bus:
         await wait_until(lambda: len(runs) >= 2)
         await wait_until_idle(bus)
-    assert sum(float(run.rpartition(":")[2]) < restarted_at for run in runs) == 1
+    assert min(map(slot_of, runs)) >= restarted_at - 0.5
+    assert "skipped those from" in caplog.text
+
+
+def test_a_run_is_made_up_after_the_queue_was_full(
+    apps: Apps, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    put = covey.Queue.put
+    full_until = time.time() + 2
+    delays = []
+
+    async def put_unless_full(queue: covey.Queue, **options: Any) -> covey.Job:
+        if time.time() < full_until:
+            raise covey.QueueFull("full")
+        delays.append(options["delay"])
+        return await put(queue, **options)
+
+    monkeypatch.setattr(covey.Queue, "put", put_unless_full)
+    monkeypatch.setattr(scheduler, "CHECK_SECONDS", 0.2)
+    runs: list[str] = []
+    apps.start(scheduled(runs, every=0.3))
+    block_until(lambda: runs)
+    assert -0.3 <= delays[0] <= 0
+    assert "skipped those from" in caplog.text
+
+
+def test_apps_that_share_a_queue_run_only_their_own_slots(apps: Apps) -> None:
+    runs: list[str] = []
+    daily = covey.App("daily")
+    daily.job("ticks", cron="@yearly")(lambda: runs.append("daily"))
+    apps.start(daily)
+    [planned] = block_until(lambda: jobs(apps.bus, "ticks"))
+    apps.start(scheduled(runs, every=0.2))
+    block_until(lambda: len(runs) >= 8)
+    assert "daily" not in runs
+    assert planned in jobs(apps.bus, "ticks", "delayed")
 
 
 async def test_a_changed_schedule_leaves_nothing_behind(apps: Apps) -> None:
@@ -273,10 +381,10 @@ async def test_a_changed_schedule_leaves_nothing_behind(apps: Apps) -> None:
 
 def test_two_schedules_both_run_during_a_deployment(apps: Apps) -> None:
     runs: list[str] = []
-    apps.start(scheduled(runs, every=2, concurrency=2))
-    apps.start(scheduled(runs, every=3, concurrency=2))
-    block_until(lambda: len({run.split(":")[1] for run in runs}) == 2 and len(runs) >= 4)
-    assert len(runs) == len(set(runs))
+    apps.start(scheduled(runs, every=1, concurrency=2))
+    apps.start(scheduled(runs, every=1.5, concurrency=2))
+    block_until(lambda: {0, 1, 1.5} <= {slot_of(run) % 3 for run in runs} and len(runs) >= 5)
+    assert len(runs) == len(set(map(slot_of, runs)))
 
 
 def test_a_slow_run_builds_no_backlog(apps: Apps, caplog: pytest.LogCaptureFixture) -> None:

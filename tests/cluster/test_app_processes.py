@@ -14,6 +14,7 @@ from pathlib import Path
 import click
 import covey
 import pytest
+from covey.apps.testing import clear_node
 from covey.cli.root import root
 from covey.testing import Cluster, Node
 from support.waiting import TIMEOUT_SECONDS, block_until
@@ -175,6 +176,14 @@ def test_failures_of_the_start_are_explained(node: Node, program: Program, tmp_p
     for target, code, message in cases:
         assert program.start(node, target).wait(TIMEOUT_SECONDS) == code
         assert message in program.log
+
+
+def test_a_node_that_has_never_used_a_queue_is_cleared(node: Node) -> None:
+    with covey.connect_sync(node.state) as bus:
+        bus.registry.put("/app/key", 1)
+        clear_node(bus)
+        with pytest.raises(covey.NotFound):
+            bus.registry.get("/app/key")
 
 
 def test_a_plugins_run_command_has_precedence(monkeypatch: pytest.MonkeyPatch) -> None:

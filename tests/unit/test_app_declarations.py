@@ -28,6 +28,10 @@ def test_decorators_return_the_function() -> None:
         ({"cron": "* * * * *", "every": 1}, "either"),
         ({"cron": "* * * * *", "timezone": "Mars/Base"}, "unknown time zone"),
         ({"every": 1, "timezone": "UTC"}, "needs `cron`"),
+        ({"cron": "* * * * * *"}, "five fields"),
+        ({"cron": "@reboot"}, "five fields"),
+        ({"cron": 5}, "five fields"),
+        ({"timeout": "soon"}, "not a duration"),
         ({"every": 0}, "at least"),
         ({"every": float("nan")}, "at least"),
         ({"every": "soon"}, "not a duration"),
@@ -58,6 +62,11 @@ def test_conflicting_handlers_are_refused() -> None:
             decorate(handler)
 
 
+def test_a_method_takes_no_name() -> None:
+    with pytest.raises(covey.UsageError, match="expected a function"):
+        covey.App("a").method("name")
+
+
 def slots(start: str, count: int, cron: str | None = None, every: Any = None) -> list[str]:
     """Return the slots after `start`, as days and times in the UTC offset of `start`."""
     schedule = make_schedule(cron, cron and "Europe/Berlin", every)
@@ -79,6 +88,18 @@ def test_a_fixed_time_runs_once_when_summer_time_begins_and_ends() -> None:
 @pytest.mark.parametrize("every", [300, "5m", timedelta(minutes=5)])
 def test_the_slots_of_an_interval_do_not_depend_on_the_start(every: Any) -> None:
     assert slots("2027-01-01T10:03:07Z", 2, every=every) == ["01 10:05", "01 10:10"]
+
+
+def test_cron_takes_names() -> None:
+    assert slots("2027-01-01T10:00Z", 2, "@daily") == ["01 23:00", "02 23:00"]
+
+
+@pytest.mark.parametrize(("cron", "every", "latest"), [("@daily", None, 86_400_000), (None, 0.5, 86_405_000)])
+def test_the_latest_slot_of_a_long_outage_is_found(cron: str | None, every: float | None, latest: float) -> None:
+    schedule = make_schedule(cron, None, every)
+    assert schedule
+    assert schedule.latest_slot(0, 86_405_000.2) == latest
+    assert schedule.latest_slot(latest, 86_405_000.2) == latest
 
 
 def test_default_attempts_last_about_a_day() -> None:

@@ -1,0 +1,79 @@
+"""Jobs that a copy has no handler for.
+
+During a deployment, a copy of another version may have the handler. So such a job is postponed without using an
+attempt. If it keeps coming back, nobody handles it, and it fails, which raises an alert.
+
+An isolated job chooses its handler in a process that remembers nothing. So the choice only raises an error, and
+middleware, which runs in the app's own process, decides what becomes of the job.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import covey
+
+log = logging.getLogger(__name__)
+
+PATIENCE_SECONDS = 300.0
+"""How long a job may keep coming back."""
+
+MIN_DELAY_SECONDS = 0.1
+DELAY_FRACTION = 0.05
+"""The delay grows by this part of the time for which the job has come back, so that a backlog causes little load."""
+
+_DETAIL = "unhandled_subject"
+
+
+def make_unhandled_error(subject: str) -> covey.Retry:
+    """Return the error for a job without a handler. `subject` names its kind, such as its topic."""
+    error = covey.Retry(f"the app has no handler for {subject}")
+    error.details[_DETAIL] = subject
+    return error
+
+
+class _Sightings(NamedTuple):
+    first: float
+    last: float
+
+
+class UnhandledJobs(covey.Middleware):
+    """Postpones or fails the jobs that end with `make_unhandled_error`."""
+
+    def __init__(self) -> None:
+        self._warned: set[tuple[str, str]] = set()
+        self._sightings: OrderedDict[tuple[str, str | None], _Sightings] = OrderedDict()
+        """By queue and id. The job that was seen last is at the end."""
+
+    @contextmanager
+    def incoming(self, message: covey.Message) -> Iterator[None]:
+        """Replace the error of a job without a handler."""
+        try:
+            yield
+        except covey.Retry as error:
+            if _DETAIL not in error.details:
+                raise
+            raise self._decide(message.topic, message.job_id, str(error.details[_DETAIL])) from None
+
+    def _decide(self, queue: str, job_id: str | None, subject: str) -> covey.CoveyError:
+        if (queue, subject) not in self._warned:
+            self._warned.add((queue, subject))
+            log.warning("no handler for %s in the queue '%s': leaving such jobs to other copies", subject, queue)
+        now = time.monotonic()
+        self._forget_before(now - PATIENCE_SECONDS)
+        first = self._sightings.pop((queue, job_id), _Sightings(now, now)).first
+        if now - first >= PATIENCE_SECONDS:
+            return covey.Failed(f"no copy with a handler for {subject} has taken the job in {PATIENCE_SECONDS:g} s")
+        self._sightings[queue, job_id] = _Sightings(first, now)
+        delay = MIN_DELAY_SECONDS + (now - first) * DELAY_FRACTION
+        return covey.Retry(f"the app has no handler for {subject}", after=delay, uses_attempt=False)
+
+    def _forget_before(self, cutoff: float) -> None:
+        """Forget the jobs that have not come back, since another copy has handled them."""
+        while self._sightings and next(iter(self._sightings.values())).last < cutoff:
+            self._sightings.popitem(last=False)
