@@ -15,9 +15,10 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import filterfalse
 from typing import Any, TypeVar
 
 import covey
@@ -25,7 +26,9 @@ import covey
 from .events import EventReader
 from .handler import BodyHandler, Connections, Function, make_method, needs_blocking_connection, run_on_own_thread
 from .jobs import QueuePlan, check_can_work, working
+from .listing import list_subscriptions
 from .scheduler import Scheduler
+from .unhandled import UnhandledJobs
 
 log = logging.getLogger(__name__)
 
@@ -124,31 +127,34 @@ class Copy:
         routes = {name: plan.make_routes(self.connections) for name, plan in self.handlers.queues.items()}
 
         await self._enter_lifespan()
+        workers_bus = own_bus = bus
+        if routes:
+            workers_bus, own_bus = await self._connect_for_queues(state, cluster)
         # A method may publish as soon as it is served, so the subscriptions come first.
         for plan in self.handlers.queues.values():
-            for topic in plan.topics:
-                await self._when_node_allows(partial(bus.queue(plan.name).subscribe, topic))
+            for topic in plan.topics:  # A worker renews the subscriptions of its own connection.
+                await self._when_node_allows(partial(workers_bus.queue(plan.name).subscribe, topic))
         for topic, handler in events:
             self.readers.append(await self._when_node_allows(partial(self._subscribe, topic, handler, threads)))
         if methods:
             offloaded = covey.Offloaded(methods, run_on_own_thread, one_thread=False)
             await self._enter(self._stack, partial(bus.serve, self.name, offloaded, shared="cluster"))
 
+        schedulers = [Scheduler(own_bus, plan) for plan in self.handlers.queues.values() if None in plan.functions]
+        await asyncio.gather(*(scheduler.prepare() for scheduler in schedulers))
         self._stack.push_async_callback(self._stop_consumers)
         for reader in self.readers:
             self._add_consumer().push_async_callback(self._stop_reading, reader, self._spawn(reader.run()))
         for name, plan in self.handlers.queues.items():
             on_stuck = partial(self._fail_as_stuck, f"slots for the queue '{name}'")
             await self._enter(
-                self._add_consumer(), partial(working, bus.queue(name), routes[name], plan.options, on_stuck)
+                self._add_consumer(), partial(working, workers_bus.queue(name), routes[name], plan.options, on_stuck)
             )
-        if self.handlers.queues:
-            # The checks and the schedulers' polls are not the program's messages, so they pass no middleware.
-            own_bus = await self._stack.enter_async_context(covey.connect(state, cluster=cluster, wait_for_ready=True))
-            for plan in self.handlers.queues.values():
-                await self._when_node_allows(partial(check_can_work, own_bus, plan.name))
-                if None in plan.functions:
-                    self._stack.push_async_callback(_cancel, self._spawn(Scheduler(own_bus, plan).run()))
+            await self._when_node_allows(partial(check_can_work, own_bus, name))
+        for scheduler in schedulers:
+            self._stack.push_async_callback(_cancel, self._spawn(scheduler.run()))
+        if routes:
+            await self._warn_of_unhandled_subscriptions(own_bus)
         self._stack.push_async_callback(_cancel, self._spawn(self._watch_threads(threads)))
 
     async def _connect(self, state: State, cluster: str | None, threads: covey.HandlerThreads) -> None:
@@ -173,6 +179,25 @@ class Copy:
         reader = EventReader(self.connections.asyncio, topic, handler, threads)
         await self._stack.enter_async_context(reader.subscription)
         return reader
+
+    async def _connect_for_queues(self, state: State, cluster: str | None) -> tuple[covey.Connection, covey.Connection]:
+        """Return a connection for the workers, and one for the app's own checks and polls.
+
+        The workers have middleware that calls must not pay for. The polls are not the program's messages, so they pass
+        none. Nor do they wait for the queue's component, which in a new cluster only the first worker starts.
+        """
+        connect = partial(covey.connect, state, cluster=cluster)
+        connecting = connect(middleware=[*self._middleware, UnhandledJobs()], wait_for_ready=True)
+        workers_bus = await self._stack.enter_async_context(connecting)
+        return workers_bus, await self._when_node_allows(lambda: self._stack.enter_async_context(connect()))
+
+    async def _warn_of_unhandled_subscriptions(self, bus: covey.Connection) -> None:
+        with suppress(covey.CoveyError):  # A warning is not worth a failed start.
+            subscriptions = await list_subscriptions(bus)
+            for name, plan in self.handlers.queues.items():
+                for topic in filterfalse(plan.handles, subscriptions.get(name, ())):
+                    message = "the queue '%s' gets '%s', which has no handler here; see `covey queue unsubscribe`"
+                    log.warning(message, name, topic)
 
     def _add_consumer(self) -> AsyncExitStack:
         self._consumers.append(AsyncExitStack())
