@@ -570,7 +570,8 @@ class Client:
 
         Connections that all pass `shared=True` get the node's requests by their free capacity. With `shared="cluster"`,
         requests for `node="any"` are also balanced across nodes. When the context ends, accepted requests have `drain`
-        seconds to finish: by default 30 if the service is shared, and otherwise none.
+        seconds to finish: by default 30 if the service is shared, and otherwise none. The generators of open streams
+        then have 5 s to clean up.
         """
         self.binding.check_not_left()
         if name in self._dispatcher.services:
@@ -602,6 +603,7 @@ class Client:
             self._dispatcher.remove_service(name)
             if not self._closed:
                 self._send_hello()
+                await self._streams.close(name)
 
     # --- sending --------------------------------------------------------------------------------------------
 

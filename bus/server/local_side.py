@@ -26,6 +26,7 @@ from ..peers.endpoints import (
 )
 from ..peers.outbound import Links
 from ..rpc.calls.lost_sends import log_crashed_provider
+from ..streams import START_SUFFIX
 from .capture import Capture
 from .grants import Grant
 from .local.local_sockets import LocalSockets
@@ -132,7 +133,7 @@ class LocalSide:
         if client and envelope.topic == CANCEL:
             self._withdraw_requests(client, envelope.ids)
         elif client and envelope.topic == GOODBYE:
-            self._withdraw_requests(client, list(client.pending))
+            self._abandon_requests(client)
         self._outlet.queued += self._router.from_client(key, envelope, body, time.monotonic())
         if envelope.topic == SUBSCRIBE:
             self._links.keep_open(self._router.subscriptions.required_links())
@@ -141,6 +142,13 @@ class LocalSide:
         """Take a client's cancelled calls back from the links on which they still wait to be sent."""
         self._outlet.flush()  # A request may have arrived in this wake-up, and not be on its link yet.
         self._outlet.queued += withdraw_requests(self._router.exchange, self._links, client, ids)
+
+    def _abandon_requests(self, client: LocalClient) -> None:
+        """Withdraw the unsent calls of a client that has gone, and cancel its streams. Its other calls run on."""
+        self._withdraw_requests(client, list(client.pending))
+        for number, pending in list(client.pending.items()):
+            if pending.origin is client and pending.topic.endswith(START_SUFFIX):
+                self._outlet.queued += self._router.exchange.cancel(pending.source, number)
 
     def _handle_hello(self, key: int, body: bytes | memoryview) -> None:
         """Register a local client with the role that its user has, or reject it if file descriptors are short."""
@@ -169,7 +177,7 @@ class LocalSide:
 
     def _on_client_gone(self, key: int) -> None:
         if client := self._router.clients.get(key):
-            self._withdraw_requests(client, list(client.pending))
+            self._abandon_requests(client)
             if client.last_send_at is not None:
                 log_crashed_provider(client.services, client.pid, self._router.exchange.clock() - client.last_send_at)
         self._outlet.queued += self._router.connections.remove_client(key, "its connection ended")

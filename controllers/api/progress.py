@@ -6,29 +6,16 @@ The current operation is a context variable, so these functions work in the acti
 
 from __future__ import annotations
 
-import threading
 import time
-from collections.abc import Callable
-from contextvars import ContextVar
-from dataclasses import dataclass, field
 from typing import SupportsFloat, SupportsIndex
 
+from ...bus.rpc.services.control import Control, current
 from ...config.utilities.known_secrets import scrub
+
+__all__ = ["Control", "cancelled", "current", "progress"]
 
 MAX_MESSAGE_LENGTH = 200
 """Longer progress messages are truncated to this many characters."""
-
-
-@dataclass
-class Control:
-    """The link to a running operation. `noticed` means that its code has learned of the cancellation."""
-
-    report: Callable[[str, float | None], None]
-    requested: threading.Event = field(default_factory=threading.Event)
-    noticed: bool = False
-
-
-current: ContextVar[Control | None] = ContextVar("current_operation", default=None)
 
 
 def progress(message: str, fraction: SupportsFloat | SupportsIndex | None = None) -> None:
@@ -53,7 +40,8 @@ def cancelled(wait: float = 0.0) -> bool:
     Waits up to `wait` seconds for that, so a plain action can use it in place of `time.sleep`. After True, clean up and
     return; the caller gets `resource.cancelled`. Async actions receive `asyncio.CancelledError` instead.
 
-    In the handler of a queue's job, it returns whether the worker has lost the job or given it up.
+    In the handler of a queue's job, it returns whether the worker has lost the job or given it up. In the generator
+    of a stream, it returns whether the stream was closed.
     """
     control = current.get()
     if control is None:

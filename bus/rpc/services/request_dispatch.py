@@ -452,7 +452,7 @@ class RequestDispatcher:
 
     def _on_expired(self, number: int) -> None:
         execution = executions.get(self._running[number].future)
-        if execution and execution.deadline == math.inf:  # A stream has started, which lifts the timeout.
+        if execution and math.isinf(execution.deadline):  # A started stream has no timeout, even while it closes.
             return
         envelope = self._running[number].envelope
         message = f"'{without_user_label(envelope.topic)}' did not finish within {envelope.budget:.3g} s"

@@ -1,21 +1,33 @@
-"""Runs the generator of one stream as the handler of its request, and feeds its items to the reader's pulls."""
+"""Runs the generator of one stream as the handler of its request, and feeds its items to the reader's pulls.
+
+A generator may be told to stop several times: by its reader, by the end of `serve` and by the end of the program. Only
+the first may interrupt it, or its `finally` would be cut short. So it runs on a thread or in a task of its own, which a
+cancellation of the request does not reach.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
+from contextvars import copy_context
 from typing import Any
 
-from ....errors import Cancelled, CoveyError, ServiceDied, TooLarge
+from ....errors import Cancelled, CoveyError, TooLarge
 from ... import codec
 from ...messages import Envelope
 from ...streams import SILENCE_SECONDS
+from ..contexts import adopt_context
+from ..services import control
 from ..services.execution import Execution, thread_execution
+from ..services.forked_children import await_ending_children
 from ..services.handler_errors import report_unsendable
 from .outflow import FULL_BYTES, FULL_ITEMS, Outflow
+
+log = logging.getLogger(__name__)
 
 MAX_ITEM_BYTES = codec.MAX_BODY_BYTES - 1024
 """Leaves space for the batch around the item."""
@@ -26,6 +38,9 @@ TURN_SECONDS = 0.001
 THREAD_GRACE_SECONDS = 1.0
 """How long a generator on a thread has to reach its next `yield`, before its waits on the bus are interrupted."""
 
+CLEANUP_SECONDS = 5.0
+"""How long a generator that was told to stop is waited for."""
+
 Offload = Callable[..., Awaitable[Any]]
 
 
@@ -35,10 +50,15 @@ class Producer:
     def __init__(self, request: Envelope, execution: Execution, respond: Callable[[Envelope, Any], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self.outflow: Outflow[Envelope] = Outflow(self._loop.time())
+        self.closed: asyncio.Future[None] = self._loop.create_future()
+        """Done when the generator has ended, or has been given up on."""
         self._request = request
         self._execution = execution
         self._respond = respond
         self._changed = asyncio.Event()
+        self._control = control.Control(report=lambda message, fraction: None)
+        self._has_started = False
+        self._task: asyncio.Task[None] | None = None  # Runs a generator that has no thread.
         self._interruption: asyncio.Timeout | None = None  # Set while a generator runs on the loop.
         self._stop_reason: CoveyError | None = None
         self._has_reader_left = False
@@ -46,7 +66,7 @@ class Producer:
     @property
     def is_stopped(self) -> bool:
         """Whether no more items are wanted."""
-        return self._stop_reason is not None
+        return self._control.requested.is_set()
 
     def advance(self) -> None:
         """Answer the waiting pull if that is due, and let the generator continue."""
@@ -56,15 +76,10 @@ class Producer:
 
     def stop(self, reason: CoveyError) -> None:
         """Close the generator, and end the stream with an error."""
-        if self.is_stopped:
-            return
-        self._stop_reason = reason
+        self._stop_reason = self._stop_reason or reason
         self.outflow.finish(reason)
+        self._stop_generator()
         self.advance()
-        if self._interruption:
-            self._interruption.reschedule(self._loop.time())
-        elif self._execution.thread_job:
-            self._loop.call_later(THREAD_GRACE_SECONDS, setattr, self._execution, "deadline", -math.inf)
 
     def stop_for_reader(self) -> None:
         """Close the generator because the reader has asked for that, which is not a failure of the request."""
@@ -79,13 +94,14 @@ class Producer:
 
     async def run(self, generator: Any, offload: Offload | None, confirm_start: Callable[[], None]) -> dict[str, int]:
         """Run the generator, and wait until the reader has its items. Return or raise the outcome of the request."""
+        control.current.set(self._control)
         try:
             try:
                 if offload and isinstance(generator, Generator):
                     await offload(self._produce_blocking, generator, confirm_start)
                 else:
-                    confirm_start()
-                    await self._produce(_as_async(generator) if isinstance(generator, Generator) else generator)
+                    await self._start(confirm_start)
+                    await self._produce_in_task(_as_async(generator) if isinstance(generator, Generator) else generator)
             except Exception as error:
                 is_interrupted = self._execution.deadline == -math.inf and isinstance(error, CoveyError)
                 if not is_interrupted:
@@ -93,11 +109,67 @@ class Producer:
                     raise
             await self._wait_until_read()
         except asyncio.CancelledError:
-            self.stop(ServiceDied("the stream's provider stopped before the end"))  # This also ends a thread.
+            # The reader gets no outcome yet, because a middleware may turn the cancellation into an error of its own.
+            self._stop_generator()
+            if self._has_started:
+                await self._wait_for_cleanup()
             raise
         if self._stop_reason and not self._has_reader_left:
             raise self._stop_reason
         return {"items": self.outflow.sent}
+
+    async def _start(self, confirm_start: Callable[[], None]) -> None:
+        confirm_start()
+        self._has_started = True
+
+    async def _wait_for_cleanup(self) -> None:
+        """Wait for a stopped generator, and raise its failure. That of a thread is logged by the thread's owner."""
+        await asyncio.wait([self.closed])
+        if self._task and self._task.done() and not self._task.cancelled():
+            error = self._task.exception()
+            if isinstance(error, Exception):
+                raise error
+
+    def _stop_generator(self) -> None:
+        if self.is_stopped:
+            return
+        self._control.requested.set()
+        self._changed.set()
+        if self.closed.done():
+            return
+        self._execution.deadline = math.inf  # A caller's cancellation moves it, which would fail the clean-up's calls.
+        self._loop.call_later(CLEANUP_SECONDS, self._give_up)
+        if self._task is None:
+            self._loop.call_later(THREAD_GRACE_SECONDS, self._interrupt_thread)
+        elif self._interruption and not self._task.cancelling():  # A program that exits has cancelled all its tasks.
+            self._interruption.reschedule(self._loop.time())
+
+    def _interrupt_thread(self) -> None:
+        is_cleaning_up = self._control.noticed
+        if self._execution.thread_job and not is_cleaning_up:
+            self._execution.deadline = -math.inf
+
+    def _give_up(self) -> None:
+        if self._has_started and not self.closed.done():
+            log.warning(
+                "the generator of %s still runs %g s after its stream was closed, and is no longer waited for; "
+                "a plain one should wait with covey.cancelled(wait=SECONDS)",
+                self._request.topic,
+                CLEANUP_SECONDS,
+            )
+            self._mark_closed()
+
+    def _mark_closed(self) -> None:
+        if not self.closed.done():
+            self.closed.set_result(None)
+
+    async def _produce_in_task(self, generator: AsyncGenerator[Any, None]) -> None:
+        context = copy_context()
+        self._task = asyncio.create_task(await_ending_children(self._produce(generator)), context=context)
+        self._task.add_done_callback(lambda _: self._mark_closed())
+        await asyncio.wait([self._task])
+        adopt_context(context)  # The log of a failure must show the variables that the generator has set.
+        self._task.result()
 
     async def _produce(self, generator: AsyncGenerator[Any, None]) -> None:
         task = asyncio.current_task()
@@ -106,7 +178,8 @@ class Producer:
             try:
                 async with asyncio.timeout(None) as interruption:
                     self._interruption = interruption
-                    await self._put_all(generator, task)
+                    if not self.is_stopped:
+                        await self._put_all(generator, task)
             except TimeoutError:
                 if not interruption.expired():
                     raise
@@ -130,7 +203,7 @@ class Producer:
 
     def _produce_blocking(self, generator: Generator[Any, None, None], confirm_start: Callable[[], None]) -> None:
         # The start's timeout must be lifted before the generator makes a call, which would inherit it.
-        asyncio.run_coroutine_threadsafe(_call(confirm_start), self._loop).result()
+        asyncio.run_coroutine_threadsafe(self._start(confirm_start), self._loop).result()
         count = size = 0  # What was handed to the loop since it last had capacity.
         try:
             for item in generator:
@@ -145,7 +218,11 @@ class Producer:
                     return
         finally:
             thread_execution.set(None)  # The calls with which the generator cleans up have no deadline.
-            generator.close()
+            try:
+                generator.close()
+            finally:
+                with suppress(RuntimeError):  # The loop is closed.
+                    self._loop.call_soon_threadsafe(self._mark_closed)
 
     def _encode(self, item: Any) -> bytes:
         try:
@@ -180,7 +257,3 @@ async def _as_async(generator: Generator[Any, None, None]) -> AsyncGenerator[Any
     with closing(generator):
         for item in generator:
             yield item
-
-
-async def _call(function: Callable[[], None]) -> None:
-    function()

@@ -55,6 +55,7 @@ class ProvidedStreams:
         self._outbox = outbox
         self._dispatcher = dispatcher
         self._streams: dict[str, _Stream] = {}  # By token.
+        self._open_generators: dict[Producer, str] = {}  # The service of each. A generator can outlast its token.
 
     async def run(self, offload: Offload | None, create_generator: Callable[..., Any], *arguments: Any) -> Any:
         """Handle a request that starts a stream, until the stream ends. A plain generator runs through `offload`."""
@@ -86,6 +87,14 @@ class ProvidedStreams:
         for stream in list(self._streams.values()):
             stream.producer.stop(ConnectionLost("the stream's provider lost the connection to its broker"))
 
+    async def close(self, service: str) -> None:
+        """End the streams of a service that has stopped, and wait a limited time for its generators to clean up."""
+        producers = [producer for producer, name in self._open_generators.items() if name == service]
+        for producer in producers:
+            producer.stop(_stopped_error())
+        if producers:
+            await asyncio.wait([producer.closed for producer in producers])
+
     def _confirm_start(self, stream: _Stream, request: Envelope, call_id: int, welcome: Welcome) -> None:
         execution = executions.get(stream.task)
         if execution is None:
@@ -93,6 +102,8 @@ class ProvidedStreams:
         execution.deadline = math.inf  # The caller's timeout limits only the start.
         token = os.urandom(16).hex()  # `secrets` would slow down the start of every command.
         self._streams[token] = stream
+        self._open_generators[stream.producer] = request.destination.partition("@")[0]
+        stream.producer.closed.add_done_callback(lambda _: self._open_generators.pop(stream.producer))
         stream.producer.outflow.renew(asyncio.get_running_loop().time())  # It may have waited for a thread.
         stream.task.add_done_callback(partial(self._on_done, stream.producer, request))
         started = Started(token, PROVIDER_PREFIX + welcome.name, welcome.node.number)
@@ -104,7 +115,7 @@ class ProvidedStreams:
         """Give the reader the outcome of the request, as the middleware has left it."""
         error: CoveyError | None = None
         if task.cancelled() or task.exception():
-            error = ServiceDied("the stream's provider stopped before the end")
+            error = _stopped_error()
         elif isinstance(task.result(), CoveyError):
             error = self._dispatcher.error_for_caller(request, task.result())
         producer.outflow.finish(error)
@@ -153,3 +164,7 @@ class ProvidedStreams:
         else:
             self._outbox.add(Kind.REPLY, call.source, call.topic, codec.encode(result), call.ids[0])
         self._outbox.flush()  # The generator's next step may keep the loop for a long time.
+
+
+def _stopped_error() -> ServiceDied:
+    return ServiceDied("the stream's provider stopped before the end")

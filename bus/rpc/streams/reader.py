@@ -49,9 +49,6 @@ class BaseStream(Generic[T]):
     item_type: Any = Any
     """The type to which each item is converted."""
 
-    def _convert(self, item: T) -> T:
-        return item if self.item_type is Any else models.convert(item, self.item_type, "an item of the stream")
-
 
 class Stream(BaseStream[T]):
     """The items that a method yields. Enter it with `async with`, and read it with `async for`.
@@ -60,7 +57,7 @@ class Stream(BaseStream[T]):
     """
 
     def __init__(self, source: StreamSource) -> None:
-        self._arrived: deque[Any] = deque()  # The items that can be read without waiting.
+        self._arrived: deque[T] = deque()  # The items that can be read without waiting.
         self._source = source
         self._next_batch: list[Any] = []
         self._task: asyncio.Task[None] | None = None
@@ -99,12 +96,13 @@ class Stream(BaseStream[T]):
     async def __anext__(self) -> T:
         if not (self._arrived or await self._wait_for_items()):
             raise StopAsyncIteration
-        return self._convert(self._arrived.popleft())
+        return self._arrived.popleft()
 
     async def _wait_for_items(self) -> bool:
         """Wait until an item can be read. Return False at the end of a complete stream, or raise its error."""
         if self._task is None:
-            raise UsageError("a stream must be entered before it is read", "use it in a `with` or `async with`")
+            hint = "use it in a `with` or `async with`"
+            raise not_run(UsageError("a stream must be entered before it is read", hint))
         await self._wait_until(lambda: bool(self._arrived or self._next_batch))
         if self._has_left.is_set() or self._task.cancelled():
             raise Cancelled("the stream was closed")
@@ -181,13 +179,21 @@ class Stream(BaseStream[T]):
             result = await call(PULL, position=position, timeout=PULL_TIMEOUT_SECONDS)
             batch = models.convert(result, _Batch, f"a batch of the stream '{self._source.topic}'")
             position += len(batch.items)
-            self._next_batch = batch.items
-            self._changed.set()
+            self._accept(batch.items)
             if batch.end:
                 return
             if batch.items:
                 self._wants_batch.clear()
                 await self._wants_batch.wait()
+
+    def _accept(self, items: list[Any]) -> None:
+        """Make a batch readable. An item of the wrong type breaks the stream, after the items before it."""
+        self._changed.set()
+        if self.item_type is Any:
+            self._next_batch = items
+            return
+        for item in items:
+            self._next_batch.append(models.convert(item, self.item_type, "an item of the stream"))
 
     async def _renew(self, call: Callable[..., Awaitable[Any]]) -> None:
         while True:

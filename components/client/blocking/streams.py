@@ -23,6 +23,7 @@ class SyncStream(BaseStream[T]):
         self._cleanup = ExitStack()
 
     def __enter__(self) -> Self:
+        self._stream.item_type = self.item_type
         self._cleanup.enter_context(self._loop.entered(self._stream))
         return self
 
@@ -37,4 +38,4 @@ class SyncStream(BaseStream[T]):
             self._arrived = self._loop.run(wait_for_items, self._stream)
         if not self._arrived:
             raise StopIteration
-        return self._convert(self._arrived.popleft())
+        return self._arrived.popleft()
