@@ -133,7 +133,8 @@ def test_backups_rotate_through_clock_steps_and_lost_files(node: HostedNode, tmp
 
     # A new writer, as after a restart, finds the newest file corrupt and the one before it in the future.
     content = newest.read_bytes()
-    newest.write_bytes(content[:-9] + bytes([content[-9] ^ 1]) + content[-8:])
+    with newest.open("r+b") as file:  # The old writer may be listing the files, and must not find this one truncated.
+        file.write(content[:-9] + bytes([content[-9] ^ 1]) + content[-8:])
     apply(node, directory, every="1h", keep=2)
     quarantined = newest.with_suffix(".corrupt")
     wait_for(node, lambda report: quarantined.exists() and report["copies"] == 1)
