@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...bus.streams import is_stream
 from ...config.utilities.routine import is_expected_error, is_long_poll, is_routine_traffic
 
 if TYPE_CHECKING:
@@ -27,6 +26,8 @@ routine_option = click.option(
 
 def is_open_ended(topic: str) -> bool:
     """Whether the duration of a topic's calls says nothing about speed, as for long polls and streams."""
+    from ...bus.streams import is_stream  # It imports msgspec, which `--help` must not wait for.
+
     return is_long_poll(topic) or is_stream(topic)
 
 
