@@ -19,8 +19,13 @@ log = logging.getLogger(__name__)
 STOP_STEP_SECONDS = 5.0
 """How long the child gets after each signal: to finish its handlers, and then to cancel them."""
 
-# The child asks the kernel for SIGTERM when this process dies.
-_CHILD_CODE = "import ctypes; ctypes.CDLL(None).prctl(1, 15); from covey.cli import run; run()"
+_CHILD_CODE = """
+import os, signal
+from covey.cli import run
+from covey.config.host.parent_death import die_with_parent
+die_with_parent(os.getppid(), signal.SIGTERM)
+run()
+"""
 
 
 def run_with_reload(arguments: list[str]) -> None:

@@ -8,8 +8,8 @@ _PR_SET_PDEATHSIG = 1
 _prctl = ctypes.CDLL(None).prctl
 
 
-def die_with_parent(parent: int) -> bool:
-    """Have the kernel kill this process when its parent exits. Return whether the parent is still alive."""
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+def die_with_parent(parent: int, number: int = signal.SIGKILL) -> bool:
+    """Have the kernel signal this process when its parent exits. Return whether the parent is still alive."""
+    _prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
     # No signal comes if the parent exited before that call.
     return os.getppid() == parent

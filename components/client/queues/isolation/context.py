@@ -6,6 +6,7 @@ pickling. OpenTelemetry's span is neither, and travels as it does between servic
 
 from __future__ import annotations
 
+import logging
 import pickle
 import sys
 from contextlib import suppress
@@ -14,6 +15,8 @@ from importlib import import_module
 from typing import Any
 
 import msgspec
+
+log = logging.getLogger(__name__)
 
 VariableName = tuple[str, str]
 """The name of a module, and of its global."""
@@ -30,8 +33,10 @@ class CapturedContext(msgspec.Struct, frozen=True):
     def restore(self) -> None:
         """Set the values in the current context."""
         for (module, name), value in self.values.items():
-            with suppress(Exception):  # The value's class may exist only in the worker.
+            try:
                 getattr(sys.modules[module], name).set(pickle.loads(value))
+            except Exception as error:  # The value's class may exist only in the worker.
+                log.warning("this isolated job lacks the value of the context variable %s.%s: %r", module, name, error)
         if self.trace_headers:
             trace = import_module(_PROPAGATION).extract(self.trace_headers)
             import_module("opentelemetry.context").attach(trace)
