@@ -20,16 +20,21 @@ def test_a_forced_recovery_ends_only_the_alerts_that_may_have_been_open(start_fl
     (flags.folder / "on/n1.a").touch()
     with http_receiver() as receiver:
 
-        def recover() -> set[tuple[str, str, str]]:
-            """Return the notifications, once the open alert has been restated and nothing is pending."""
+        def notifications() -> set[tuple[str, str, str]]:
+            return {(each["condition"], each["key"]["Name"], each["state"]) for each in receiver.accepted()}
+
+        def recover(awaited: set[tuple[str, str, str]]) -> None:
+            """Run the node after a recovery, until the `awaited` notifications have arrived and nothing is pending.
+
+            Each alert is stored by itself, so one may not be pending yet when another has been delivered.
+            """
             receiver.requests = []
             assert node.covey("registry", "force", str(node.state), "--yes").code == 0
             node.start()
             node.wait_ready()
-            block_until(lambda: "fired" in [each["state"] for each in receiver.accepted()], "the open alert")
+            block_until(lambda: awaited <= notifications(), f"the notifications {awaited}")
             node.wait("the deliveries", lambda rows: not any(row.get("pending") for row in rows), ask=listing)
             node.stop()
-            return {(each["condition"], each["key"]["Name"], each["state"]) for each in receiver.accepted()}
 
         listing = ("resources", "condition_ls")
         conditions = {"raised": {"class": "Flag", "event": "Running", "responses": ["pager"]}}
@@ -40,7 +45,9 @@ def test_a_forced_recovery_ends_only_the_alerts_that_may_have_been_open(start_fl
         block_until(receiver.accepted, "the alert")
         node.stop()
         block_until(lambda: time.time() > set_up_at + 1, "the next second, which is the unit of a recovery's time")
-        assert recover() == {("raised", "a", "fired")}
+        recover({("raised", "a", "fired")})
+        assert notifications() == {("raised", "a", "fired")}
 
         shutil.rmtree(node.state / "sent-alerts")
-        assert ("raised", "b", "rearmed") in recover()
+        recover({("raised", "a", "fired"), ("raised", "b", "rearmed")})
+        assert ("raised", "a", "rearmed") not in notifications()
