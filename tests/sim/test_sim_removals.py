@@ -230,9 +230,15 @@ def test_a_deletion_that_a_reverted_host_repeats_keeps_its_copy(world, monkeypat
 
 
 @pytest.mark.parametrize("variant", [EMPTY_HOST, FULL_HOST, GUARDED])
-@pytest.mark.parametrize("journal", [0, 3], ids=["wiped", "reverted"])
+@pytest.mark.parametrize("journal", [0, 3, 6], ids=["wiped", "reverted", "reverted to the save"])
 def test_a_forgotten_attempt_at_a_deletion_keeps_its_copy(variant, journal, world):
     assert play(variant, steps("declare revert_in_deletion", PAGE + journal), world) is None
+
+
+def test_a_restoration_that_deletes_is_marked_although_a_reverted_host_takes_the_resource_for_adopted(world):
+    names = "declare revert drop declare revert drop declare roll_back".split()
+    choices = [10, 64, 31, 55, 7, 4, 10, 46]
+    assert play(83, [(*step, UNTIL_SETTLED) for step in zip(names, choices, strict=True)], world) is None
 
 
 def test_a_rollback_removes_a_resource_whose_creation_is_in_flight(world):

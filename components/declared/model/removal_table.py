@@ -65,7 +65,7 @@ MISSED_RELEASE = Decision("leave", "its node has kept it through a version that 
 OTHER_OPTIONS = Decision("leave", "the options of its controller have changed, so its key may name another resource")
 """Options may select a backend. What a node knows about a resource may therefore be about a namesake on another one."""
 
-FORGOTTEN_ATTEMPT = Decision("leave", "its node has no record of an earlier attempt, which may have damaged it")
+FORGOTTEN_ATTEMPT = Decision("leave", "its node cannot tell whether an attempt before its restart has damaged it")
 """That attempt has saved a copy. Either the copy or the resource may have data that the other lacks, so both stay."""
 
 

@@ -59,7 +59,7 @@ class PlannedChange:
         self.has_kept_edits = False
         """Set once the resource has returned from its copy, and was left as it is."""
         self.has_forgotten_attempt = False
-        """Set if the controller has a copy from an attempt at this removal that the record does not mention."""
+        """Set if the controller has a copy from an attempt at this removal that an earlier run has made."""
 
     @property
     def key(self) -> dict[str, Any]:

@@ -108,8 +108,6 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     """Whether covey has deleted the resource, and has not restored the copy that it saved first."""
     has_outdated_copy: bool = False
     """Whether the resource may have been used after that copy was saved, because a removal has failed at first."""
-    saves_for: int | None = None
-    """The token of the last removal for which this node has begun to save a copy."""
     has_removal_error: bool = False
     """Whether the controller has reported an error for the present removal, as opposed to not having responded."""
     overwritten: dict[str, str] = {}
@@ -392,7 +390,6 @@ class Record(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             note=self.note,
             managed_since=self.managed_since,
             options_digest=self.options_digest,
-            saves_for=self.saves_for,
         )
 
     def describe_failure(self) -> str:

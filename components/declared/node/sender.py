@@ -72,9 +72,8 @@ class ChangeSender:
         `removal`. A change whose copy cannot be made counts as failed. Raises CoveyError if the controller is
         unavailable.
         """
+        self._declared.watched_removals.intersection_update(self._surroundings.mirror.removals)
         changes = [change for change in changes if not await self._refuse_before_saving(change, observation)]
-        if any("removal" in change.save_points() for change in changes):
-            await self._surroundings.journal.save()  # After a crash, `saves_for` shows that the copy is a known one.
         for point in get_args(SavePoint):
             needing = [change for change in changes if point in change.save_points()]
             for start in range(0, len(needing), SAVE_BATCH_SIZE):
@@ -99,14 +98,15 @@ class ChangeSender:
         return False
 
     async def _look_for_forgotten_attempt(self, change: PlannedChange, observation: Observation) -> None:
-        """Note whether a removal was tried before the journal was lost or reverted. Raises Refused if that is unknown.
+        """Note whether an earlier run has tried a removal that needs a new copy. Raises Refused if that is unknown.
 
-        If the plan has seen no copy, one that exists now is from such an attempt, and must not be replaced.
+        If the plan has seen no copy, one that exists now is from such an attempt, and must not be replaced. The journal
+        cannot show that the attempt has left the resource intact, since it may have been lost or reverted.
         """
         removal = self._surroundings.mirror.removals.get(change.name)
         if removal is None or self._surroundings.number not in removal.nodes_without_copy:
             return
-        if not self._declared.restores_deleted or self._declared.record_of(change.entry).saves_for == removal.token:
+        if not self._declared.restores_deleted or change.name in self._declared.watched_removals:
             return
         assert observation.description is not None
         service = f"controller.{observation.description.controller}"
@@ -115,7 +115,7 @@ class ChangeSender:
         if responses == [True]:
             change.has_forgotten_attempt = True
         elif responses == [False]:
-            self._declared.keep_record(change.entry).saves_for = removal.token
+            self._declared.watched_removals.add(change.name)
         else:
             raise Refused("its controller cannot tell whether an earlier attempt has saved a copy")
 

@@ -237,7 +237,7 @@ def test_a_node_keeps_the_copy_from_an_attempt_that_it_has_forgotten(site, loss,
     site.node.clock.advance("30s")
     assert site.plugin.copies["new", "removal"]["mail"] == "unread"
     assert "mail" not in site.objects["Account"]["new"]
-    assert "no record of an earlier attempt" in str(site.node.call("resources", "rollout_status"))
+    assert "an attempt before its restart" in str(site.node.call("resources", "rollout_status"))
 
 
 async def fail(*_):

@@ -3,7 +3,6 @@
 import asyncio
 import math
 from enum import Enum
-from functools import partial
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -109,7 +108,6 @@ class Host:
     """
 
     check_change = None
-    journal = SimpleNamespace(save=partial(asyncio.sleep, 0, ""))
     progressed = SimpleNamespace(set=lambda: None)
 
     def __init__(self, number, name, labels, clock, resources, on_change):
@@ -126,6 +124,7 @@ class Host:
         self.bus = self.runner = self
         self.mirror = SimpleNamespace(failover_items={}, removals={})
         self.damages_next_deletion = False
+        self.journal_during_save = None
         self._clock = clock
         self._on_change = on_change
         self._copies = {}
@@ -302,6 +301,15 @@ class Host:
         declared = self.convergence.workload.classes.get(cls)
         return declared is not None and any(map(declared.is_partly_restored, declared.entries.values()))
 
+    def is_original(self, cls, stored):
+        """Return whether the controller has saved `stored`, which may be None, as the original."""
+        return self._copies.get((cls, "original"), "none saved") == stored
+
+    def accept_damaged_copy(self, cls):
+        """If the copy of a deleted resource has only partial data, let those count as the resource's data."""
+        if (copy := self._copies[cls, "removal"]) and copy.data == PARTIAL:
+            self._copies[cls, "removal"] = copy._replace(data=f"remains at {self._clock():.4f}")
+
     def is_outstanding(self, cls):
         return cls in self._late_calls
 
@@ -336,6 +344,7 @@ class Host:
         if point == "removal" and (lost := self._deleted.pop(cls, None)):
             self.on_lost_copy(self, cls, lost)
         self._copies[cls, point] = self.resources[cls]
+        self.journal_during_save = self.saved_journal
         return [""]
 
     def break_next_calls(self, cls, faults):

@@ -229,21 +229,26 @@ class RemovalWorld:
         self.cluster.distribute()
 
     def revert_in_deletion(self, choice):
-        """Delete a page, and revert its host just after the first attempt has damaged it."""
+        """Delete a page, and revert its host just after the first attempt has damaged it.
+
+        The journal is an earlier settled one, or the one that the host had while its controller was saving the copy.
+        """
         host = self._hosts_of(choice)[0]
         self.drop(PAGE_WITH_UNDEFINE)
-        if (host, "Page") in self._irreversible:
-            return  # The node cannot tell the attempt's copy from the earlier one, and the plan has promised neither.
         host.damages_next_deletion = True
         for _ in range(UNTIL_SETTLED):
             if not host.damages_next_deletion or self.run(1):
                 break
         if not host.damages_next_deletion:
+            self._journals[host].append(host.journal_during_save)
             self.revert(choice)
             self._doomed.discard((host, "Page"))
             self.run(UNTIL_SETTLED)
             if host.resources["Page"]:  # The operator removes the remains.
                 host.write("Page", None)
+            if (host, "Page") in self._irreversible:
+                # The node cannot tell the attempt's copy from the earlier one, and the plan has promised neither.
+                host.accept_damaged_copy("Page")
         host.damages_next_deletion = False
 
     def power(self, _):
@@ -374,7 +379,7 @@ class RemovalWorld:
     def _check_change(self, host, cls, before, after):
         if before is None or before.data == PARTIAL or (after and after.data == before.data):
             return
-        is_original = after in self._found[host, cls] or (after and cls in host.uncertain_origins)
+        is_original = after in self._found[host, cls] or (cls in host.uncertain_origins and host.is_original(cls, after))
         if (host, cls) in self._restorations and is_original:
             if (host, cls) not in self._irreversible:
                 raise Broken("marked", f"the restoration over the {cls} on {host.name} was not marked as irreversible")
