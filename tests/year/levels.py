@@ -29,7 +29,16 @@ MEMORY_TOLERANCES = {
     "covey:registry": 5 * MIB,
     "covey:resources": 5 * MIB,
 }
-"""The tolerances of processes whose memory rises without a leak; see "A year of use" in the manual.
+"""The tolerances of processes whose resident memory rises without a leak.
+
+The allocator keeps most freed memory, so resident memory follows the highest use so far. These reasons come from
+sampling the memory in use inside the processes, with glibc's `mallinfo2` and Python's allocator statistics:
+
+- The registry needs up to 1.4 kB for each entry of the Raft log and for each change kept for watches. It keeps the
+  changes of the last ten minutes, so it uses more whenever the test makes more writes per minute.
+- The broker's retained events and its two tables of event counts hold 10,000 entries each, and fill only in the
+  seventh month. After that, its memory in use varies by 2 MiB.
+- The Resource Manager and the controllers grow in single steps of 2 to 4 MiB, which the allocator then holds unused.
 
 Linux cuts the name of a process to 15 characters.
 """
