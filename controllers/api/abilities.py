@@ -40,7 +40,11 @@ class Restorable(ABC):
     ) -> Awaitable[Mapping[str, Any] | None] | Mapping[str, Any] | None:
         """Make the resource what it was at `point`. Return its persistent attributes, or None if it no longer exists.
 
-        Raise `ResourceStays` if that can never succeed.
+        It must be safe to repeat, because covey calls it again after a failure or a crash. So keep the copy, and expect
+        a resource that is partly or fully restored already. Calls for other resources may run at the same time, so lock
+        what they share, such as one file that holds them all.
+
+        Raise `ResourceStays` if the restoration can never succeed.
         """
 
     def has_removal_copy(self, resource: Resource) -> Awaitable[bool | None] | bool | None:

@@ -196,7 +196,8 @@ class Controller:
 
     Set `description` to the name of a YAML file next to the module, or implement `describe`. One instance is created
     per process, without arguments. Synchronous methods run in their own threads and async methods on a dedicated event
-    loop. Calls have timeouts and may run concurrently, unless the class is marked with `single_threaded`.
+    loop. Calls have timeouts and may run concurrently, unless the class is marked with `single_threaded`. That includes
+    the changes of different resources in one rollout, so methods that rewrite one shared file need a lock.
 
     Annotate `options` with a pydantic model (`options: GpuOptions`) to receive the validated `controllers: {NAME:
     {options: …}}` from the node configuration. `options` and `node` are set before `__init__`.

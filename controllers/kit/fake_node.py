@@ -13,7 +13,18 @@ from ..schema.content import content_reference
 
 @dataclass(frozen=True)
 class FakeNode(Node):
-    """A node whose cluster a test describes. Change `declarations` and `member_list` at any time."""
+    """A stand-in for `self.node`, to pass as `node=` to `contract` or `check_controller`. All arguments are optional.
+
+    `number`, `name` and `cluster` identify the node, and default to 1, "n1" and "test". `state` is the path of its
+    state directory as a string, and is empty by default, so give one if the controller keeps files there.
+
+    `declarations` are the resources that `declared` returns, and `contents` maps references to the bytes that `content`
+    returns; `declare` and `store` add to them. `member_list` is what `members` returns, and without it the node is
+    alone. A test may change these three at any time.
+
+    `reader` is a function from a class name to what `resources` returns, which fails without one. `token_reader` is a
+    function that returns the `fencing_token`, which is otherwise 1.
+    """
 
     declarations: list[Resource] = field(default_factory=list)
     member_list: list[Member] = field(default_factory=list)
