@@ -9,10 +9,10 @@ import pkgutil
 import re
 from collections.abc import Iterator
 from importlib import import_module
+from operator import attrgetter
 from typing import Any, Union, get_args, get_origin, is_typeddict
 
 import covey
-import covey.testing
 from covey.bus.messages import Role
 from covey.bus.rpc.calls.long_polls import PollingIterator
 from covey.bus.rpc.services.service import Verb
@@ -21,11 +21,12 @@ from covey.components.client.blocking.methods import Forwarded
 from covey.plugins import hookspecs
 from covey.plugins.manager import PluginManager
 from markup import code, prose, table
+from readers import READERS, group_by_reader, public_names
 
 
 def pages() -> Iterator[tuple[str, str]]:
     """Yield the name of each page and its text."""
-    for generate in (testing, hooks, services):
+    for generate in (hooks, services):
         yield generate.__name__, "\n".join(generate())
 
 
@@ -33,15 +34,31 @@ def pages() -> Iterator[tuple[str, str]]:
 
 
 def python() -> Iterator[str]:
-    """Yield the public API."""
-    yield from ("# Python API", "", "Import these names from `covey`. The modules that define them are private.", "")
+    """Yield the public API, with a section for each kind of reader."""
+    yield from ("# Python API", "")
+    links = ", ".join(f"[{reader.title.lower()}](#{reader.title.lower()})" for reader in READERS)
+    yield from (f"The names are grouped by what you write: {links}.", "")
+    yield from ("Import them from `covey` or `covey.testing`. The modules that define them are private.", "")
     yield from ("`covey` also exports the exception classes; see [Errors and exit codes](codes.md).", "")
-    for name in dict.fromkeys(("connect", "Connection", *covey._HOMES)):  # The entry points come first.
-        value = getattr(covey, name)
-        if get_origin(value) is not None:  # This is a type alias.
-            yield from (f"## covey.{name}", "", prose(_attribute_docstring(name)), "")
-        elif name != "hookimpl":  # It is documented with the hooks.
-            yield from describe(f"covey.{name}", value)
+    for reader, names in group_by_reader(public_names()).items():
+        yield from (f"## {reader.title}", "", reader.introduction, "")
+        links = ", ".join(
+            f"[`{name.removeprefix('testing.')}`](#covey{name.replace('.', '').lower()})" for name in names
+        )
+        yield from (links, "")
+        for name in names:
+            yield from _describe_public(name)
+
+
+def _describe_public(name: str) -> Iterator[str]:
+    """Yield the entry of a name such as `App` or `testing.FakeNode`."""
+    value = attrgetter(name)(covey)
+    if get_origin(value) is not None:  # This is a type alias.
+        yield from (f"### covey.{name}", "", prose(_attribute_docstring(name)), "")
+    elif value is covey.hookimpl:  # Its own docstring is pluggy's.
+        yield from (f"### covey.{name}", "", "Mark a function of a plugin as the implementation of a hook.", "")
+    else:
+        yield from describe(f"covey.{name}", value, "###")
 
 
 def _attribute_docstring(name: str) -> str:
@@ -54,24 +71,27 @@ def _attribute_docstring(name: str) -> str:
     return str(body[index + 1].value.value)
 
 
-def testing() -> Iterator[str]:
-    """Yield the testing API."""
-    yield from ("# covey.testing", "", prose(covey.testing.__doc__ or ""), "")
-    for name in covey.testing.__all__:
-        yield from describe(name, getattr(covey.testing, name))
-
-
 def describe(name: str, value: Any, level: str = "##") -> Iterator[str]:
     """Yield the signature and docstring of a function, or of a class and its public methods."""
     yield from (f"{level} {name}", "")
     # The tests run a page's `python` blocks. `py` is highlighted alike, and is not run.
     yield from code(format_signature(name.rpartition(".")[2], value), "py")
-    yield from (prose(value.__doc__ or ""), "")
     if inspect.isclass(value):
-        yield from _describe_members(value, f"{level}#")
+        yield from (prose(value.__doc__ or ""), "")
+        yield from _link_public_bases(value)
+        yield from _describe_members(name.removeprefix("covey."), value, f"{level}#")
+    else:  # A method without a docstring has that of the method that it overrides.
+        yield from (prose(value.__doc__ or inspect.getdoc(value) or ""), "")
 
 
-def _describe_members(cls: type, level: str) -> Iterator[str]:
+def _link_public_bases(cls: type) -> Iterator[str]:
+    """Yield a link to each base class that has an entry of its own, where the inherited members are described."""
+    for base in cls.__bases__:
+        if base.__name__ in covey._HOMES and getattr(covey, base.__name__) is base:
+            yield from (f"It also has the members of [`covey.{base.__name__}`](#covey{base.__name__.lower()}).", "")
+
+
+def _describe_members(title: str, cls: type, level: str) -> Iterator[str]:
     """Yield a class's properties and methods. Only name those that a blocking class derives from its async form."""
     bases = [base for base in reversed(cls.__mro__) if base.__module__ == cls.__module__ or base is PollingIterator]
     members = {name: member for base in bases for name, member in vars(base).items() if not name.startswith("_")}
@@ -85,7 +105,7 @@ def _describe_members(cls: type, level: str) -> Iterator[str]:
     if properties:
         yield from table(("Property", "Description"), ((f"`{name}`", prose(text)) for name, text in properties.items()))
     for name, function in methods.items():
-        yield from describe(f"{cls.__name__}.{name}", function, level)
+        yield from describe(f"{title}.{name}", function, level)
 
 
 class _SourceText(str):
@@ -102,7 +122,8 @@ def _format_annotation(annotation: Any) -> Any:
         members = (None if member is type(None) else member for member in get_args(annotation))
         return _SourceText(" | ".join(map(_format_annotation, members)))
     text = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
-    return _SourceText(re.sub(r"ForwardRef\('(.+?)'(?:, module='.+?')?\)|\bcovey\.[a-z_.]+\.|\btyping\.", r"\1", text))
+    text = re.sub(r"""ForwardRef\((['"])(.+?)\1(?:, module='.+?')?\)""", r"\2", text)
+    return _SourceText(re.sub(r"\bcovey\.[a-z_.]+\.|\btyping\.", "", text))
 
 
 def format_signature(name: str, function: Any) -> str:

@@ -7,7 +7,7 @@ author = "the authors of covey"
 release = metadata.version("covey")
 
 extensions = ["myst_parser"]
-myst_heading_anchors = 3  # the same anchors as code-hosting sites
+myst_heading_anchors = 4  # the same anchors as code-hosting sites
 smartquotes = False  # would turn `--` into a dash
 highlight_language = "none"  # most blocks without a language are commands and drawings
 
