@@ -57,7 +57,8 @@ run 'cat covey-spool/covey_spool/__init__.py'
 
 say "Running nodes load it through its package's entry point"
 run 'grep -A1 entry-points covey-spool/pyproject.toml'
-run 'pip install --quiet --target plugins ./covey-spool   # plugins/ is on PYTHONPATH'
+# With --target, pip ignores the installed covey, and without --no-deps it would look for another in the index.
+run 'pip install --quiet --no-deps --target plugins ./covey-spool   # plugins/ is on PYTHONPATH'
 run 'for node in ash elm oak; do echo $node:; covey --state $node reload; done'
 await covey cluster wait-for ready
 

@@ -10,10 +10,12 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
+import covey
 import pytest
 import yaml
 from covey.cli.lab.scenario import load_scenario
 from covey.config.node import check_node
+from covey.controllers.kit.check import check_package
 from covey.controllers.runtime.options import known_options
 from covey.controllers.schema.description import read_description
 from covey.plugins.manager import PluginManager
@@ -135,10 +137,28 @@ def test_the_generated_references_are_current() -> None:
     assert not outdated.strip(), "run `make reference`"
 
 
+def test_the_python_reference_has_one_entry_for_each_public_name() -> None:
+    entries = re.findall(r"^### covey\.(\S+)$", (ROOT / "docs/reference/python.md").read_text(), re.MULTILINE)
+    names = [name for name in covey.__all__ if not hasattr(covey.errors, name)]
+    assert sorted(entries) == sorted([*names, *(f"testing.{name}" for name in covey.testing.__all__)])
+
+
+def test_a_public_name_from_an_unlisted_module_stops_the_python_reference() -> None:
+    script = "import readers as r; r.group_by_reader(r.public_names() | {'New': 'components.client.new'})"
+    result = subprocess.run(
+        [sys.executable, "-c", script], cwd=ROOT / "docs/site", capture_output=True, text=True, check=False
+    )
+    assert "must list components.client.new, which defines covey.New" in result.stderr
+
+
 @pytest.mark.parametrize("name", ["pyproject.toml", "covey_spool/__init__.py", "covey_spool/spool.yaml"])
 def test_the_readme_has_the_whole_controller_of_the_demo(name: str) -> None:
     text = (ROOT / "examples/demo/covey-spool" / name).read_text()
     assert f"cat > covey-spool/{name} <<'END'\n{text}END\n" in (ROOT / "README.md").read_text()
+
+
+def test_the_controller_of_the_readme_passes_plugin_check_without_a_warning() -> None:
+    assert not [finding.render() for finding in check_package(ROOT / "examples/demo/covey-spool")]
 
 
 def test_each_mechanism_of_the_origin_has_a_command_a_source_directory_and_a_test() -> None:
