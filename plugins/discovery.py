@@ -18,7 +18,12 @@ from importlib import invalidate_caches
 from importlib.metadata import Distribution, EntryPoint, distributions
 from pathlib import Path
 
-from ..config.utilities.broken_packages import find_broken_packages, keep_pydantic_usable, read_name_and_version
+from ..config.utilities.broken_packages import (
+    BrokenPackage,
+    find_broken_packages,
+    keep_pydantic_usable,
+    read_name_and_version,
+)
 
 OWN_PACKAGE = "covey"
 GROUPS = ("covey.components", "covey.controllers", "covey")
@@ -125,6 +130,7 @@ def _cached_candidates(_: tuple[tuple[str, int], ...]) -> tuple[Candidate, ...]:
 
 def _read_candidates() -> Iterator[Candidate]:
     seen: set[str] = set()
+    unparsed: list[BrokenPackage] = []
     for distribution in distributions():
         text = _read_metadata_file(distribution, "entry_points.txt")
         if OWN_PACKAGE not in text:  # Skip unrelated packages before the expensive parsing of their metadata.
@@ -134,31 +140,34 @@ def _read_candidates() -> Iterator[Candidate]:
             continue
         try:
             entries = [entry for entry in distribution.entry_points if entry.group in GROUPS]
-        except Exception:  # `_read_broken_candidates` reports the package.
+        except Exception as error:
+            problem = f"its entry_points.txt cannot be read: {error}"
+            unparsed.append(BrokenPackage(package, version, problem, may_have_plugins=True))
             continue
         seen.add(_normalize_package_name(package))
         checksum = 0 if package == OWN_PACKAGE else _read_checksum(distribution)  # covey itself is never reloaded.
         yield from (_make_candidate(entry, package, version, checksum) for entry in entries)
-    yield from (candidate for candidate in _read_broken_candidates() if candidate.name not in seen)
-
-
-def _read_broken_candidates() -> list[Candidate]:
-    """Return one candidate, without a group, for each broken package that may have plugins."""
-    packages = find_broken_packages()
-    if packages:
+    broken = find_broken_packages()
+    if broken:
         keep_pydantic_usable()  # A plugin may define a model before covey has defined one.
-    return [
-        Candidate(
-            name=_normalize_package_name(package.name),
-            group="",
-            package=package.name,
-            version=package.version,
-            value="",
-            problem=f"metadata: {package.problem}",
-        )
-        for package in packages
-        if package.may_have_plugins
-    ]
+    # `broken` has the better messages, but can lack a package: once imported, `importlib_metadata` is the parser that
+    # `distributions` uses, and it is stricter than Python's own.
+    for each in (*broken, *unparsed):
+        if each.may_have_plugins and _normalize_package_name(each.name) not in seen:
+            seen.add(_normalize_package_name(each.name))
+            yield _make_broken_candidate(each)
+
+
+def _make_broken_candidate(package: BrokenPackage) -> Candidate:
+    """Return a candidate without a group, which stands for the unknown plugins of a broken package."""
+    return Candidate(
+        name=_normalize_package_name(package.name),
+        group="",
+        package=package.name,
+        version=package.version,
+        value="",
+        problem=f"metadata: {package.problem}",
+    )
 
 
 def _read_checksum(distribution: Distribution) -> int:

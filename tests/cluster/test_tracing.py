@@ -166,7 +166,9 @@ async def test_a_span_has_an_errors_code_but_not_its_text(bus: covey.Connection,
 
 
 class OutOfStock(covey.Refused):
-    code = "stock.out"
+    """A program's own error."""
+
+    code = "tracing.out_of_stock"  # Codes are registered for the whole process, which other tests share.
 
 
 @pytest.mark.parametrize(

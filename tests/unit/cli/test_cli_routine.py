@@ -185,7 +185,8 @@ def test_last_says_what_period_it_has_of_each_kind(covey: Any, bus: Any, fields:
 def test_an_empty_result_names_a_recorder_that_has_started_since(covey, bus, last: str, is_reported: bool) -> None:
     tap = FakeTap([]).put_on(bus)
     bus.responses["bus", "tap_attach"] = tap.attach() | {"periods": {"users": 15, "routine": 15, "routine_faults": 15}}
-    assert ("started 15s ago" in covey("tap", "--last", last).stderr) == is_reported
+    age = re.search(r"started ([\d.]+)s ago", covey("tap", "--last", last).stderr)
+    assert (age is not None and float(age[1]) >= 15) == is_reported
 
 
 @pytest.mark.parametrize("trace", ["abc", "a" * 32])
