@@ -35,13 +35,13 @@ def progress(message: str, fraction: SupportsFloat | SupportsIndex | None = None
 
 
 def cancelled(wait: float = 0.0) -> bool:
-    """Return whether the current action should stop: it was cancelled, it timed out, or its controller is stopping.
+    """Return whether the current action, job or stream should stop. After True, clean up and return.
 
-    Waits up to `wait` seconds for that, so a plain action can use it in place of `time.sleep`. After True, clean up and
-    return; the caller gets `resource.cancelled`. Async actions receive `asyncio.CancelledError` instead.
+    Waits up to `wait` seconds for that, so a plain function can use it in place of `time.sleep`.
 
-    In the handler of a queue's job, it returns whether the worker has lost the job or given it up. In the generator
-    of a stream, it returns whether the stream was closed.
+    An action should stop if it was cancelled, it timed out, or its controller is stopping; its caller gets
+    `resource.cancelled`. Async actions receive `asyncio.CancelledError` instead. A job should stop if its worker has
+    lost it or given it up, and the generator of a stream if the stream was closed.
     """
     control = current.get()
     if control is None:
