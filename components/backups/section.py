@@ -44,7 +44,7 @@ class ScheduleEntry(StrictModel):
         description="Where each node writes its backups. It is created if necessary.", examples=["/var/backups/covey"]
     )
     every: Annotated[covey.Duration, covey.between("1s", "366d"), PUBLIC] = Field(
-        default=24 * 3600.0, description="Time between backups. Default `1d`."
+        default=24 * 3600.0, description="Time between backups."
     )
     keep: Annotated[int, PUBLIC] = Field(default=14, ge=1, le=MAX_KEEP, description="Backups that each node keeps.")
 

@@ -21,6 +21,7 @@ from covey.cli.registry.file_formats import Transaction
 from covey.cli.root import COMMANDS, root
 from covey.components.dcm.move.balance_file import BalanceFile
 from covey.config.conditions import ConditionsFile
+from covey.config.fields.quantities import DURATION_PATTERN, format_seconds
 from covey.config.json_schema import node_schema
 from covey.controllers.builtin.exec.description import ExecFile
 from covey.controllers.kit.reference import render_reference
@@ -225,7 +226,8 @@ def _description(field: Schema, required: bool) -> str:
         text += f" One of {', '.join(f'`{value}`' for value in choices)}."
     default = field.get("default")
     if default and "efault" not in text:
-        text += f" Default `{default}`."
+        is_duration = isinstance(default, float) and field.get("pattern") == DURATION_PATTERN
+        text += f" Default `{format_seconds(default) if is_duration else default}`."
     return f"{text} Required." if required else text
 
 
