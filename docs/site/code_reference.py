@@ -95,6 +95,7 @@ def _describe_members(title: str, cls: type, level: str) -> Iterator[str]:
     """Yield a class's properties and methods. Only name those that a blocking class derives from its async form."""
     bases = [base for base in reversed(cls.__mro__) if base.__module__ == cls.__module__ or base is PollingIterator]
     members = {name: member for base in bases for name, member in vars(base).items() if not name.startswith("_")}
+    members = {name: each.__func__ if isinstance(each, classmethod) else each for name, each in members.items()}
     functions = {name: member for name, member in members.items() if inspect.isfunction(member)}
     own_modules = {base.__module__ for base in bases}
     methods = {name: function for name, function in functions.items() if function.__module__ in own_modules}
