@@ -305,10 +305,12 @@ class Host:
         """Return whether the controller has saved `stored`, which may be None, as the original."""
         return self._copies.get((cls, "original"), "none saved") == stored
 
-    def accept_damaged_copy(self, cls):
-        """If the copy of a deleted resource has only partial data, let those count as the resource's data."""
-        if (copy := self._copies[cls, "removal"]) and copy.data == PARTIAL:
-            self._copies[cls, "removal"] = copy._replace(data=f"remains at {self._clock():.4f}")
+    def accept_damaged_copies(self, cls):
+        """Where a copy has only partial data, let those count as the resource's data."""
+        remains = f"remains at {self._clock():.4f}"
+        for place, copy in self._copies.items():
+            if place[0] == cls and copy and copy.data == PARTIAL:
+                self._copies[place] = copy._replace(data=remains)
 
     def is_outstanding(self, cls):
         return cls in self._late_calls

@@ -248,7 +248,7 @@ class RemovalWorld:
                 host.write("Page", None)
             if (host, "Page") in self._irreversible:
                 # The node cannot tell the attempt's copy from the earlier one, and the plan has promised neither.
-                host.accept_damaged_copy("Page")
+                host.accept_damaged_copies("Page")
         host.damages_next_deletion = False
 
     def power(self, _):
