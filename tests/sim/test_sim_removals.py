@@ -241,6 +241,14 @@ def test_a_restoration_that_deletes_is_marked_although_a_reverted_host_takes_the
     assert play(83, [(*step, UNTIL_SETTLED) for step in zip(names, choices, strict=True)], world) is None
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_deletion_that_was_undone_is_retried_unless_its_host_has_restarted(restarts, world):
+    episode = [*steps("declare break_call", PAGE), ("drop", PAGE, 2), *steps("restart" if restarts else "", PAGE)]
+    played = world(FULL_HOST + GUARDED)
+    assert play(None, episode, lambda _: played) is None
+    assert bool(played.hosts[0].resources["Page"]) == restarts
+
+
 def test_a_rollback_removes_a_resource_whose_creation_is_in_flight(world):
     episode = [*steps("break_call", PAGE + SLOW), ("declare", PAGE, 3), *steps("roll_back", PAGE)]
     assert play(EMPTY_HOST, episode, world) is None

@@ -6,6 +6,7 @@ from enum import Enum
 from types import SimpleNamespace
 from typing import NamedTuple
 
+from covey.components.declared.model.removal_table import FORGOTTEN_ATTEMPT
 from covey.components.declared.node import previews, sender
 from covey.components.declared.node.changes import PlannedChange
 from covey.components.declared.node.comparison import assess
@@ -92,7 +93,7 @@ def connect_hosts(monkeypatch, clock):
     monkeypatch.setattr(sender, "now", clock)
     monkeypatch.setattr(sender, "audit", return_zero)
     monkeypatch.setattr(sender, "revision_of", return_zero)
-    monkeypatch.setattr(sender, "note_declined", return_zero)
+    monkeypatch.setattr(sender, "note_declined", Host.note_declined)
     monkeypatch.setattr(sender.ChangeSender, "_is_spared", return_zero)  # No removal here comes from 0.6.0.
     monkeypatch.setattr(sender, "call_controller", lambda host, **_: host)
     monkeypatch.setattr(previews, "now", clock)
@@ -131,6 +132,8 @@ class Host:
         self._deleted = {}
         """By class, the deleted resource whose data only the copy has."""
         self.on_lost_copy = lambda *_: None
+        self.on_skipped_deletion = lambda *_: None
+        self._has_restarted_since_save = False
         self._faults = {}
         self._late_calls = {}
         self._slow_calls = {}
@@ -169,6 +172,7 @@ class Host:
     def restart(self, journal=None):
         """Start again with the present journal, or with an earlier one. The controllers keep their copies."""
         self.cancel_slow_calls()
+        self._has_restarted_since_save = True
         self._start(decode_records(journal or self.saved_journal))
 
     def _new_class(self):
@@ -184,6 +188,12 @@ class Host:
     async def declared_preview(self, before, after, actor=""):
         preview = previews.NodePreview(self, self.convergence.workload, self._new_class, self.name)
         return await preview.list_changes(before, after)
+
+    async def note_declined(self, _name):
+        """Pass on that a deletion is skipped because of a restart. The real function makes `--wait` fail."""
+        notes = [record.note for record in self.convergence.workload.records.get("Page", {}).values()]
+        if self._has_restarted_since_save and f"stays: {FORGOTTEN_ATTEMPT.explanation}" in notes:
+            self.on_skipped_deletion(self, "Page")
 
     async def run(self):
         """Plan each class that is due, and take one step of the turn."""
@@ -346,6 +356,8 @@ class Host:
         if point == "removal" and (lost := self._deleted.pop(cls, None)):
             self.on_lost_copy(self, cls, lost)
         self._copies[cls, point] = self.resources[cls]
+        if (cls, point) == ("Page", "removal"):
+            self._has_restarted_since_save = False
         self.journal_during_save = self.saved_journal
         return [""]
 

@@ -11,6 +11,7 @@
 
 The last promise gives way where keeping it would break `slip` or `adopted`. `_list_allowed` has both cases.
 It is not checked for a host's `uncertain_origins`.
+`done` and `reported` give way if a host restarts between two attempts at a deletion, and reports it as skipped.
 
 An episode is a list of `(operation, choice, rounds to run afterwards)`. The choice also selects the class.
 """
@@ -70,6 +71,7 @@ class RemovalWorld:
         self.hosts = list(self._create_hosts(clock, variant))
         for host in self.hosts:
             host.on_lost_copy = self._check_lost_copy
+            host.on_skipped_deletion = lambda *place: self._doomed.discard(place)
         self.cluster = Cluster(self.hosts, clock)
         self.cluster.on_complete = self._check_completion
         self._has_lost_host = False
@@ -379,7 +381,10 @@ class RemovalWorld:
     def _check_change(self, host, cls, before, after):
         if before is None or before.data == PARTIAL or (after and after.data == before.data):
             return
-        is_original = after in self._found[host, cls] or (cls in host.uncertain_origins and host.is_original(cls, after))
+        is_saved_original = cls in host.uncertain_origins and host.is_original(cls, after)
+        if is_saved_original and after is None and (host, cls) in self._restorations & self._irreversible:
+            return  # The plan has said that all changes since the original are lost, and the original is an absence.
+        is_original = after in self._found[host, cls] or (after and cls in host.uncertain_origins)
         if (host, cls) in self._restorations and is_original:
             if (host, cls) not in self._irreversible:
                 raise Broken("marked", f"the restoration over the {cls} on {host.name} was not marked as irreversible")
