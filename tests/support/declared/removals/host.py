@@ -133,7 +133,10 @@ class Host:
         """By class, the deleted resource whose data only the copy has."""
         self.on_lost_copy = lambda *_: None
         self.on_skipped_deletion = lambda *_: None
-        self._has_restarted_since_save = False
+        self._saved_removals = set()
+        """The tombstones that were pending when the page's last copy was saved."""
+        self._interrupted_removals = set()
+        """What `_saved_removals` was at the last restart."""
         self._faults = {}
         self._late_calls = {}
         self._slow_calls = {}
@@ -172,7 +175,7 @@ class Host:
     def restart(self, journal=None):
         """Start again with the present journal, or with an earlier one. The controllers keep their copies."""
         self.cancel_slow_calls()
-        self._has_restarted_since_save = True
+        self._interrupted_removals = self._saved_removals
         self._start(decode_records(journal or self.saved_journal))
 
     def _new_class(self):
@@ -189,10 +192,10 @@ class Host:
         preview = previews.NodePreview(self, self.convergence.workload, self._new_class, self.name)
         return await preview.list_changes(before, after)
 
-    async def note_declined(self, _name):
+    async def note_declined(self, name):
         """Pass on that a deletion is skipped because of a restart. The real function makes `--wait` fail."""
         notes = [record.note for record in self.convergence.workload.records.get("Page", {}).values()]
-        if self._has_restarted_since_save and f"stays: {FORGOTTEN_ATTEMPT.explanation}" in notes:
+        if name in self._interrupted_removals and f"stays: {FORGOTTEN_ATTEMPT.explanation}" in notes:
             self.on_skipped_deletion(self, "Page")
 
     async def run(self):
@@ -357,7 +360,7 @@ class Host:
             self.on_lost_copy(self, cls, lost)
         self._copies[cls, point] = self.resources[cls]
         if (cls, point) == ("Page", "removal"):
-            self._has_restarted_since_save = False
+            self._saved_removals = set(self.mirror.removals)
         self.journal_during_save = self.saved_journal
         return [""]
 
