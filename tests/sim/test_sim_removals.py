@@ -236,7 +236,7 @@ def test_a_forgotten_attempt_at_a_deletion_keeps_its_copy(variant, journal, worl
 
 
 def test_a_restoration_that_deletes_is_marked_although_a_reverted_host_takes_the_resource_for_adopted(world):
-    names = "declare revert drop declare revert drop declare roll_back".split()
+    names = ["declare", "revert", "drop", "declare", "revert", "drop", "declare", "roll_back"]
     choices = [10, 64, 31, 55, 7, 4, 10, 46]
     assert play(83, [(*step, UNTIL_SETTLED) for step in zip(names, choices, strict=True)], world) is None
 

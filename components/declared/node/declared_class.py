@@ -64,7 +64,7 @@ class DeclaredClass:
         self.unselected: Mapping[str, Mapping[str, str]] = {}
         """The selectors of the declarations that a label may bring to this node."""
         self.watched_removals: set[str] = set()
-        """The tombstones whose resources had no copy when this run first looked, so that it knows all their attempts."""
+        """The tombstones whose resources had no copy when this run first looked, so it knows all their attempts."""
         self.needs_plan = False
         """Whether something has happened since the last plan that may make a change due."""
         self.awaits_contents = False
