@@ -69,6 +69,11 @@ async def poll_until(
                 operation.timeout_message = previous_message
                 return data
             remaining_at_last_contact = operation.remaining_seconds
+        except Timeout:
+            if operation.remaining_seconds > POLL_INTERVAL_SECONDS:
+                raise
+            # The call had only the operation's remaining time, so its timeout says nothing about the service.
+            raise Timeout(operation.timeout_message, operation.timeout_hint) from None
         except TRANSIENT_ERRORS as error:
             summary = error.message
             if not isinstance(error, ConnectionLost | NoDaemon):

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from covey.cli.core.options import Settings
+from covey.cli.core.session import Session
 from covey.cli.lab import defining
 from covey.cli.lab.layout import Node
 from covey.cli.lab.progress import STALL_SECONDS, Progress
+from covey.components.client.operations.waiting import poll_until
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.nodes import PreparedNode
 from covey.errors import Refused, Timeout
@@ -36,6 +40,29 @@ def test_an_explicit_timeout_limits_the_whole_command() -> None:
     progress.stage("waiting", 9)
     progress.step()
     assert progress.remaining_seconds == 3
+
+
+@pytest.mark.parametrize(
+    ("seconds_left", "message"),
+    [(0.0, "timed out after 60 s waiting for all nodes; last state: n5 offline"), (30.0, "dcm did not respond")],
+)
+async def test_a_deadline_that_ends_during_a_call_is_not_blamed_on_the_call(
+    monkeypatch: pytest.MonkeyPatch, seconds_left: float, message: str
+) -> None:
+    """A lab's session has no timer. Each call gets the remaining time instead."""
+    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 0.0)
+    session = Session(SimpleNamespace(name="lab", node=SimpleNamespace(number=1)), Settings(), 60.0)
+    states = ["n5 offline"]
+
+    async def fetch() -> str:
+        if states:
+            return states.pop()
+        session.end = asyncio.get_running_loop().time() + seconds_left
+        raise Timeout("dcm did not respond")
+
+    with pytest.raises(Timeout) as raised:
+        await poll_until(session, fetch, str, lambda _: False, "all nodes")
+    assert raised.value.message == message
 
 
 async def test_work_overlaps_up_to_the_limit_and_stops_at_the_first_error() -> None:
