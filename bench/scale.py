@@ -124,7 +124,8 @@ def kill_nodes(directory: Path, count: int) -> int:
     survivors, deadline = members - {node.number for node in victims}, time.monotonic() + REMOVAL_TIMEOUT_SECONDS
     while members != survivors:
         if time.monotonic() > deadline:
-            raise SystemExit(f"the view is wrong about nodes {sorted(members ^ survivors)}")
+            extra, missing = sorted(members - survivors), sorted(survivors - members)
+            raise SystemExit(f"the view should not have nodes {extra}, and lacks the surviving nodes {missing}")
         time.sleep(0.2)
         last, members = read_view(directory)
     return last - first
