@@ -5,7 +5,7 @@ join token, both sides first prove that they know its secret.
 
 Invariants: 1. `Commit` is sent only after the registry has the entry. 2. `Finish` is the last effect and occurs once.
 3. A failure after `Write` finishes only after `RollBack`. 4. With a token, no cluster configuration is sent until the
-new node has proved the secret.
+new node has proved the secret. 5. `Abort` is sent only if the registry cannot have the entry.
 
 `node/crash_points.py` defines the labels d1 to d14, which are logged steps and crash-injection points.
 """
@@ -193,7 +193,7 @@ class DefineCoordinator:
         self._commit: Commit | None = None
         self._error: CoveyError | None = None
         self._attempt = 0
-        self._write_in_doubt = False  # whether a write with an unknown outcome may have been applied
+        self._may_be_written = False  # whether the registry may have the entry
         self._retry_at: float | None = None
         self._phase_deadline: float = 0.0
         self._retry_probes_until = 0.0
@@ -286,6 +286,7 @@ class DefineCoordinator:
             # A concurrent change won. Read again, to find a free number or to report the conflict.
             self._enter_phase("reading", now)
             return [StepReached("d9"), StepReached("d10"), self._read_effect()]
+        self._may_be_written = True
         node = self._decision.node
         erased = {entry.definition.number for entry in self._decision.erase}
         existing = {entry.definition.number: entry.definition for entry in self._registry_state.nodes}
@@ -313,7 +314,7 @@ class DefineCoordinator:
     def _on_aborted(self, now: float, _message: Aborted) -> list[Effect]:
         return self._roll_back(now, Refused("the new node abandoned the define before it was decided", "try again"))
 
-    def _record_error(self, _now: float, input: PeerFailed | RegistryFailed) -> list[Effect]:
+    def _record_error(self, _now: float, input: PeerFailed) -> list[Effect]:
         # The request is retried until the phase times out.
         self._error = input.error
         return []
@@ -322,11 +323,12 @@ class DefineCoordinator:
         self._error = input.error
         # The request is resent until the phase times out, and a write may have been applied meanwhile.
         if not input.definite:
-            self._write_in_doubt = self._write_in_doubt or self.state == "writing"
+            self._may_be_written = self._may_be_written or self.state == "writing"
             return []
-        return self._roll_back(now, input.error) if self._write_in_doubt else self._fail(input.error)
+        return self._roll_back(now, input.error) if self._may_be_written else self._fail(input.error)
 
     def _on_rolled_back(self, _now: float, _input: RolledBack) -> list[Effect]:
+        self._may_be_written = False
         return self._fail(self._error)
 
     # --- helpers
@@ -340,14 +342,21 @@ class DefineCoordinator:
         error = self._error or Timeout(
             f"{peer} did not respond within {DEFINE_PHASE_TIMEOUT_SECONDS:g} s", "nothing was defined"
         )
-        if self.state in ("knocking", "beginning", "reading"):
+        if self.state in ("knocking", "beginning", "reading") and not self._may_be_written:
             # Nothing has been written that needs a rollback now. A begun define is aborted when the new node asks.
             return self._fail(error)
         if self.state == "rolling_back":
-            return self._fail(
-                Timeout(f"{error.message}; the rollback in the registry also timed out", "try again later")
-            )
+            return self._on_rollback_timeout(error)
         return self._roll_back(now, error)
+
+    def _on_rollback_timeout(self, cause: CoveyError) -> list[Effect]:
+        message = f"{cause.message}; the rollback in the registry also timed out"
+        if not self._may_be_written:
+            return self._fail(Timeout(message, "try again later"))
+        # The outcome is unknown. The new node must keep its pending record, so that it asks the cluster.
+        self._mark_done()
+        hint = "once the registry responds, check `covey node ls` before you try again"
+        return [Finish(None, Timeout(f"{message}, so the node may still become defined", hint))]
 
     def _retry_effect(self) -> Effect:
         if self.state == "knocking":
@@ -362,7 +371,7 @@ class DefineCoordinator:
             return Send(self._commit)
         if self.state == "writing":
             # The first request is unanswered, so it may be applied even if this one is refused.
-            self._write_in_doubt = True
+            self._may_be_written = True
             return self._write_effect()
         return self._read_effect() if self.state == "reading" else RollBack(self.definition_id, self._token_id)
 
@@ -444,9 +453,9 @@ _TRANSITIONS: dict[tuple[State, type[Any]], _Handler] = {
     ("committing", Aborted): DefineCoordinator._on_aborted,
     ("committing", PeerFailed): DefineCoordinator._record_error,
     ("rolling_back", RolledBack): DefineCoordinator._on_rolled_back,
-    ("rolling_back", RegistryFailed): DefineCoordinator._record_error,
 }
 # These may arrive in any later state, because they were duplicated or their request had timed out.
+# A failed rollback is ignored too: it is retried, and its error must not replace the reason for the rollback.
 _RESPONSES: tuple[type[Any], ...] = (
     Admitted,
     Prepared,

@@ -321,6 +321,23 @@ def test_a_partition_at_any_step_leaves_all_or_none(step: str) -> None:
             assert world.ended[0].node is not None
 
 
+@pytest.mark.parametrize("step", [f"d{step}" for step in range(1, 15)])
+@pytest.mark.parametrize("partition_seconds", [0.0, 8.0])
+def test_a_registry_outage_at_any_step_leaves_all_or_none(step: str, partition_seconds: float) -> None:
+    """The outage outlasts the rollback, but the partition does not, so the member's last message arrives."""
+    world = World()
+
+    def start_faults() -> None:
+        world.registry_up = False
+        world.cut_until = world.now + partition_seconds
+        world.after(60.0, lambda: setattr(world, "registry_up", True))
+
+    world.on_step[step] = start_faults
+    world.request()
+    world.run()
+    world.check()
+
+
 def test_a_preflight_error_refuses_the_define_and_a_warning_is_returned() -> None:
     world = World()
     world.findings = (Finding("doctor.unreachable", "error", None, "no way", "open it"),)
@@ -407,6 +424,36 @@ def test_a_write_that_may_have_happened_is_rolled_back() -> None:
     assert isinstance(world.ended[number].error, ReadOnly)
     world.check()
     assert len(world.registry.nodes()) == 1
+
+
+@pytest.mark.parametrize("responses", [(), (member.WriteFinished(False),)], ids=["no response", "a stale conflict"])
+def test_a_write_that_cannot_be_rolled_back_defines_the_node_on_both_sides(responses: tuple[Any, ...]) -> None:
+    world = World()
+    number = world.request()
+    run_until_state(world, "writing")
+    while len(world.registry.nodes()) < 2:
+        world.now, _, action = heapq.heappop(world.agenda)
+        action()
+    world.agenda.clear()
+    world.feed_newcomer(None)  # This sets the new node's timer again.
+    world.registry_up = False
+    for response in (member.RegistryFailed(Timeout("the response was lost")), *responses):
+        world.to_member(number, response)
+    world.run(world.now + 20)
+    assert "may still become defined" in str(world.ended[number].error)
+    world.registry_up = True
+    world.run()
+    world.check()
+    assert world.local is not None
+
+
+def test_a_slow_rollback_keeps_the_reason_for_the_refusal() -> None:
+    world = World()
+    number = world.request(name="n1")
+    run_until_state(world, "rolling_back")
+    world.to_member(number, member.RegistryFailed(Timeout("the response was lost")))
+    world.run()
+    assert isinstance(world.ended[number].error, AlreadyDefined)
 
 
 def test_a_definitely_refused_write_needs_no_rollback() -> None:
