@@ -14,7 +14,7 @@ from typing import Any
 from covey import Controller, Failed, Found, Gone, Resource, Retry
 
 from .listed_names import ListedNames
-from .mountinfo import read_mount_table
+from .mountinfo import Mount, read_mount_table
 from .naming import Entry, choose_mounts
 from .usage import ProbeResult, Usage, UsageProber
 
@@ -26,6 +26,7 @@ class FileSystem(Controller):
 
     def __init__(self) -> None:
         self._prober = UsageProber()
+        self._without_capacity: set[Mount] = set()
 
     @cached_property
     def _listed(self) -> ListedNames:
@@ -40,9 +41,12 @@ class FileSystem(Controller):
         candidates = choose_mounts(read_mount_table(), previous_points)
         results = self._prober.probe(path for _, path in candidates.values() if path is not None)
         resources = {}
+        without_capacity = set()
         for point, (mount, path) in candidates.items():
             result = None if path is None else results[path]
-            if _should_list(result, point in previous_points):
+            if _has_no_capacity(result, had_none=mount in self._without_capacity):
+                without_capacity.add(mount)
+            elif _should_list(result, point in previous_points):
                 resources[point] = Found(
                     "FileSystem",
                     key={"MountPoint": point},
@@ -51,6 +55,7 @@ class FileSystem(Controller):
                     ReadOnly=mount.read_only,
                     Size=result.size if isinstance(result, Usage) else None,
                 )
+        self._without_capacity = without_capacity
         self._listed.update(resources.keys())
         yield from resources.values()
 
@@ -86,8 +91,13 @@ class FileSystem(Controller):
         return entry
 
 
+def _has_no_capacity(result: ProbeResult, had_none: bool) -> bool:
+    """Recognize a pseudo file system, also when its probe times out on an overloaded host."""
+    if result is None:
+        return had_none
+    return isinstance(result, Usage) and result.size == 0
+
+
 def _should_list(result: ProbeResult, listed: bool) -> bool:
-    """Leave out pseudo file systems, and those that this user could never read."""
-    if isinstance(result, Usage):
-        return result.size > 0
+    """Leave out the file systems that this user could never read."""
     return listed or not isinstance(result, PermissionError | FileNotFoundError)

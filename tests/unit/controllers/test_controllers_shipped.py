@@ -212,6 +212,18 @@ def test_hung_mount_does_not_block_the_others(server_responds: threading.Event) 
     assert controller.read(resource)["Used"] > 0
 
 
+def test_a_pseudo_file_system_stays_unlisted_when_its_probe_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    controller = FileSystem()
+    controller._prober = UsageProber(timeout=30.0)
+    listed = {found.key["MountPoint"] for found in controller.discover()}
+    assert "/proc" not in listed
+    monkeypatch.setattr(controller._prober, "probe", dict.fromkeys)
+    for _ in range(2):
+        points = {found.key["MountPoint"] for found in controller.discover()}
+        assert "/proc" not in points
+        assert "/" in points
+
+
 def test_a_file_system_that_returns_errors_is_listed_and_unreadable(monkeypatch: pytest.MonkeyPatch) -> None:
     def statvfs(path: bytes) -> os.statvfs_result:
         raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
