@@ -119,9 +119,10 @@ def kill_nodes(directory: Path, count: int) -> int:
     victims = random.sample(list(layout.load(directory))[SERVERS:], count)
     daemons = [daemon for node in victims if (daemon := processes.find_daemon(node))]
     first, members = last, _ = read_view(directory)
+    survivors = {node.number for node in layout.load(directory) if node not in victims}
     for daemon in daemons:
         os.kill(daemon.pid, signal.SIGKILL)
-    survivors, deadline = members - {node.number for node in victims}, time.monotonic() + REMOVAL_TIMEOUT_SECONDS
+    deadline = time.monotonic() + REMOVAL_TIMEOUT_SECONDS
     while members != survivors:
         if time.monotonic() > deadline:
             extra, missing = sorted(members - survivors), sorted(survivors - members)

@@ -448,7 +448,7 @@ class LivenessService:
                 async with asyncio.timeout(self._settings.health_timeout / 4):
                     await self._context.run_blocking(_write_check_file, path)
             except (OSError, TimeoutError) as error:
-                log.warning("cannot write to the state directory: %s: %s", path, error)
+                log.warning("cannot write to the state directory: %s: %s", path, str(error) or "timed out")
                 failed.append("state folder")
             self._driver.feed(HealthChecked(tuple(failed)))
             await asyncio.sleep(INTERVALS_PER_HEALTH_CHECK * self._settings.interval)
