@@ -10,9 +10,10 @@ import pytest
 from covey import errors
 from covey.bus.rpc.client import Client
 from covey.components.dcm.definitions import PendingDefine
-from covey.components.dcm.membership import define_driver
+from covey.components.dcm.membership import define_driver, define_participant
 from covey.components.dcm.membership import preflight_probes as probes
 from covey.components.dcm.membership.define_coordinator import DefineCoordinator
+from covey.components.dcm.messages import Commit
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
 from covey.components.interfaces.health import ProbeResult
@@ -100,6 +101,31 @@ async def test_offline_is_not_overtaken_by_a_move(folder: Path, port: int) -> No
             assert pointers.offline and pointers.current == pointers.target
             await three.call("dcm", "node_online")
             await until_phase(three, "online")
+
+
+@pytest.mark.slow
+async def test_a_node_joins_if_its_commit_is_lost_and_the_rollback_times_out(
+    folder: Path, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = define_driver.send_define_message
+
+    async def lose_commits(bus: Client, target: str, message: object) -> object:
+        if isinstance(message, Commit):
+            raise errors.Timeout("the commit was lost")
+        return await send(bus, target, message)
+
+    async def time_out(*_arguments: object) -> None:
+        raise errors.Timeout("the registry did not respond")
+
+    monkeypatch.setattr(define_driver, "send_define_message", lose_commits)
+    monkeypatch.setattr(define_driver.DefineDriver, "roll_back", time_out)
+    monkeypatch.setattr(define_participant, "IN_DOUBT_SECONDS", 15.0)
+    async with running(folder, 1, port) as one, running(folder, 2, port) as two:
+        await define_cluster(one)
+        with pytest.raises(errors.Timeout, match="may still become defined"):
+            await define(one, 2)
+        await until_phase(two, "online")
+        await until_state(one, "online", 2)
 
 
 async def test_a_response_that_arrives_together_with_the_deadline_counts() -> None:
