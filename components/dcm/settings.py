@@ -16,6 +16,9 @@ STATUS_QUERY_BACKOFF_SECONDS = (2.0, 30.0)
 CUT_OFF_QUERY_BACKOFF_SECONDS = (6.0, 30.0)
 """The same back-off for a joined node that has lost its quorum. The first delay outlasts an ordinary election."""
 
+SLOW_START_SECONDS = 15.0
+"""How long a node is at least *starting* before it asks other nodes whether it is still defined."""
+
 STATUS_QUERY_ENDPOINTS = 6
 """Endpoints queried per attempt, in rotation, starting with the registry servers."""
 

@@ -566,7 +566,10 @@ class Daemon:
         status, endpoints = await self._ask_other_nodes({})
         if status is None or self.machine.boot_id != boot_id:
             return
-        if status.state == "unknown":
+        if status.state == "gone":
+            # Joining again repeats the identity check, which erases the node's data.
+            self.feed(lifecycle_events.Removed(new_id(), self.local_node.is_server, "the cluster has undefined it"))
+        elif status.state == "unknown":
             # The node is stranded. Joining again repeats the identity check, which reports that.
             self.feed(lifecycle_events.Removed(new_id(), self.local_node.is_server, NO_TOMBSTONE))
         elif status.state == "defined":

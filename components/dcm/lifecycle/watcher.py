@@ -25,6 +25,7 @@ from ..settings import (
     CUT_OFF_QUERY_BACKOFF_SECONDS,
     DISK_RETRY_SECONDS,
     LONG_POLL_SECONDS,
+    SLOW_START_SECONDS,
     WATCH_BACKOFF_SECONDS,
 )
 from .driver import JOINED_STATES, Daemon
@@ -51,6 +52,7 @@ class Watcher:
             tasks.create_task(self._keep_labels_stored())
             tasks.create_task(self._watch_own_membership())
             tasks.create_task(self._check_definition_without_quorum())
+            tasks.create_task(self._check_definition_during_slow_start())
             tasks.create_task(self._watch_broker())
             tasks.create_task(self._follow_local_users())
             tasks.create_task(self._audit_refused_connections())
@@ -165,10 +167,10 @@ class Watcher:
                 self._quorum_lost.set()
 
     async def _check_definition_without_quorum(self) -> None:
-        """Find out whether a joined node lacks a quorum because it is stranded, or knows only outdated keys.
+        """Find out whether a joined node lacks a quorum because it is undefined or stranded, or has outdated keys.
 
-        After a restore, the cluster may not know the node's key, or the node the servers' keys. No link comes up in
-        either case, so no view ever tells that node to leave.
+        After an undefine or a restore, the cluster may not trust the node's key, or the node the servers' keys. No link
+        comes up in either case, so no view ever tells that node to leave.
         """
         while await self._quorum_lost.wait():
             retry = RetryDelay(*CUT_OFF_QUERY_BACKOFF_SECONDS)
@@ -178,6 +180,16 @@ class Watcher:
                     await self._daemon.recheck_definition()
                 await retry.wait()
             self._quorum_lost.clear()
+
+    async def _check_definition_during_slow_start(self) -> None:
+        """Find out whether the node was undefined just after its identity check, so that it never gets a view."""
+        machine = self._daemon.machine
+        while not self._local_node.bus.closed:
+            state, boot_id = machine.state, machine.boot_id
+            await asyncio.sleep(SLOW_START_SECONDS)
+            if state == machine.state == "starting" and boot_id == machine.boot_id:
+                with suppress(CoveyError):  # The node may leave the cluster at any point.
+                    await self._daemon.recheck_definition()
 
     # --- the broker -------------------------------------------------------------------------------------------
 

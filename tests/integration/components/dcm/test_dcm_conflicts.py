@@ -10,6 +10,7 @@ import pytest
 from covey import errors
 from covey.bus.rpc.client import Client
 from covey.components.dcm.definitions import PendingDefine
+from covey.components.dcm.lifecycle import watcher
 from covey.components.dcm.membership import define_driver, define_participant
 from covey.components.dcm.membership import preflight_probes as probes
 from covey.components.dcm.membership.define_coordinator import DefineCoordinator
@@ -17,6 +18,7 @@ from covey.components.dcm.messages import Commit
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
 from covey.components.interfaces.health import ProbeResult
+from covey.components.liveness.machine import LivenessMachine
 from support.nodes.in_process import define_cluster, retry_until, running, until_phase, until_state
 from support.nodes.with_fake_dcm import free_port
 
@@ -126,6 +128,33 @@ async def test_a_node_joins_if_its_commit_is_lost_and_the_rollback_times_out(
             await define(one, 2)
         await until_phase(two, "online")
         await until_state(one, "online", 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", ["starting", "online"])
+async def test_a_running_node_erases_a_definition_that_was_rolled_back(
+    folder: Path, port: int, monkeypatch: pytest.MonkeyPatch, state: str
+) -> None:
+    """The cluster then refuses the node's key, so no view tells the node that it is out."""
+    members = []
+    define_node = define_driver.DefineDriver.define
+
+    async def record_member(member: define_driver.DefineDriver, request: object) -> object:
+        members.append(member)
+        return await define_node(member, request)
+
+    monkeypatch.setattr(define_driver.DefineDriver, "define", record_member)
+    monkeypatch.setattr(watcher, "SLOW_START_SECONDS", 0.5)
+    async with running(folder, 1, port, mode="curve") as one, running(folder, 2, port, mode="curve") as two:
+        cluster = await define_cluster(one)
+        if state == "starting":
+            monkeypatch.setattr(LivenessMachine, "_membership_request", lambda _machine: None)
+        await define(one, 2, token=(await two.call("dcm", "node_prepare"))["token"])
+        await until_phase(two, state)
+        definition = await one.call("dcm", "node_ls")
+        await members[0].roll_back(definition[1]["definition_id"])
+        await until_phase(two, "undefined")
+    assert not (folder / "n2" / cluster).exists()
 
 
 async def test_a_response_that_arrives_together_with_the_deadline_counts() -> None:
