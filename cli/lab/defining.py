@@ -73,9 +73,15 @@ async def define_nodes(
     async def join(node: Node) -> None:
         async with progress.session(node) as node_session:
             address = f"{node.addresses[0]}:{node.port}"
-            await _define_with_retries(member, node, address, node_session if lab.mode == "curve" else None)
+            define = partial(_define_with_retries, member, node, address, node_session if lab.mode == "curve" else None)
+            try:
+                await define()
+            except NodeOnline:
+                # The node is joining under a definition that was rolled back, and erases it once it learns that.
+                await _wait_for_state(node_session, "undefined")
+                await define()
             report(f"{node.name} defined at {address}")
-            await _wait_until_settled(node_session)
+            await _wait_for_state(node_session, "online", "failed")
         progress.step()
 
     progress.stage("defining nodes", len(nodes))
@@ -112,10 +118,6 @@ async def _define_with_retries(member: Session, node: Node, address: str, token_
             token = (await token_issuer.dcm().node_prepare()).token if token_issuer else None
             # An earlier attempt may have succeeded.
             await (define(token=token, if_absent=True) if attempt > 1 else define(token=token))
-        except NodeOnline:
-            if attempt == 1:
-                raise
-            return  # The node has joined after an attempt that seemed to fail.
         except _TRANSIENT_ERRORS:
             if attempt == MAX_DEFINE_ATTEMPTS or member.remaining_seconds < RETRY_DELAY_SECONDS[1]:
                 raise
@@ -124,13 +126,13 @@ async def _define_with_retries(member: Session, node: Node, address: str, token_
             return
 
 
-async def _wait_until_settled(node_session: Session) -> None:
-    """Wait a while until a node is online or has failed."""
+async def _wait_for_state(node_session: Session, *wanted: str) -> None:
+    """Wait a while until a node is in one of the `wanted` states."""
     with suppress(TimeoutError):
         async with (
             asyncio.timeout(min(JOIN_WAIT_SECONDS, node_session.remaining_seconds)),
             node_session.bus.subscribe("dcm.state") as states,
         ):
             async for event in states:
-                if event.body["state"] in ("online", "failed"):
+                if event.body["state"] in wanted:
                     return

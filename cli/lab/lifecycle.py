@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -32,11 +33,25 @@ MAX_CONCURRENT_STARTS = 8
 NODES_PER_STOP = 32
 """Nodes that stop together. With many more, the host is too busy for the primary to record that they leave."""
 
+MIN_NICE, MAX_NICE = 10, 19
+WEIGHT_RATIO_PER_NICE = 1.25
+"""Linux gives a process this many times the CPU share of one whose nice value is higher by one."""
+
 MAX_NAMED_NODES = 8
 """The maximum number of nodes that a status line names."""
 
 EXIT_CODE_WAIT_SECONDS = 2.0
 """How long to wait for the exit code of a process that has exited."""
+
+
+def nice_value(nodes: int) -> int:
+    """Return the nice value of a large lab's nodes that are not registry servers.
+
+    Both the primary's work and the number of its competitors grow with the lab. So the weight of each competitor falls
+    with the square of the lab's size. Otherwise the primary of a busy host gets less CPU time than it needs when idle.
+    """
+    growth = nodes / NODES_PER_INTERVAL_SECOND
+    return min(MIN_NICE + round(math.log(growth**2, WEIGHT_RATIO_PER_NICE)), MAX_NICE)
 
 
 async def bring_up(lab: Lab, progress: Progress, report: Report, started: list[Daemon]) -> None:
@@ -50,7 +65,7 @@ async def bring_up(lab: Lab, progress: Progress, report: Report, started: list[D
         await wait_until_responding(daemon, asyncio.get_running_loop().time() + progress.remaining_seconds)
         if lab.nodes > NODES_PER_INTERVAL_SECOND and node.number > lab.servers:
             # The primary works for all nodes, so with an equal CPU share it would fall behind first.
-            await asyncio.to_thread(lower_priority, daemon)
+            await asyncio.to_thread(lower_priority, daemon, nice_value(lab.nodes))
         progress.step()
 
     await _start_etcd(lab, asyncio.get_running_loop().time() + progress.remaining_seconds, report)
@@ -145,6 +160,10 @@ async def _undefined_nodes(lab: Lab, session: Session, report: Report) -> list[N
         "a writable registry and an online node",
         report,
     )
+    return _missing_nodes(lab, status)
+
+
+def _missing_nodes(lab: Lab, status: ClusterStatus) -> list[Node]:
     known = {defined.number for defined in status.nodes}
     return [node for node in lab if node.number not in known]
 
@@ -155,12 +174,15 @@ async def _wait_all_online(lab: Lab, session: Session, progress: Progress, repor
         progress.reach(sum(node.state == "online" for node in data.nodes))
         return data
 
+    def describe(data: ClusterStatus) -> str:
+        return ", ".join([_describe_states(data), *(f"{node.name} undefined" for node in _missing_nodes(lab, data))])
+
     progress.stage("waiting for nodes", lab.nodes)
     await poll_until(
         session,
         status,
-        _describe_states,
-        lambda data: all(node.state == "online" for node in data.nodes),
+        describe,
+        lambda data: all(node.state == "online" for node in data.nodes) and not _missing_nodes(lab, data),
         "all nodes to be online",
         report,
     )

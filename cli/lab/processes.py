@@ -25,9 +25,6 @@ _START_MARKER = "--- lab: "
 CHILD_EXIT_TIMEOUT_SECONDS = 5.0
 """How long the children of a killed daemon may take to exit."""
 
-NICE = 10
-"""Nice value of a large lab's nodes that are not registry servers: a ninth of the usual share."""
-
 
 class Process(NamedTuple):
     """A process; its start time distinguishes it from a later one with the same pid."""
@@ -74,17 +71,17 @@ def start(node: Node) -> Daemon:
     return Daemon(node, child.pid, child)
 
 
-def lower_priority(daemon: Daemon) -> None:
+def lower_priority(daemon: Daemon, nice: int) -> None:
     """Give a responding daemon a smaller share of a busy host's CPUs, as far as the host allows. Blocks.
 
     Where the kernel schedules by session (see sched(7)), only the session's nice value counts. A user without
     privileges can set ten of those in a second.
     """
     with suppress(OSError):
-        os.setpriority(os.PRIO_PGRP, daemon.pid, max(NICE, os.getpriority(os.PRIO_PROCESS, daemon.pid)))
+        os.setpriority(os.PRIO_PGRP, daemon.pid, max(nice, os.getpriority(os.PRIO_PROCESS, daemon.pid)))
     for _ in range(50):
         try:
-            Path(f"/proc/{daemon.pid}/autogroup").write_text(str(NICE))
+            Path(f"/proc/{daemon.pid}/autogroup").write_text(str(nice))
         except BlockingIOError:
             time.sleep(0.1)
             continue

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -10,13 +11,13 @@ from typing import Any
 import pytest
 from covey.cli.core.options import Settings
 from covey.cli.core.session import Session
-from covey.cli.lab import defining
-from covey.cli.lab.layout import Node
+from covey.cli.lab import defining, lifecycle
+from covey.cli.lab.layout import Lab, Node
 from covey.cli.lab.progress import STALL_SECONDS, Progress
 from covey.components.client.operations.waiting import poll_until
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.nodes import PreparedNode
-from covey.errors import Refused, Timeout
+from covey.errors import NodeOnline, Refused, Timeout
 
 
 def test_each_new_step_renews_the_deadline() -> None:
@@ -106,3 +107,40 @@ async def test_a_define_that_timed_out_is_repeated_but_a_refused_one_is_not(monk
     with pytest.raises(Refused):
         await defining._define_with_retries(member, Node(2, Path(), 7400), "127.1.0.2:7400", member)
     assert calls == [("token 0", False), ("token 1", True)]
+
+
+async def test_a_node_that_joins_under_a_rolled_back_definition_is_defined_again(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    steps = []
+
+    async def define(*_arguments: Any) -> None:
+        steps.append("define")
+        if len(steps) == 1:
+            raise NodeOnline("this node is online in that cluster under an older definition")
+
+    async def wait_for_state(_session: Any, state: str, *_others: str) -> None:
+        steps.append(state)
+
+    monkeypatch.setattr(defining, "_define_with_retries", define)
+    monkeypatch.setattr(defining, "_wait_for_state", wait_for_state)
+    monkeypatch.setattr(Progress, "session", lambda *_: nullcontext())
+    lab = Lab(tmp_path, 2, 7400)
+    await defining.define_nodes(lab, list(lab)[1:], None, Progress(None, lambda *_: None), lambda _: None)
+    assert steps == ["define", "undefined", "define", "online"]
+
+
+async def test_a_lab_is_not_up_while_the_cluster_lacks_one_of_its_nodes(tmp_path: Path) -> None:
+    async def cluster_status() -> Any:
+        return SimpleNamespace(nodes=[SimpleNamespace(number=1, name="n1", state="online")])
+
+    session = Session(SimpleNamespace(name="lab", node=SimpleNamespace(number=1)), Settings(), 0.01)
+    session.dcm = lambda: SimpleNamespace(cluster_status=cluster_status)
+    with pytest.raises(Timeout, match="n1 online, n2 undefined"):
+        await lifecycle._wait_all_online(
+            Lab(tmp_path, 2, 7400), session, Progress(None, lambda *_: None), lambda _: None
+        )
+
+
+def test_the_nodes_of_a_larger_lab_leave_more_cpu_time_to_the_servers() -> None:
+    assert [lifecycle.nice_value(nodes) for nodes in (41, 64, 128, 250)] == [10, 14, 19, 19]
