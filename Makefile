@@ -283,9 +283,9 @@ $(NEWEST)/.installed: pyproject.toml | $(INSTALLED)
 		$$($(BIN)/pip freeze --exclude-editable | grep -E '^(pytest|pytest.xdist|anyio|hypothesis|jsonschema)==')
 	@touch $@
 
-# These tests cover the code that inspects an author's functions, or depends on the interpreter's limits.
+# These tests cover the code that inspects or drives an author's functions, or depends on the interpreter's limits.
 newest-python-test: $(NEWEST)/.installed
-	$(NEWEST)/bin/pytest -q $(FAST_SUITE) tests/unit/plugins \
+	$(NEWEST)/bin/pytest -q $(FAST_SUITE) tests/unit/plugins tests/integration/bus/test_bus_streams.py \
 		$(patsubst %,tests/unit/bus/test_bus_%.py,annotations codec interface nesting pending_calls request_dispatch) \
 		$(patsubst %,tests/unit/controllers/test_controllers_%.py,binding options rpc)
 

@@ -164,8 +164,11 @@ class Producer:
             self.closed.set_result(None)
 
     async def _produce_in_task(self, generator: AsyncGenerator[Any, None]) -> None:
+        async def produce() -> None:  # Since Python 3.12, a task needs a native coroutine.
+            await await_ending_children(self._produce(generator))
+
         context = copy_context()
-        self._task = asyncio.create_task(await_ending_children(self._produce(generator)), context=context)
+        self._task = asyncio.create_task(produce(), context=context)
         self._task.add_done_callback(lambda _: self._mark_closed())
         await asyncio.wait([self._task])
         adopt_context(context)  # The log of a failure must show the variables that the generator has set.
