@@ -32,13 +32,13 @@ T = TypeVar("T")
 NODES_PER_WAVE = 16
 """Nodes that begin to join together, and so share membership views. More would only compete for the CPUs."""
 
-SLOW_WAVE_SECONDS, MIN_NODES_PER_WAVE = 20.0, 4
+SLOW_WAVE_SECONDS = 20.0
 """A wave that takes longer shows that the host is overloaded, so the next one has half as many nodes."""
 
 JOIN_WAIT_SECONDS = 45.0
 """How long a node that is not online yet keeps the next wave waiting."""
 
-MAX_RUNNABLE_PER_CPU, CPU_WAIT_SECONDS = 8, 5.0
+MAX_RUNNABLE_PER_CPU, CPU_WAIT_SECONDS = 8, 15.0
 """A later wave waits for up to this many seconds while more threads than this compete for each CPU."""
 
 MAX_DEFINE_ATTEMPTS = 6
@@ -90,7 +90,7 @@ async def define_nodes(
         wave, nodes, started_at = nodes[:size], nodes[size:], now()
         await for_each(wave, size, join)
         if now() - started_at > SLOW_WAVE_SECONDS:
-            size = max(size // 2, MIN_NODES_PER_WAVE)
+            size = max(size // 2, 1)
         if nodes:
             await _wait_for_spare_cpu()
 

@@ -47,11 +47,11 @@ EXIT_CODE_WAIT_SECONDS = 2.0
 def nice_value(nodes: int) -> int:
     """Return the nice value of a large lab's nodes that are not registry servers.
 
-    Both the primary's work and the number of its competitors grow with the lab. So the weight of each competitor falls
-    with the square of the lab's size. Otherwise the primary of a busy host gets less CPU time than it needs when idle.
+    Together they get the same share of a busy host in a lab of any size. Otherwise their number would leave the primary
+    less CPU time than it needs when the cluster is idle.
     """
     growth = nodes / NODES_PER_INTERVAL_SECOND
-    return min(MIN_NICE + round(math.log(growth**2, WEIGHT_RATIO_PER_NICE)), MAX_NICE)
+    return min(MIN_NICE + round(math.log(growth, WEIGHT_RATIO_PER_NICE)), MAX_NICE)
 
 
 async def bring_up(lab: Lab, progress: Progress, report: Report, started: list[Daemon]) -> None:

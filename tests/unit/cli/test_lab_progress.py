@@ -143,4 +143,4 @@ async def test_a_lab_is_not_up_while_the_cluster_lacks_one_of_its_nodes(tmp_path
 
 
 def test_the_nodes_of_a_larger_lab_leave_more_cpu_time_to_the_servers() -> None:
-    assert [lifecycle.nice_value(nodes) for nodes in (41, 64, 128, 250)] == [10, 14, 19, 19]
+    assert [lifecycle.nice_value(nodes) for nodes in (41, 64, 128, 250)] == [10, 12, 15, 18]
