@@ -33,6 +33,7 @@ STABLE_SECONDS = 15.0
 """A lab has recovered once randomly chosen nodes have had quorum and one view with all nodes online for this long."""
 
 BUSY_PROCESSES_PER_CPU = 32
+MAX_RECOVERED_CPU_PERCENT = 75.0
 
 
 def run_lab_command(directory: Path, *arguments: str) -> None:
@@ -114,6 +115,14 @@ def wait_for_recovery(directory: Path, nodes: int) -> float:
     return changed_at - started_at
 
 
+def wait_for_spare_cpu() -> None:
+    """Wait until the lab has worked off the overload, which can keep the host busy although the view is stable."""
+    deadline = time.monotonic() + RECOVERY_TIMEOUT_SECONDS
+    while psutil.cpu_percent(interval=5.0) > MAX_RECOVERED_CPU_PERCENT:
+        if time.monotonic() > deadline:
+            raise SystemExit(f"the host was still busy {RECOVERY_TIMEOUT_SECONDS:g} s after the view had recovered")
+
+
 def kill_nodes(directory: Path, count: int) -> int:
     """Kill nodes at once, wait until they have left, and return the number of views that it took."""
     victims = random.sample(list(layout.load(directory))[SERVERS:], count)
@@ -159,6 +168,7 @@ def main() -> None:
                     before, _ = read_view(directory)
                     overload_host(options.overload)
                     overload["recovery_seconds"] = wait_for_recovery(directory, options.nodes)
+                    wait_for_spare_cpu()
                     overload["views"] = read_view(directory)[0] - before
             with measure_phase("kill", directory) as killed:
                 killed["views"] = kill_nodes(directory, options.kill)
