@@ -142,6 +142,7 @@ class Copy:
 
         schedulers = [Scheduler(own_bus, plan) for plan in self.handlers.queues.values() if None in plan.functions]
         await asyncio.gather(*(scheduler.prepare() for scheduler in schedulers))
+        self._stack.push_async_callback(lambda: asyncio.gather(*(scheduler.finish() for scheduler in schedulers)))
         self._stack.push_async_callback(self._stop_consumers)
         for reader in self.readers:
             self._add_consumer().push_async_callback(self._stop_reading, reader, self._spawn(reader.run()))

@@ -5,7 +5,8 @@ copies add one job between them, even if their schedules differ. They all read t
 clocks do not matter.
 
 When slots have passed, a copy adds the job of the latest one, which usually exists already. That makes up for an
-outage. A copy that starts learns of an outage from the job that has been waiting since its beginning.
+outage. A copy that starts learns of an outage from the job that has been waiting since its beginning. So a copy
+that stops makes a last check, in case its worker has just taken that job.
 
 A copy also removes its app's jobs for other future slots. While a deployment has copies with two schedules, they remove
 each other's jobs. But each adds its job again when the slot has come, so a schedule lasts as long as its last copy.
@@ -31,6 +32,9 @@ log = logging.getLogger(__name__)
 CHECK_SECONDS = 10.0
 UNSCHEDULED_CHECK_SECONDS = 60.0
 """A queue without a schedule is checked too, because an earlier version of the app may have had one."""
+
+LAST_CHECK_TIMEOUT_SECONDS = 2.0
+"""How long an unavailable queue may delay the app's stop."""
 
 MAX_LATE_SECONDS = 60.0
 """For this long after its slot, adding a job cannot run it twice, because the queue keeps a done job for longer."""
@@ -81,6 +85,13 @@ class Scheduler:
             else:
                 delay.reset()
                 await asyncio.sleep(seconds)
+
+    async def finish(self) -> None:
+        """Make the last check, once the workers have stopped."""
+        if self._plan.schedule:
+            with suppress(covey.CoveyError, TimeoutError):
+                async with asyncio.timeout(LAST_CHECK_TIMEOUT_SECONDS):
+                    await self.check()
 
     async def check(self) -> float:
         """Add and remove jobs as needed, and return the seconds until the next check."""

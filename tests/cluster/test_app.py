@@ -334,6 +334,18 @@ async def test_the_latest_missed_run_is_made_up(apps: Apps, caplog: pytest.LogCa
     assert "skipped those from" in caplog.text
 
 
+async def test_a_stop_right_after_a_run_leaves_a_job_that_shows_the_outage(
+    apps: Apps, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with scheduled([]).running():  # In a new cluster, the first worker starts the queue's component.
+        pass
+    monkeypatch.setattr(scheduler.Scheduler, "run", lambda _: asyncio.Event().wait())  # The worker is always faster.
+    runs: list[str] = []
+    async with scheduled(runs, every=0.5).running():
+        await wait_until(lambda: runs and not jobs(apps.bus, "ticks", "delayed") + jobs(apps.bus, "ticks", "ready"))
+    assert max(slot_of(job["id"]) for job in jobs(apps.bus, "ticks")) > max(map(slot_of, runs))
+
+
 def test_a_run_is_made_up_after_the_queue_was_full(
     apps: Apps, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
