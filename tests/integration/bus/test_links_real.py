@@ -429,7 +429,6 @@ async def test_a_slow_transfer_of_a_large_message_is_not_a_timeout(dials: bool) 
         assert (first.ups, first.downs, second.inbound_downs) == (1, [], []) and proxy.connections == 1
 
 
-@pytest.mark.slow
 async def test_a_path_is_known_to_work_only_while_the_peers_host_acknowledges() -> None:
     async with linked_sides() as (first, second, proxy):
         first.send("a0")
@@ -440,8 +439,9 @@ async def test_a_path_is_known_to_work_only_while_the_peers_host_acknowledges() 
         assert not link._path_works(), "a simulated partition counts too"
         first.links.traffic.cut((), ())
         proxy.stall("up", "down")
-        first.send("large", os.urandom(8_000_000))
+        link._connection.dealer.send([bytes(8_000_000)])  # The link's own pacing would not fill the proxy's buffer.
         await wait_until(lambda: not link._path_works())
+        assert not first.downs
 
 
 async def test_a_listening_socket_alone_does_not_show_that_the_peer_is_busy() -> None:
