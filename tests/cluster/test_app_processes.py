@@ -193,6 +193,7 @@ def test_a_plugins_run_command_has_precedence(monkeypatch: pytest.MonkeyPatch) -
     assert root.get_command(click.Context(root), "run") is own
 
 
+@pytest.mark.extended
 def test_hung_handlers_end_the_process_with_an_error(node: Node, program: Program) -> None:
     program.write("""
 @app.job("q", timeout=0.1)

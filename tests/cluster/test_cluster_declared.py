@@ -162,6 +162,7 @@ def lit(cluster: Cluster) -> list[str]:
     return sorted(f"{node.name}.{path.stem}" for node in cluster for path in node.state.glob("*.on"))
 
 
+@pytest.mark.extended
 def test_a_held_cluster_changes_and_starts_nothing_until_it_resumes(cluster: Cluster) -> None:
     first, second = cluster
     declared = dict.fromkeys(("desk", "kept", "retired", "wanted", "old"), "red")

@@ -164,6 +164,7 @@ def test_node_move_stops_the_service_before_the_node_leaves(start_flags) -> None
     assert flags.journal() == []
 
 
+@pytest.mark.extended
 def test_a_leaving_node_keeps_its_lease_until_a_slow_stop_ends(start_flags) -> None:
     flags = start_flags(2)
     first, second = flags.cluster

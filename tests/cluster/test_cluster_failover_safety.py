@@ -71,7 +71,9 @@ def test_a_move_kills_what_the_stop_action_leaves_running(start_flags, stop_scri
 
 
 @needs_cgroups
-@pytest.mark.parametrize("complication", ["a new guard", "it has left its cgroup"])
+@pytest.mark.parametrize(
+    "complication", [pytest.param("a new guard", marks=pytest.mark.extended), "it has left its cgroup"]
+)
 def test_a_hanging_stop_is_killed_before_another_node_takes_over(start_flags, complication):
     flags, process = start_daemon_service(start_flags, "sleep 1000", lease="20s", stop_timeout="12s")
     first, second = flags.cluster
@@ -181,6 +183,7 @@ def test_a_resource_that_is_restarted_alone_loses_its_leftover_processes(start_f
     assert failover(flags.cluster[1], "undefine", "web", "--yes")["stopped"]
 
 
+@pytest.mark.extended
 def test_a_cluster_goes_offline_in_order_just_after_its_primary_has_died_with_a_service(start_flags):
     flags: Flags = start_flags(3)
     first = flags.cluster[1]

@@ -51,6 +51,7 @@ def test_a_lost_host_is_turned_off_once_and_its_leases_end_at_once(start_flags, 
     assert failover(first, "fence", "n2", "--test")["devices"][0]["status"] == "off"
 
 
+@pytest.mark.extended
 def test_fencing_a_node_does_not_end_the_lease_of_an_earlier_node_of_its_name(start_flags, tmp_path: Path) -> None:
     flags = start_flags(2)
     first, second = flags.cluster

@@ -52,6 +52,7 @@ def open_descriptors(node: Node) -> int:
     return sum(len(list(Path(f"/proc/{pid}/fd").iterdir())) for pid in node.processes())
 
 
+@pytest.mark.extended
 def test_a_node_moves_back_and_forth_without_restarting_its_processes(nodes: ClusterFactory) -> None:
     first, second, third = two_clusters(nodes(3, "process"))
     assert settled_placement(third) == ("A", 2)

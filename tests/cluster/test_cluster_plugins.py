@@ -49,7 +49,7 @@ def site(tmp_path: Path) -> Path:
     return site
 
 
-@pytest.mark.parametrize("isolation", ["process", "inline"])
+@pytest.mark.parametrize("isolation", ["process", pytest.param("inline", marks=pytest.mark.extended)])
 def test_faulty_controllers_fail_alone_and_are_listed_with_their_reason(
     nodes: Callable[..., Cluster], site: Path, isolation: str, record_property: Callable[[str, object], None]
 ) -> None:

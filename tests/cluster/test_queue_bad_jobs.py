@@ -61,6 +61,7 @@ def test_a_hanging_job_takes_one_slot(cluster: Callable[..., Cluster], tmp_path:
     assert (tmp_path / "starts").read_text().split() == ["hang", "healthy"]
 
 
+@pytest.mark.extended
 def test_only_the_job_that_crashes_its_workers_fails(cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     node = cluster(1)[1]
     with covey.connect_sync(node.state) as bus:

@@ -142,6 +142,7 @@ async def test_a_provider_that_hangs_breaks_the_stream(folder: Path, tmp_path: P
         await wait_until(lambda: not list(tmp_path.iterdir()))
 
 
+@pytest.mark.extended
 async def test_a_reader_that_sleeps_for_a_minute_costs_little_memory(
     folder: Path, tmp_path: Path, start: Start
 ) -> None:

@@ -169,6 +169,7 @@ def test_a_change_whose_check_no_node_has_run_is_unchecked_until_one_does(site, 
     assert site.rollout["state"] == "complete"
 
 
+@pytest.mark.extended
 def test_a_changed_secret_takes_turns_and_a_failure_stops_the_others(cluster, tmp_path):
     site, secret = Site(cluster(2, controllers={"file": {}}), tmp_path), tmp_path / "secret"
     secret.touch(0o600)

@@ -62,6 +62,7 @@ def test_each_crash_is_reported_with_its_cause_unless_it_is_silenced(pumps, clus
     assert first.call("registry", "ls", prefix="/failover/recoveries/")["items"] == []
 
 
+@pytest.mark.extended
 def test_a_lost_lease_and_a_second_copy_are_reported_but_no_command_is(pumps, cluster, receiver) -> None:
     first, *others = three_servers(cluster, "pumps")
     start(first, receiver)
