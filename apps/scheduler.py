@@ -64,8 +64,6 @@ class Scheduler:
         self._id_prefix = slot_id_prefix(plan.app_name)
         self._next_slot: float | None = None
         """The first slot that this copy has yet to see pass."""
-        self._queued_slot: float | None = None
-        """The latest slot that is known to have had a job."""
 
     async def prepare(self) -> None:
         """Make the first check, before a worker takes the job that shows an outage. `run` repeats one that fails."""
@@ -107,7 +105,6 @@ class Scheduler:
             slot = self._next_slot = schedule.slot_after(now)
             if not planned.pop(self._job_id(slot), None) and slot - now <= MAX_DELAY_SECONDS:
                 await self._add_job(schedule, slot, now)
-            self._queued_slot = slot
             await self._merge_waiting_runs()
         for job in planned.values():
             if _slot_of(job) >= now + IMMINENT_SECONDS:
@@ -143,11 +140,19 @@ class Scheduler:
         # A job for a future slot shows that another copy has dealt with this one, whose job may have expired since.
         if has_future_job and now - latest >= MAX_LATE_SECONDS:
             return
+        # The first slot usually has a job, but not if the queue was full, or if a restore has lost the job.
+        skipped = schedule.slot_after(first) if first < latest and await self._has_job(first) else first
         job = await self._add_job(schedule, latest, now)
-        skipped = schedule.slot_after(first) if first == self._queued_slot else first
         if skipped < latest and job.is_new is not False:
-            message = "making up the run of '%s' for %s; skipped those from %s on, unless another copy ran them"
+            message = "making up the run of '%s' for %s; skipped those from %s on, unless a copy has run them"
             log.warning(message, self._plan.name, _format_slot(latest), _format_slot(skipped))
+
+    async def _has_job(self, slot: float) -> bool:
+        try:
+            await self._queue.job(self._job_id(slot)).state()
+        except covey.JobNotFound:
+            return False
+        return True
 
     async def _add_job(self, schedule: Schedule, slot: float, now: float) -> covey.Job:
         # By default, retries end at about the following slot. Otherwise failing runs would pile up.
@@ -158,7 +163,10 @@ class Scheduler:
         """Keep only the latest of the runs that wait for a worker, so that slow runs build no backlog."""
         for job in (await self._list_waiting_runs())[:-1]:
             if await self._remove(job):
-                message = "skipped a run of '%s' for %s: no worker was free until the next one was due"
+                message = (
+                    "skipped a run of '%s' for %s: its job was still waiting when the next one was due; "
+                    "if a restore has brought that job back, it may have run before"
+                )
                 log.warning(message, self._plan.name, _format_slot(_slot_of(job)))
 
     async def _remove(self, job: ListedJob) -> bool:

@@ -103,7 +103,7 @@ async def warn_of_restored_jobs(session: Session) -> None:
     with suppress(CoveyError):  # Queues may be unused or down, and then no job starts.
         queues = (await call_queue(session).stats()).queues
         if count := sum(queue.ready + queue.delayed + queue.running for queue in queues):
-            warning = f"{format_job_count(count)} will be handed out, and may have run since the backup"
+            warning = f"{format_job_count(count)} will be handed out, and those from the backup may have run since"
             session.warnings.append(f"{warning}; see `covey queue ls`")
         if any(queue.topics for queue in queues):
             warning = "a queue that has subscribed since the backup gets no events until it subscribes again"

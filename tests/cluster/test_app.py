@@ -10,12 +10,15 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
 import covey
 import pytest
 from covey.apps import copy, events, scheduler, unhandled
+from covey.apps.jobs import QueuePlan
+from covey.apps.schedule import make_schedule
 from covey.testing import Apps, _node_of_apps, apps, wait_until_idle  # noqa: F401
 from support.waiting import TIMEOUT_SECONDS, block_until, wait_until
 
@@ -366,6 +369,27 @@ def test_a_run_is_made_up_after_the_queue_was_full(
     block_until(lambda: runs)
     assert -0.3 <= delays[0] <= 0
     assert "skipped those from" in caplog.text
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_missed_slot_is_logged_also_if_its_job_was_lost(
+    apps: Apps, caplog: pytest.LogCaptureFixture, is_lost: bool
+) -> None:
+    """A restore loses the job that a running copy has queued since the backup."""
+    plan = QueuePlan("ticks", "clock")
+    plan.schedule = make_schedule(None, None, every=1)
+    apps.bus.queue("other").put()  # In a new cluster, the first job starts the queue's component.
+    async with covey.connect(apps.bus.state_directory) as bus:
+        clock = scheduler.Scheduler(bus, plan)
+        await clock.prepare()
+        [queued] = jobs(apps.bus, "ticks")
+        first = slot_of(queued["id"])
+        if is_lost:
+            await bus.call("covey-queue", "remove", queue="ticks", id=queued["id"])
+        await wait_until(lambda: time.time() > first + 2.1)
+        await clock.check()
+    skipped = datetime.fromtimestamp(first if is_lost else first + 1, UTC).isoformat()
+    assert f"skipped those from {skipped} on" in caplog.text
 
 
 def test_apps_that_share_a_queue_run_only_their_own_slots(apps: Apps) -> None:
