@@ -181,9 +181,10 @@ def _check_trust(
     for other in others:
         if prepared.key and other.key == prepared.key:
             raise IdentityClone(
-                f"the key of the node at {request.address} belongs to {other.name} ({other.number}): one host is a "
-                "copy of the other",
-                "remove the copied key and run `covey node init`, or undefine the other node first",
+                f"the key of the node at {request.address} belongs to {other.name} ({other.number}): this host is a "
+                "copy of that node, or has lost its state directory",
+                f"if this host takes the place of {other.name}, use `covey node replace {other.name} {request.address} "
+                "--token TOKEN`; otherwise remove the copied key and run `covey node init`",
             )
 
 
