@@ -17,9 +17,12 @@ from ..controller import FOREIGN_HEADERS, tenant_headers
 from ..sites import NODES
 from ..steps import step
 from ..world import Area, Unsettled, World
+from . import apps, queues
 
 SERVICE = "tenants"
 TOPIC = "tenants.served"
+DURABLE_TOPICS = (apps.TOPIC, queues.TOPIC)
+"""The events of other areas that covey marks with a header of its own."""
 
 current_tenant: ContextVar[str | None] = ContextVar("current_tenant", default=None)
 
@@ -73,7 +76,7 @@ class Headers(Area):
 
     async def _start_program(self, node: str) -> None:
         async def relay(request: covey.Request, tenant: str, hops: int) -> None:
-            self._compare(f"a handler on {node}", request.headers, tenant)
+            self._compare(f"a handler on {node}", request.headers, tenant_headers(tenant))
             await asyncio.sleep(0.01)
             if middleware and current_tenant.get() != tenant:
                 self.world.report("foreign-context", f"the handler for {tenant!r} has {current_tenant.get()!r}")
@@ -96,13 +99,16 @@ class Headers(Area):
     async def _read(self, events: AsyncIterator[covey.Event]) -> None:
         with suppress(covey.CoveyError):
             async for event in events:
-                self._compare(f"the event {event.topic}", event.headers, event.body if event.topic == TOPIC else "")
+                expected = tenant_headers(event.body if event.topic == TOPIC else "")
+                if event.topic in DURABLE_TOPICS:
+                    expected = {"covey-durable": "1"}
+                self._compare(f"the event {event.topic}", event.headers, expected)
 
-    def _compare(self, place: str, headers: Mapping[str, str], tenant: str) -> None:
+    def _compare(self, place: str, headers: Mapping[str, str], expected: Mapping[str, str]) -> None:
         self._comparisons += 1
-        if headers != tenant_headers(tenant):
+        if headers != expected:
             kind = "foreign-headers" if headers else "headers-lost"
-            self.world.report(kind, f"{place} has {dict(headers)} instead of {tenant_headers(tenant)}")
+            self.world.report(kind, f"{place} has {dict(headers)} instead of {expected}")
 
     def _next_tenant(self) -> str:
         number = next(self._numbers)
