@@ -69,23 +69,22 @@ def _run_command(client: socket.socket) -> None:
     """Fork the requested command, and send the client its process id and then its exit code."""
     with client, ExitStack() as stack:
         header, streams, _, _ = socket.recv_fds(client, 4, 3)
-        stdin, output, errors = (stack.enter_context(os.fdopen(descriptor, "rb", 0)) for descriptor in streams)
-        fields = _receive_exactly(client, int.from_bytes(header, "little")).split(b"\0")
-        directory, count, *rest = [os.fsdecode(field) for field in fields]
+        files = [stack.enter_context(os.fdopen(descriptor, "rb", 0)) for descriptor in streams]
+        size = int.from_bytes(header, "little")
+        with client.makefile("rb") as reader:
+            request = reader.read(size)
+        if not header or len(request) < size:
+            return  # The client was killed.
+        stdin, output, errors = files
+        directory, count, *rest = [os.fsdecode(field) for field in request.split(b"\0")]
         environment = dict(pair.split("=", 1) for pair in rest[int(count) :])
         argv = rest[: int(count)]
         process = fork_server_for(argv).start(argv, environment, output, errors, Path(directory), input=stdin)
         stack.close()  # A reader of the output waits until every copy of these descriptors is closed.
-        client.sendall(struct.pack("<I", process.pid))
+        with suppress(OSError):
+            client.sendall(struct.pack("<I", process.pid))
         if process not in select.select([process, client], [], [])[0]:
             process.kill()  # The client was killed.
         code = process.wait()
         with suppress(OSError):
             client.sendall(struct.pack("<I", code if code >= 0 else 128 - code))
-
-
-def _receive_exactly(client: socket.socket, size: int) -> bytes:
-    parts = bytearray()
-    while len(parts) < size:
-        parts += client.recv(size - len(parts))
-    return bytes(parts)
