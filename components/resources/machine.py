@@ -272,7 +272,7 @@ class ResourcesMachine:
     def _handle_takeover(self, now: float, event: TermBegun | TermEnded) -> None:
         match event:
             case TermBegun(term, items) if term.controller in self.controllers:
-                self.writer.adopt(now, items)
+                self.writer.adopt(now, term.classes, items)
                 stored = self.writer.resources(term.controller)
                 self.watch_buffer.begin_takeover(now, [each for each in stored if each.cls in term.classes])
                 self.controllers[term.controller].begin_term(now, term)

@@ -227,8 +227,13 @@ class StoredResources:
         for path in transaction.deletes:
             self._remove(path)
 
-    def adopt(self, items: Iterable[tuple[str, dict[str, Any], int]]) -> None:
-        """Add resources that have become this node's."""
+    def adopt(self, classes: Collection[str], items: Iterable[tuple[str, dict[str, Any], int]]) -> None:
+        """Replace the resources of `classes` by `items`, which have become this node's.
+
+        The adoption has deleted this node's entries from before a change of scope. A sweep must not write them again.
+        """
+        for path in [path for path, (value, _) in self._items.items() if value.get("class") in classes]:
+            self._remove(path)
         for path, value, revision in items:
             self._remove(path)
             self._add(path, value, revision)

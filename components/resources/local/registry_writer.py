@@ -6,7 +6,7 @@ several transactions, and of each resource only the newest value is written.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -72,10 +72,10 @@ class RegistryWriter:
         self._stored = StoredResources(self._node, message.items)
         return [Notify("loaded")] if is_first_load else []
 
-    def adopt(self, now: float, items: Iterable[tuple[str, dict[str, Any], int]]) -> None:
-        """Add the resources that this node has taken over as an actor."""
+    def adopt(self, now: float, classes: Collection[str], items: Iterable[tuple[str, dict[str, Any], int]]) -> None:
+        """Cache the resources of `classes`, which this node has taken over as an actor."""
         if self._stored is not None:
-            self._stored.adopt(items)
+            self._stored.adopt(classes, items)
         if self._pending_read is not None:  # Its response may be older than the adoption.
             self._pending_read = PendingRead(self._next_id(), now)
 

@@ -279,14 +279,16 @@ def test_no_node_changes_a_class_while_they_disagree_on_its_scope(backend, clust
     assert not backend.callers("define", "set")
 
 
-def test_a_change_of_scope_removes_nothing_and_keeps_set_values(backend, cluster):
+@pytest.mark.parametrize("holder", [1, 2])
+def test_a_change_of_scope_removes_nothing_and_keeps_set_values(backend, cluster, holder):
+    """Either node may become the actor, and so may or may not be the `holder` of the set values."""
     nodes = cluster(2, controllers=ZONES)
     first = nodes[1]
     apply(first, controllers=scoped("node"))
     wait(first, lambda: {row["node"] for row in rows(first) if not row["id"].startswith("0-")} == {1, 2})
     apply(first, resources=record("b", nodes=["n2"]))
     assert rollout(first)["state"] == "complete"
-    first.call("resources", "set", cls="Record", key="www", values={"Remark": "mine"}, of_node=2)
+    first.call("resources", "set", cls="Record", key="www", values={"Remark": "mine"}, of_node=holder)
 
     apply(first, controllers=scoped("cluster"))
     nodes.actor("zones")
