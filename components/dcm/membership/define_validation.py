@@ -181,9 +181,9 @@ def _check_trust(
     for other in others:
         if prepared.key and other.key == prepared.key:
             raise IdentityClone(
-                f"the key of the node at {request.address} belongs to {other.name} ({other.number}): this host is a "
-                "copy of that node, or has lost its state directory",
-                f"if this host takes the place of {other.name}, use `covey node replace {other.name} {request.address} "
+                f"the key of the node at {request.address} belongs to {other.name} ({other.number}): the new host "
+                "is a copy of that node, or has lost its state directory",
+                f"if it takes the place of {other.name}, use `covey node replace {other.name} {request.address} "
                 "--token TOKEN`; otherwise remove the copied key and run `covey node init`",
             )
 
