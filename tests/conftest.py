@@ -74,6 +74,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     # Hypothesis cannot see who holds its own random generator once `gc.freeze` has hidden that holder.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random`")
+    if config.getoption("suite"):
+        from support.costs import CostRecorder
+
+        config.pluginmanager.register(CostRecorder(config))
 
 
 @functools.cache

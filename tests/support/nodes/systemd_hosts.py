@@ -13,6 +13,7 @@ from pathlib import Path
 
 import psutil
 
+from support import costs
 from support.nodes.netns_cluster import ip
 
 BOX = Path(__file__).with_name("systemd_box.sh")
@@ -67,7 +68,8 @@ def control_groups(name: str) -> Iterator[list[Path]]:
     try:
         for group in groups:
             group.mkdir()
-        yield groups
+        with costs.counting(groups[-1]):
+            yield groups
     finally:
         for group in groups:
             for directory, _, _ in os.walk(group, topdown=False):
