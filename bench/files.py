@@ -1,6 +1,6 @@
 """Change one of 100 files on three hosts, with covey and with Ansible; and measure a node that keeps 1,000 files idle.
 
-Needs what `make deb-test` needs, the package from `make deb`, and Ansible. The hosts are containers with systemd and
+Needs what long suite `deb` needs, the package from `make deb`, and Ansible. The hosts are containers with systemd and
 sshd. Each tool keeps its own copy of the files, and the middle one changes. A time runs from the start of the command
 until all hosts have the new content, which is read from outside. Ansible runs `copy` in a loop, with pipelining, its
 default of shared SSH connections, and no gathering of facts. covey rolls the change out as by default, one node first.

@@ -35,7 +35,7 @@ SYSTEM_DIRECTORIES = [TESTS / name for name in ("cluster", "ha", "netns", "web")
 SUITES = ("fast", "system", "extended", "long")
 """CI runs the first two, and `make release-check` the third.
 
-The last has whole files, which need the preparations of their own make targets.
+The last has whole files, which `make long-test` prepares and runs.
 """
 SYSTEM_SUITES = ("system", "extended")
 """The suites whose time goes mostly to real daemons."""

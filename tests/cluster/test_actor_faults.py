@@ -1,4 +1,4 @@
-"""`make actor-test`: examples/controller-roles and a real PostgreSQL through seeded faults, one test for each round.
+"""Long suite `actor`: examples/controller-roles and a real PostgreSQL through seeded faults, one test for each round.
 
 The rounds share one cluster, and build a new one after a failure.
 """

@@ -219,7 +219,7 @@ def test_dcm_benchmark_compares_idle_nodes_with_another_installation(run: Bench,
 
 @pytest.mark.cluster
 def test_interrupted_operations_are_applied_fully_or_not_at_all(run: Bench) -> None:
-    """`make crash-points` tests all steps, and test_cluster_move.py those of a move."""
+    """`make long-test SUITE=crash-points` tests all steps, and test_cluster_move.py those of a move."""
     report = run("checks/dcm_crashes.py", "--only", "d12,u3,c3", "--json")
     ends = {point["step"]: point["end"] for point in report["points"]}
     assert ends == {"d12": "not applied", "u3": "applied", "c3": "applied"}

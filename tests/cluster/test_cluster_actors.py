@@ -1,4 +1,4 @@
-"""A class with `scope: cluster` on real daemons. `make actor-test` has the long series of faults."""
+"""A class with `scope: cluster` on real daemons. `make long-test SUITE=actor` has the long series of faults."""
 
 from __future__ import annotations
 

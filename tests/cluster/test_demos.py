@@ -1,4 +1,4 @@
-"""Run both demos, to their end and interrupted: `make demo-test`."""
+"""Run both demos, to their end and interrupted: `make long-test SUITE=demo`."""
 
 from __future__ import annotations
 

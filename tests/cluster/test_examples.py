@@ -21,7 +21,7 @@ pytestmark = pytest.mark.cluster
     "name",
     [
         pytest.param(name, marks=pytest.mark.extended) if name in PACKAGES_WITH_LONG_TESTS else name
-        for name in sorted(PACKAGES - {"controller-redis"})  # `make ha-test` has that one.
+        for name in sorted(PACKAGES - {"controller-redis"})  # `make long-test SUITE=ha` has that one.
     ],
 )
 def test_an_installed_example_passes_its_tests(name: str, tmp_path: Path) -> None:

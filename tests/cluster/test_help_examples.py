@@ -18,7 +18,7 @@ from support.nodes.shell import Shell, temporary_shell
 SCRIPTS = Path(__file__).with_name("help_examples")
 
 NOT_RUN = {
-    "covey node restart": "It restarts a systemd unit of the host. `make ha-test` runs it on hosts of its own.",
+    "covey node restart": "It restarts a systemd unit of the host. Long suite `ha` runs it on hosts of its own.",
 }
 """The commands that have no example in a script, with the reason."""
 

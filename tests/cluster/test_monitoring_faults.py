@@ -1,4 +1,4 @@
-"""Faults of three real nodes reach an HTTP receiver once, and resolve. `make monitoring-test` runs this.
+"""Faults of three real nodes reach an HTTP receiver once, and resolve. `make long-test SUITE=monitoring` runs this.
 
 They must arrive through Prometheus with the example's rules, and through covey's own webhook.
 """

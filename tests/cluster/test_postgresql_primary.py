@@ -1,4 +1,4 @@
-"""The `postgresql` controller withstands an administrator's settings. `make ha-test` has the rarer cases."""
+"""The `postgresql` controller withstands an administrator's settings. `make long-test SUITE=ha` has the rarer cases."""
 
 from __future__ import annotations
 

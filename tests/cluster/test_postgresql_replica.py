@@ -1,4 +1,4 @@
-"""A PostgreSQL replica must not lose commits to routine database work. `make ha-test` has many more such cases."""
+"""A PostgreSQL replica must not lose commits to routine database work. Long suite `ha` has many more such cases."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`make queue-test`: 20,000 jobs on each engine, with and without faults, judged by the workers' own records.
+"""Long suite `queue`: 20,000 jobs on each engine, with and without faults, judged by the workers' own records.
 
 Durable events go through the same faults. It also runs handlers that hang, crash, leak and hold the GIL, among healthy
 ones.

@@ -1,6 +1,6 @@
 """Renders the templates of `ansible_templates.txt` with ansible-core and with a real node, and compares the bytes.
 
-`make template-test` installs ansible-core and runs this file.
+`make long-test SUITE=template` installs ansible-core and runs this file.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""`make explore-known`: each known fault is a strict expected failure, and no fixed one comes back."""
+"""`make long-test SUITE=known-faults`: each known fault is a strict expected failure, and no fixed one comes back."""
 
 from __future__ import annotations
 

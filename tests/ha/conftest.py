@@ -1,4 +1,4 @@
-"""The fixtures of `make ha-test`, and a table of the rounds that it has run."""
+"""The fixtures of `make long-test SUITE=ha`, and a table of the rounds that it has run."""
 
 from __future__ import annotations
 

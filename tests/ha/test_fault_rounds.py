@@ -1,4 +1,4 @@
-"""`make ha-test`: seeded faults against PostgreSQL under failover, one test for each round.
+"""`make long-test SUITE=ha`: seeded faults against PostgreSQL under failover, one test for each round.
 
 Each pytest worker keeps one cluster from round to round, and builds a new one after a failure.
 """

@@ -1,4 +1,4 @@
-"""The short version of `make ha-test`, and the proof that each of the checker's checks can fail."""
+"""The short version of `make long-test SUITE=ha`, and the proof that each of the checker's checks can fail."""
 
 from __future__ import annotations
 

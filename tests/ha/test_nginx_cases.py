@@ -1,4 +1,4 @@
-"""Slow starts, hanging restarts, wrong checks and a killed daemon, with nginx under a real systemd: `make ha-test`.
+"""Slow starts, hanging restarts, wrong checks and a killed daemon, with nginx under a real systemd: long suite `ha`.
 
 The tests judge by the hosts' own addresses and units.
 """

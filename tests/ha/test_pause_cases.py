@@ -1,4 +1,4 @@
-"""`make ha-test`: hosts that pause or are cut off for a while, within the lease and beyond it."""
+"""`make long-test SUITE=ha`: hosts that pause or are cut off for a while, within the lease and beyond it."""
 
 from __future__ import annotations
 

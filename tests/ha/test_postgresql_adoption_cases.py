@@ -1,4 +1,4 @@
-"""A running database is adopted as a replicated service, and loses its primary: `make ha-test CASES=adoption`."""
+"""A running database is adopted as a replicated service, and loses its primary. Long suite `ha` runs this."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`make ha-test`: the WAL archive across changes of the primary, with real PostgreSQL servers and no daemon."""
+"""Long suite `ha`: the WAL archive across changes of the primary, with real PostgreSQL servers and no daemon."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`make ha-test`: pgBackRest, set up by the manual's recipes, restores every commit after moves and host losses."""
+"""Long suite `ha`: pgBackRest, set up by the manual's recipes, restores every commit after moves and host losses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`make ha-test`: routine work on a replicated PostgreSQL database, its mistakes and its accidents, on real hosts.
+"""Long suite `ha`: routine work on a replicated PostgreSQL database, its mistakes and its accidents, on real hosts.
 
 Clients write throughout. Besides its own assertions, each case fails if an acknowledged row is missing on any copy
 afterwards, or if no client could commit for a minute and no alert said why. See `Case.finish` and `Checker`.

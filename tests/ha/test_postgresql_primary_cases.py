@@ -1,4 +1,4 @@
-"""What administrators and hosts do to a PostgreSQL server's start, stop, promotion and status. For `make ha-test`."""
+"""What administrators and hosts do to a PostgreSQL server's start, stop, promotion and status. For long suite `ha`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`make ha-test`: the manual's recipes for PostgreSQL, run as they are written, and its health routes."""
+"""`make long-test SUITE=ha`: the manual's recipes for PostgreSQL, run as they are written, and its health routes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Following, rewinding, cloning, the archive and slots of real PostgreSQL servers, without a daemon.
 
-`make ha-test` runs these. The result of each case must be right, or safe and reported.
+`make long-test SUITE=ha` runs these. The result of each case must be right, or safe and reported.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`make ha-test`: the manual's planned power cut, with a replicated PostgreSQL database and fence devices."""
+"""Long suite `ha`: the manual's planned power cut, with a replicated PostgreSQL database and fence devices."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tests of the example controller for Redis, which take minutes: `make ha-test CASES=redis`."""
+"""The tests of the example controller for Redis, which take minutes: `make long-test SUITE=ha CASES=redis`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`make ha-test`: a replicated database runs in covey's unit, and must neither starve covey nor share its priority."""
+"""Long suite `ha`: a replicated database runs in covey's unit, and must neither starve covey nor share its priority."""
 
 from __future__ import annotations
 

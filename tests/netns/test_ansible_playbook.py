@@ -1,4 +1,4 @@
-"""`make ansible-test`: the example playbook on four hosts that have the firewall rules of the deployment page."""
+"""Long suite `ansible`: the example playbook on four hosts that have the firewall rules of the deployment page."""
 
 from __future__ import annotations
 

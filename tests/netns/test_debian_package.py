@@ -1,4 +1,4 @@
-"""Follows the manual on fresh Debian hosts: `make deb-test`. The tests share three hosts, and build on each other."""
+"""Follows the manual on fresh Debian hosts: long suite `deb`. The tests share three hosts, and build on each other."""
 
 from __future__ import annotations
 

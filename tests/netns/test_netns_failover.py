@@ -1,4 +1,4 @@
-"""A floating address and nginx on three hosts, through faults. `make failovers` runs 100 rounds."""
+"""A floating address and nginx on three hosts, through faults. `make long-test SUITE=failovers` runs 100 rounds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""examples/nginx on fresh hosts with the Debian package: `make nginx-test`. The tests build on each other."""
+"""examples/nginx on fresh hosts with the Debian package: long suite `nginx`. The tests build on each other."""
 
 from __future__ import annotations
 

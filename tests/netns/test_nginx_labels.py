@@ -1,4 +1,4 @@
-"""Web hosts known only by a label, behind a load balancer: `make nginx-test`. The tests build on each other."""
+"""Web hosts known only by a label, behind a load balancer: long suite `nginx`. The tests build on each other."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rollouts of an nginx site under steady load, on hosts with the Debian package: `make nginx-test`.
+"""Rollouts of an nginx site under steady load, on hosts with the Debian package: `make long-test SUITE=nginx`.
 
 The tests build on each other. They judge by what the clients and a webhook's receiver see.
 """

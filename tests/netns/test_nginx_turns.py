@@ -1,4 +1,4 @@
-"""Rollouts with removals, failover and absent nodes, on hosts with the Debian package: `make nginx-test`.
+"""Rollouts with removals, failover and absent nodes, on hosts with the Debian package: `make long-test SUITE=nginx`.
 
 The tests build on each other. They judge by the hosts' files, and by what nginx serves.
 """

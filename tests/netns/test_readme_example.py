@@ -1,4 +1,4 @@
-"""The README's cluster file on fresh hosts with the Debian package: `make nginx-test`. The tests run in order."""
+"""The README's cluster file on fresh hosts with the Debian package: long suite `nginx`. The tests run in order."""
 
 from __future__ import annotations
 

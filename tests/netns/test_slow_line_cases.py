@@ -1,4 +1,4 @@
-"""No traffic starves a cluster that has a server behind a slow line. `make network-test` runs these cases."""
+"""No traffic starves a cluster that has a server behind a slow line. Long suite `network` runs these cases."""
 
 from __future__ import annotations
 

@@ -24,4 +24,4 @@ fi
 python=$("$(dirname "$0")/provide.sh" "$version" "$scratch/python" "${as_user[@]}")
 "${as_user[@]}" make demo PYTHON="$python"
 "${as_user[@]}" make test PYTHON="$python"
-"${as_user[@]}" make test-system extended-test PYTHON="$python" OPTIONS="-m 'slow and not system and not cluster'"
+"${as_user[@]}" make test-system long-test SUITE=extended PYTHON="$python" OPTIONS="-m 'slow and not system and not cluster'"

@@ -1,6 +1,6 @@
 """Liveness in the simulator, one fault at a time: which nodes are removed, how fast, and that all agree.
 
-COVEY_SIM_LONG=1, which `make sim-liveness` sets, runs more seeds and sizes.
+COVEY_SIM_LONG=1, which `make sim MODEL=liveness` sets, runs more seeds and sizes.
 """
 
 from __future__ import annotations

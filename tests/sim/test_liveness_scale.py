@@ -1,6 +1,6 @@
 """Large clusters: complete state machines with thirty nodes, and the sparse model with up to a thousand.
 
-`make sim-liveness` runs ten thousand. Healthy nodes must stay, simultaneous failures must share one view, and the
+`make sim MODEL=liveness` runs ten thousand. Healthy nodes must stay, simultaneous failures must share one view, and the
 traffic per node must not grow with the cluster.
 """
 

@@ -28,7 +28,7 @@ def test_a_minute_of_faults_ends_in_one_chain_and_a_converged_cluster(seeds: lis
 
 @pytest.mark.slow
 def test_ten_nodes_converge_after_interface_and_process_failures() -> None:
-    """`make sim-hours` does this for hours."""
+    """`make sim MODEL=hours` does this for hours."""
     counts = count_events(long_storm(3, 10, 40.0))
     assert counts["views"] > 5 and counts["removed"]
 

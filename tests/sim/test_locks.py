@@ -1,4 +1,4 @@
-"""Locks in the simulator: a few random seeds, scripted failures, and mutants. `make sim-locks` runs 1,000 seeds."""
+"""Locks in the simulator: a few random seeds, scripted failures, and mutants. `make sim` runs 1,000 seeds."""
 
 from __future__ import annotations
 

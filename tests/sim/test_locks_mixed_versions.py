@@ -1,4 +1,4 @@
-"""Leases among servers of two releases, in the simulator. `make upgrade-test` runs the real release."""
+"""Leases among servers of two releases, in the simulator. `make long-test SUITE=upgrade` runs the real release."""
 
 from __future__ import annotations
 

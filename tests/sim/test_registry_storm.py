@@ -1,7 +1,6 @@
 """The replicated registry under random faults, with every invariant checked at every step.
 
-COVEY_SIM_SEEDS sets the number of seeds, as `make sim` does. A failure prints its seed and its trace, and
-`PYTHONPATH=tests python -m support.registry.storm SEED SEED+1` repeats it.
+A failure prints its seed and its trace, and `make sim MODEL=registry FIRST=SEED SEEDS=1` repeats it.
 """
 
 from __future__ import annotations
@@ -15,23 +14,15 @@ from pathlib import Path
 import pytest
 from support.registry.storm import EXPECTED_EVENTS, format_report, run_simulation
 
-SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "8"))
-FIRST = int(os.environ.get("COVEY_SIM_FIRST", "0"))
-SECONDS = 60.0 if SEEDS > 100 else 25.0
-SEEDS_PER_TEST = 8  # One test covers all fault profiles.
+SEEDS = 8  # One for each fault profile.
+SECONDS = 25.0
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(FIRST, FIRST + SEEDS, SEEDS_PER_TEST))
-def test_invariants_and_linearizability_hold_under_random_faults(first: int) -> None:
+def test_invariants_and_linearizability_hold_under_random_faults() -> None:
     total: Counter[str] = Counter()
-    for seed in range(first, min(first + SEEDS_PER_TEST, FIRST + SEEDS)):
+    for seed in range(SEEDS):
         total.update(run_simulation(seed, SECONDS).checker.counts)
-    directory = os.environ.get("COVEY_SIM_REPORT")
-    if directory:
-        Path(directory).mkdir(parents=True, exist_ok=True)
-        lines = [f"{count} {event_name}" for event_name, count in sorted(total.items())]
-        (Path(directory) / f"storms-{first:06d}").write_text("\n".join(lines))
     for event_name in (
         "changes of primary",
         "reads redirected",
@@ -39,9 +30,7 @@ def test_invariants_and_linearizability_hold_under_random_faults(first: int) -> 
         "pre-votes refused",
         "transfer elections",
     ):
-        assert total[event_name], (
-            f"no seed from {first} on reached: {event_name}\n{format_report(total, SEEDS_PER_TEST)}"
-        )
+        assert total[event_name], f"no seed reached: {event_name}\n{format_report(total, SEEDS)}"
 
 
 @pytest.mark.slow

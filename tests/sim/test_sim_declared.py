@@ -1,6 +1,6 @@
 """Seeded episodes of applies, removals, adoptions, rollbacks, secrets, stops, moves and lost nodes, on modelled hosts.
 
-`make sim-declared` runs many more.
+`make sim MODEL=declared` runs many more.
 """
 
 import os

@@ -1,6 +1,6 @@
 """Seeded episodes of adoptions, owners, typos and bad listings, under the real plans and node planners.
 
-`make sim-declared` runs many more.
+`make sim MODEL=declared` runs many more.
 """
 
 import asyncio

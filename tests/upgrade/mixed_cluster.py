@@ -1,4 +1,4 @@
-"""Clusters of real daemons that run the releases and this checkout. `make upgrade-test` installs the releases."""
+"""Clusters of real daemons that run the releases and this checkout. Long suite `upgrade` installs the releases."""
 
 from __future__ import annotations
 

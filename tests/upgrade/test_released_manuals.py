@@ -1,4 +1,4 @@
-"""The examples in the manuals of the releases end with the same exit codes today. Part of `make upgrade-test`.
+"""The examples in the manuals of the releases end with the same exit codes today. Part of long suite `upgrade`.
 
 The pages and the example packages come from the git history. Output is not compared, since messages may be reworded.
 """

@@ -1,4 +1,4 @@
-"""The results of each release's queries decode as today's types, and lose no field. Part of `make upgrade-test`."""
+"""The results of each release's queries decode as today's types, and lose no field. Part of long suite `upgrade`."""
 
 from __future__ import annotations
 

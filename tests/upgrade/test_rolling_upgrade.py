@@ -1,4 +1,4 @@
-"""Run the releases and this checkout together. `make upgrade-test` installs the releases and runs this file."""
+"""Run the releases and this checkout together. Long suite `upgrade` installs the releases and runs this file."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Rolling upgrades of a cluster with files, a rollout, a silence, a fence device and a replicated database.
 
 Each is judged from outside: on the hosts' files, by what the response and the fence agent have run, and by a client of
-PostgreSQL. Part of `make upgrade-test`.
+PostgreSQL. Part of `make long-test SUITE=upgrade`.
 """
 
 from __future__ import annotations

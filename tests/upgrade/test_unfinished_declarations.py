@@ -1,4 +1,4 @@
-"""A daemon takes up what a release left unfinished on declared resources. Part of `make upgrade-test`."""
+"""A daemon takes up what a release left unfinished on declared resources. Part of `make long-test SUITE=upgrade`."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""`make year-test`: a year of names that are used once, on three real daemons."""
+"""`make long-test SUITE=year`: a year of names that are used once, on three real daemons."""

@@ -169,7 +169,7 @@ async def run_year(cluster: Cluster, days: int, output: Path) -> list[str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="make year-test", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make long-test SUITE=year", description=__doc__)
     parser.add_argument("--days", type=int, default=YEAR_DAYS, help="in less than a year, growth is only listed")
     parser.add_argument("--output", type=Path, default=Path(".venv/year"), help="the directory for samples and logs")
     arguments = parser.parse_args()

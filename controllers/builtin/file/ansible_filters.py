@@ -1,4 +1,4 @@
-"""The filters and tests that roles use most, for `Syntax: ansible`. `make template-test` compares them with Ansible's.
+"""The filters and tests that roles use most, for `Syntax: ansible`. Long suite `template` compares them with Ansible's.
 
 Like `renderer.py`, which loads it, this imports nothing of covey. No filter reads the host, or depends on chance.
 """

@@ -1,1 +1,1 @@
-"""The actor of examples/controller-roles on real daemons: the site, the faults and the checks of `make actor-test`."""
+"""The actor of examples/controller-roles on real daemons: the site, the faults and the checks of long suite `actor`."""

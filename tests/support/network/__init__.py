@@ -1,1 +1,1 @@
-"""A cluster with a slow line between its sites, and the traffic and checks of `make network-test`."""
+"""A cluster with a slow line between its sites, and the traffic and checks of `make long-test SUITE=network`."""

@@ -1,1 +1,1 @@
-"""Job queues on real daemons, for `make queue-test`."""
+"""Job queues on real daemons, for `make long-test SUITE=queue`."""

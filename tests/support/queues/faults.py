@@ -1,4 +1,4 @@
-"""The faults of `make queue-test`. Each strikes one node, lasts for `seconds`, and is then repaired."""
+"""The faults of `make long-test SUITE=queue`. Each strikes one node, lasts for `seconds`, and is then repaired."""
 
 from __future__ import annotations
 

@@ -75,7 +75,7 @@ def _etcdctl(endpoint: str, *arguments: str) -> str:
 
 
 def delete_etcd_data(node: Node) -> None:
-    """Delete everything under the node's prefix, if `make etcd-test` has put its registry on etcd."""
+    """Delete everything under the node's prefix, if `make long-test SUITE=etcd` has put its registry on etcd."""
     section = yaml.safe_load(node.file.read_text()).get("registry", {})
     if section.get("engine") == "etcd":
         _etcdctl(section["endpoints"][0], "del", "--prefix", section["prefix"])

@@ -1,4 +1,4 @@
-"""A pytest plugin that puts every test cluster on three etcd members. `make etcd-test` uses it."""
+"""A pytest plugin that puts every test cluster on three etcd members. `make long-test SUITE=etcd` uses it."""
 
 from __future__ import annotations
 

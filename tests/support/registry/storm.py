@@ -1,9 +1,6 @@
 """A minute of random faults on a simulated registry under load, followed by recovery and a check of the history.
 
-PYTHONPATH=tests python -m support.registry.storm FIRST END [FILE]
-    runs seeds FIRST to END - 1, and appends the report to FILE
-PYTHONPATH=tests python -m support.registry.storm --merge DIRECTORY
-    adds up the reports of a test run
+`PYTHONPATH=tests python -m support.registry.storm FIRST END` runs the seeds FIRST to END - 1.
 """
 
 from __future__ import annotations
@@ -15,7 +12,6 @@ import os
 import sys
 import time
 from collections import Counter
-from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -142,6 +138,9 @@ EXPECTED_EVENTS = (
 )
 """The events that a set of runs must reach, or it has tested too little."""
 
+SEEDS_FOR_ALL_EVENTS = 200
+"""A smaller set, such as one seed that is repeated, need not reach them all."""
+
 
 def _run_seed(seed: int) -> tuple[int, dict[str, int], str]:
     try:
@@ -163,20 +162,7 @@ def format_report(total: Counter[str], seeds: int) -> str:
     return "\n".join(lines)
 
 
-def _merge_reports(directory: Path) -> int:
-    """Print the sum of the reports in a directory. Return 1 if an expected event never occurred."""
-    total: Counter[str] = Counter()
-    for file in sorted(directory.glob("storms-*")):
-        for line in file.read_text().splitlines():
-            count, _, event_name = line.partition(" ")
-            total[event_name] += int(count)
-    print(format_report(total, sum(count for event_name, count in total.items() if event_name.startswith("profile: "))))
-    return int(any(not total[event_name] for event_name in EXPECTED_EVENTS))
-
-
 def main() -> int:
-    if sys.argv[1] == "--merge":
-        return _merge_reports(Path(sys.argv[2]))
     first, last = int(sys.argv[1]), int(sys.argv[2])
     workers = int(os.environ.get("COVEY_SIM_WORKERS", os.cpu_count() or 1))
     total: Counter[str] = Counter()
@@ -187,12 +173,10 @@ def main() -> int:
             if failure:
                 failures += 1
                 print(failure, flush=True)
-    text = f"seeds {first} to {last - 1}, {failures} failures\n{format_report(total, last - first - failures)}\n"
-    print(text)
-    if len(sys.argv) > 3:
-        with Path(sys.argv[3]).open("a") as file:
-            file.write(text + "\n")
-    return int(failures > 0)
+    print(f"seeds {first} to {last - 1}, {failures} failures\n{format_report(total, last - first - failures)}")
+    reached_all_events = all(total[event_name] for event_name in EXPECTED_EVENTS)
+    has_tested_too_little = last - first >= SEEDS_FOR_ALL_EVENTS and not reached_all_events
+    return int(failures > 0 or has_tested_too_little)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The checker of `make actor-test` attributes each time to the right holders of the lock."""
+"""The checker of `make long-test SUITE=actor` attributes each time to the right holders of the lock."""
 
 import pytest
 from support.actors.terms import Sample, Terms

@@ -22,5 +22,5 @@ covey failover undefine web --yes
 echo "{covey: 1, fencing: {bmc: {nodes: [n2], agent: $PWD/fence_test, parameters: {ip: bmc}}}}" | covey cluster apply -
 covey failover fence n2 --test
 
-# This needs a replicated database that has lost its complete copies, as in `make ha-test`. Here there is none.
+# This needs a replicated database that has lost its complete copies, as in `make long-test SUITE=ha`. Here there is none.
 exits 4 covey failover promote db --to n2 --accept-data-loss

@@ -1,0 +1,41 @@
+#!/usr/bin/env bash
+# Usage: make sim MODEL=NAME [VARIABLE=VALUE...]
+# Each function `sim_NAME` is one model. `make sim` lists them, with the comment that begins with `##` above each.
+source "$(dirname "$0")/common.sh"
+
+FIRST=${FIRST:-0}
+
+## Random registry faults under load, one minute per seed (SEEDS=200, FIRST=)
+sim_registry() {
+    python -m support.registry.storm "$FIRST" $((FIRST + ${SEEDS:-200}))
+}
+
+## Lock contenders under faults and clock drift (SEEDS=1000, FIRST=; ten minutes)
+sim_locks() {
+    python -m support.registry.lock_storm "$FIRST" $((FIRST + ${SEEDS:-1000}))
+}
+
+## Rollouts on modelled hosts, about 40 episodes a second on each core (EPISODES=10000 of each of four kinds)
+sim_declared() {
+    COVEY_EPISODES=${EPISODES:-10000} pytest -n auto tests/sim/test_sim_declared.py tests/sim/test_sim_removals.py
+}
+
+## Faults of a replicated service, about five seeds a second (SEEDS=200, FIRST=, OPTIONS=--journal)
+sim_replication() {
+    python -m support.failover.replication_storm "$FIRST" $((FIRST + ${SEEDS:-200})) "${options[@]}"
+}
+
+## Membership faults on 10 to 10,000 nodes (minutes)
+sim_liveness() {
+    COVEY_SIM_LONG=1 pytest -q -n auto tests/sim/test_liveness_faults.py tests/sim/test_liveness_storm.py
+    for nodes in 10 100 1000 10000; do
+        python -m support.liveness.scale "$nodes"
+    done
+}
+
+## Membership faults on ten nodes, about two minutes per simulated hour (HOURS=20, FIRST=)
+sim_hours() {
+    python -m support.liveness.storm "$FIRST" $((FIRST + ${HOURS:-20})) 10
+}
+
+run_selected sim MODEL
