@@ -25,6 +25,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -495,7 +496,10 @@ class Cluster:
         return self._nodes[number - 1]
 
     def up(self) -> None:
-        """Start all nodes, form the cluster `lab`, and wait until they are ready, except for plugins that fail."""
+        """Start all nodes, form the cluster `lab`, and wait until they are ready, except for plugins that fail.
+
+        If they are online but not ready after a minute, this gives a RuntimeWarning and returns.
+        """
         for node in self:
             node.start()
         for node in self:
@@ -516,8 +520,10 @@ class Cluster:
                 number=number,
             )
             self.wait_voting(number)
-        with suppress(AssertionError):  # A test may involve a plugin that neither reports nor fails.
+        try:
             self.wait_ready(allow_failed=True)
+        except AssertionError as error:  # A test may involve a plugin that neither reports nor fails.
+            warnings.warn(f"the cluster is not ready: {error}", RuntimeWarning, stacklevel=2)
 
     def wait_voting(self, *numbers: int, ask: int = 1, seconds: float = PATIENCE) -> Any:
         """Wait until these nodes' registry servers vote, as the node `ask` sees it; return that `registry status`."""
@@ -571,7 +577,10 @@ def running_cluster(
     hardware: bool = False,
     labels: Mapping[int, Mapping[str, str]] | None = None,
 ) -> Iterator[Cluster]:
-    """Yield a cluster with all nodes ready, and `labels` by node number. On exit, show the logs and remove it."""
+    """Yield a cluster with all nodes ready, and `labels` by node number. On exit, show the logs and remove it.
+
+    A cluster that is not ready after a minute is yielded with a RuntimeWarning.
+    """
     created = Cluster(
         nodes, isolation=isolation, environment=environment, mode=mode, servers=servers, hardware=hardware
     )

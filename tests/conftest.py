@@ -74,6 +74,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     # Hypothesis cannot see who holds its own random generator once `gc.freeze` has hidden that holder.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random`")
+    config.pluginmanager.import_plugin("support.daemon_logs")
     if config.getoption("suite"):
         from support.costs import CostRecorder
 
@@ -261,5 +262,7 @@ def slow_transit(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def folder() -> Iterator[Path]:
     """A node directory with a short path: Unix socket paths are limited to 107 bytes."""
-    with tempfile.TemporaryDirectory(prefix="cv") as name:
+    from support.daemon_logs import following
+
+    with tempfile.TemporaryDirectory(prefix="cv") as name, following(Path(name)):
         yield Path(name)

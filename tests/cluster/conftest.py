@@ -15,14 +15,6 @@ from covey.testing import Cluster, running_cluster
 from support.failover.flags import Flags
 from support.nodes import output_schema  # noqa: F401  (validates all `run_covey` output against its schema)
 
-
-def check_logs(cluster: Cluster) -> None:
-    """Fail if a daemon logged a traceback."""
-    for node in cluster:
-        log_text = node.log.read_text() if node.log.exists() else ""
-        assert "Traceback (most recent call last)" not in log_text, log_text
-
-
 REUSABLE_CLUSTERS: dict[tuple[int, str], Cluster] = {}
 """The clusters that are reused between tests, by number of nodes and isolation."""
 
@@ -44,8 +36,7 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
     """Stop the reusable clusters once the next test does not need them."""
     if nextitem is None or not {"shared", "reusable"} & set(getattr(nextitem, "fixturenames", ())):
         while REUSABLE_CLUSTERS:
-            with closing(REUSABLE_CLUSTERS.popitem()[1]) as running:
-                check_logs(running)
+            REUSABLE_CLUSTERS.popitem()[1].close()
 
 
 def get_or_start_cluster(nodes: int, isolation: str) -> Cluster:
@@ -102,8 +93,6 @@ def nodes() -> Iterator[Callable[..., Cluster]]:
         def make(count: int, isolation: str = "inline", **options: Any) -> Cluster:
             created = stack.enter_context(closing(Cluster(count, isolation=isolation, **options)))
             stack.callback(created.show)
-            if "PYTHONPATH" not in options.get("environment", {}):  # Third-party code may log tracebacks.
-                stack.callback(check_logs, created)
             return created
 
         yield make

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+from functools import partialmethod
 from pathlib import Path
 
 import pytest
-from covey.testing import run_covey, running_cluster
+from covey.testing import Cluster, run_covey, running_cluster
 from support.nodes import output_schema  # noqa: F401  (validates all `run_covey` output against its schema)
 from support.nodes.fake_packages import put_controller
 from support.waiting import block_until
@@ -62,3 +63,17 @@ def test_a_lab_comes_up_and_reports_a_controller_that_has_failed(tmp_path: Path)
     assert up.code == 0, up.err
     assert up.err.splitlines()[-1].startswith("lab: n1: controller broken failed: ")
     assert "no such device" in up.err
+
+
+def test_a_cluster_that_does_not_become_ready_is_yielded_with_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gate = tmp_path / "gate"
+    gate.touch()
+    put_controller(tmp_path / "site", "slow", DISCOVER.format(gate=str(gate)))
+    monkeypatch.setattr(Cluster, "wait_ready", partialmethod(Cluster.wait_ready, 2.0))
+    with (
+        pytest.warns(RuntimeWarning, match="the cluster is not ready: n1: "),
+        running_cluster(environment={"PYTHONPATH": str(tmp_path / "site")}) as cluster,
+    ):
+        assert cluster[1].call("dcm", "cluster_status")["node_state"] == "online"

@@ -43,8 +43,6 @@ def three_servers() -> Iterator[Cluster]:
         try:
             cluster.up()
             yield cluster
-            for node in cluster:
-                assert "Traceback (most recent call last)" not in node.log.read_text()
         finally:
             cluster.show()
             for node in cluster:

@@ -10,7 +10,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, closing, contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -37,8 +37,7 @@ def shared_clusters() -> Iterator[list[Cluster]]:
     clusters: list[Cluster] = []
     yield clusters
     for cluster in clusters:
-        with closing(cluster):
-            check_logs(cluster)
+        cluster.close()
 
 
 @pytest.fixture
@@ -53,12 +52,6 @@ def three_servers(shared_clusters: list[Cluster]) -> Iterator[Cluster]:
         wait_for_three_voters(shared_clusters[0], 10.0)
     except AssertionError:
         shared_clusters.pop().close()
-
-
-def check_logs(cluster: Cluster) -> None:
-    for node in cluster:
-        log_text = node.log.read_text()
-        assert "Traceback (most recent call last)" not in log_text, log_text
 
 
 class Writer(threading.Thread):

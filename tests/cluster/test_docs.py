@@ -19,6 +19,7 @@ from covey.controllers.kit.check import check_package
 from covey.controllers.runtime.options import known_options
 from covey.controllers.schema.description import read_description
 from covey.plugins.manager import PluginManager
+from support.daemon_logs import following
 from support.manual import BLOCK, PAGES, ROOT, build_script, run_page
 
 
@@ -41,7 +42,7 @@ def yaml_blocks() -> Iterator[object]:
 
 @pytest.fixture
 def directory() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="cv") as name:
+    with tempfile.TemporaryDirectory(prefix="cv") as name, following(Path(name)):
         yield Path(name)
 
 

@@ -19,6 +19,7 @@ import pytest
 from covey.cli.lab import processes
 from covey.components.dcm.storage.lock import StateLock
 from covey.testing import Answer, preloaded, run_covey
+from support.daemon_logs import following
 from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
@@ -52,7 +53,8 @@ def lab() -> Iterator[Lab]:
     with tempfile.TemporaryDirectory(prefix="cv", ignore_cleanup_errors=True) as name:
         lab_runner = Lab(Path(name) / "lab")
         try:
-            yield lab_runner
+            with following(lab_runner.directory):
+                yield lab_runner
         finally:
             if (lab_runner.directory / "lab.yaml").exists():
                 lab_runner.run("lab", "down", "--dir", str(lab_runner.directory))

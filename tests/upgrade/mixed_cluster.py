@@ -29,8 +29,6 @@ def nodes_of(*versions: str, isolation: str, hardware: bool = False) -> Iterator
             yield cluster
         finally:
             cluster.show()
-        for node in cluster:
-            assert "Traceback (most recent call last)" not in node.log.read_text(), node.log.read_text()
 
 
 def run_released(release: str, node: Node, *words: str) -> subprocess.CompletedProcess[str]:

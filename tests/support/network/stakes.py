@@ -57,8 +57,6 @@ class Stakes:
             kinds = {json.loads(line)["kind"] for line in lines if line.startswith("{")}
             if kinds != {"joined"}:
                 losses.append(f"the group member on {node.name} received {sorted(kinds)}")
-            if "Traceback (most recent call last)" in node.log.read_text():
-                losses.append(f"{node.name} logged a traceback")
         return losses
 
     def check(self) -> None:

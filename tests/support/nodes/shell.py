@@ -13,6 +13,7 @@ from pathlib import Path
 
 from covey.testing import Answer
 
+from support.daemon_logs import following
 from support.failover.flags import kill_guard, remove_cgroups
 
 from .fake_packages import put_package
@@ -190,7 +191,7 @@ class Shell:
 @contextmanager
 def temporary_shell() -> Iterator[Shell]:
     """Yield a shell in an empty directory. Afterwards, stop its lab and the guards of its failover services."""
-    with tempfile.TemporaryDirectory(prefix="cv") as name:
+    with tempfile.TemporaryDirectory(prefix="cv") as name, following(Path(name)):
         shell = Shell(Path(name))
         try:
             yield shell

@@ -155,5 +155,3 @@ def running_site(engine: str, pace_seconds: float, kind: type[Site] = Site) -> I
         for node in cluster:
             site.start_worker(node)
         yield site
-        for node in cluster:
-            assert "Traceback (most recent call last)" not in node.log.read_text(), node.log.read_text()
