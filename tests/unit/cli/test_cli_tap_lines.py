@@ -192,8 +192,11 @@ def test_each_line_is_in_the_trace_that_it_names(tap: Any) -> None:
 
 
 def test_an_error_is_found_by_its_recipient(tap: Any) -> None:
+    """Only the request tells the node. A filter that names the service fetches its requests in any case."""
     lost = [line for line in tap() if line[3] == "bus.unreachable"]
+    assert lost
     assert tap("--kind", "error", "--destination", f"depot@{NAMES[2]}") == lost
+    assert tap("--kind", "error", "--destination", f"*@{NAMES[2]}") == lost
 
 
 def test_an_error_never_names_a_wrong_node(tap: Any, source: str) -> None:

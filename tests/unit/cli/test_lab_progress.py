@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from covey.cli.core.options import Settings
@@ -142,5 +143,16 @@ async def test_a_lab_is_not_up_while_the_cluster_lacks_one_of_its_nodes(tmp_path
         )
 
 
-def test_the_nodes_of_a_larger_lab_leave_more_cpu_time_to_the_servers() -> None:
-    assert [lifecycle.nice_value(nodes) for nodes in (41, 64, 128, 250)] == [10, 12, 15, 18]
+@pytest.mark.parametrize(("nodes", "nice"), [(40, None), (41, 10), (64, 12), (128, 15), (250, 18)])
+async def test_the_nodes_of_a_larger_lab_leave_more_cpu_time_to_the_servers(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, nodes: int, nice: int | None
+) -> None:
+    nice_values: dict[int, int] = {}
+    monkeypatch.setattr(lifecycle, "ensure_started", lambda node, *_: node.number)
+    monkeypatch.setattr(lifecycle, "wait_until_responding", AsyncMock())
+    monkeypatch.setattr(lifecycle, "lower_priority", nice_values.__setitem__)
+    monkeypatch.setattr(lifecycle, "_find_member", AsyncMock(side_effect=Refused("all nodes have started")))
+    lab = Lab(tmp_path, nodes, 7400, servers=3)
+    with pytest.raises(Refused, match="all nodes have started"):
+        await lifecycle.bring_up(lab, Progress(None, lambda *_: None), lambda _: None, [])
+    assert nice_values == (dict.fromkeys(range(4, nodes + 1), nice) if nice else {})

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import date
 from functools import partial
 from pathlib import Path
@@ -19,6 +19,7 @@ from covey import errors
 from covey.bus.server.routing import locator
 from pydantic import BaseModel, Field, SecretStr, field_validator
 from support.bus.brokers import cluster
+from support.waiting import wait_until
 
 Bus = covey.Connection
 
@@ -272,10 +273,25 @@ async def test_a_call_without_a_timeout_gets_the_maximum(bus: Bus, second: Bus) 
 
 
 async def test_a_subscription_loses_no_event_to_a_timeout(bus: Bus) -> None:
+    """Middleware holds the first event back, so that the timeout expires while the others wait in the queue."""
+    gate = asyncio.Event()
+
+    class Gate(covey.Middleware):
+        @asynccontextmanager
+        async def incoming(self, message: covey.Message) -> AsyncIterator[None]:
+            await gate.wait()
+            yield
+
+    bus.middleware = [Gate()]
     async with bus.subscribe("job.*") as events:
         with pytest.raises(covey.Timeout, match="no event within 0 s"):
             await events.get(timeout=0)
-        await bus.publish("job.done", 7)
-        assert (await events.get(timeout=30)).body == 7
+        for number in range(3):
+            await bus.publish(f"job.{number}", number)
+        await wait_until(lambda: events.backlog == 3)
+        with pytest.raises(covey.Timeout):
+            await events.get(timeout=0)
+        gate.set()
+        assert [(await events.get(timeout=10)).body for _ in range(3)] == [0, 1, 2]
     with pytest.raises(StopAsyncIteration):
         await events.get()
