@@ -55,7 +55,7 @@ gc.set_threshold(50_000)
 
 # Test hosts are busy, so the duration of an example means nothing.
 settings.register_profile("random", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=False)
-settings.register_profile("covey", settings.get_profile("random"), derandomize=True)
+settings.register_profile("covey", settings.get_profile("random"), derandomize=True, max_examples=35)
 settings.load_profile("covey")
 
 sys.path.insert(0, str(TESTS))

@@ -38,4 +38,9 @@ sim_hours() {
     python -m support.liveness.storm "$FIRST" $((FIRST + ${HOURS:-20})) 10
 }
 
+## The simulations that CI runs, with more random seeds (FACTOR=10 times as many; minutes)
+sim_seeds() {
+    COVEY_SEEDS_FACTOR=${FACTOR:-10} pytest -q -n auto tests/sim "${options[@]}"
+}
+
 run_selected sim MODEL

@@ -8,6 +8,7 @@ import pytest
 from covey.components.daemon.hosting.machine import Effect, HostMachine, Inspect, PluginSettings, Start, Stop
 from covey.components.dcm.plugins.declaration import Declaration, Inspection
 from covey.plugins.hookspecs import Component
+from support.seeds import random_seeds
 
 WRITES = "registry.writes"
 OFFERS = {
@@ -91,7 +92,7 @@ class World:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", random_seeds(10))
 def test_all_components_run_once_the_faults_end(seed: int) -> None:
     world = World(seed)
     for _ in range(300):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -17,10 +16,10 @@ from covey.components.failover.model.placement import Situation
 from covey.components.interfaces.failover import VERSION, State
 from msgspec.structs import replace
 from support.failover.service_world import ADDRESS, BROKEN, SERVER, WEB, Host, World, observe
+from support.seeds import random_seeds
 
 pytestmark = pytest.mark.slow
 
-SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "8"))
 LEASE_SECONDS = 30
 REPORT_SECONDS = 4.2
 """For how long a report may outlast its host."""
@@ -130,7 +129,7 @@ def storm(seed: int) -> LongLeaseWorld:
     return world
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", random_seeds(3))
 def test_a_service_never_runs_twice_and_no_command_succeeds_falsely(seed: int) -> None:
     storm(seed)
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 from covey.components.alerts.health.listings import service_listing
 from covey.components.failover.component import explain, machine
@@ -15,18 +13,17 @@ from covey.components.interfaces.failover import Definition, State
 from covey.components.interfaces.label_states import LabelState
 from msgspec.structs import replace
 from support.failover.service_world import ADDRESS, BROKEN, PROXY, ROLE, SERVER, TICK, WEB, World, calm, observe, storm
-
-SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "12"))
+from support.seeds import random_seeds
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", random_seeds(4))
 def test_a_service_never_runs_on_two_nodes_and_runs_once_the_faults_end(seed: int) -> None:
     storm(seed)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(SEEDS // 3))
+@pytest.mark.parametrize("seed", random_seeds(2))
 def test_changing_labels_never_cause_a_second_copy_and_the_service_ends_on_the_matching_node(seed: int) -> None:
     assert storm(seed, with_labels=True).hosts["n2"].active
 

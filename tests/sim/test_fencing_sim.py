@@ -6,7 +6,6 @@ only cuts its storage, so that the host keeps its services until their deadlines
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
@@ -19,8 +18,8 @@ from covey.components.failover.model.messages import Device, Member, Status
 from covey.components.failover.model.placement import Situation
 from covey.components.interfaces.failover import Definition, ResourceRef, State
 from msgspec.structs import replace
+from support.seeds import random_seeds
 
-SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "3"))
 TICK = 0.25
 NODES = ("n1", "n2", "n3")
 LEASES = {"web": 8.0, "db": 30.0}
@@ -232,7 +231,7 @@ def storm(seed: int) -> World:
 
 @pytest.mark.slow
 def test_a_lost_node_is_fenced_once_and_no_service_has_two_owners() -> None:
-    assert set().union(*(storm(seed).outcomes for seed in range(SEEDS))) == {"off", "status", "command"}
+    assert set().union(*(storm(seed).outcomes for seed in random_seeds(3))) == {"off", "status", "command"}
 
 
 @pytest.mark.parametrize(

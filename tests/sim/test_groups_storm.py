@@ -9,12 +9,11 @@ from pathlib import Path
 
 import pytest
 from support.groups_world import storm
-
-SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "15"))
+from support.seeds import random_seeds
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", random_seeds(5))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     """INV-23 to INV-25, INV-27 and INV-31."""
     storm(seed)

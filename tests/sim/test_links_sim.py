@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from collections.abc import Callable
@@ -11,15 +10,15 @@ from pathlib import Path
 import pytest
 from support.bus.links_scenarios import SCENARIOS
 from support.bus.links_world import run_random_faults
+from support.seeds import random_seeds
 
 pytestmark = pytest.mark.slow
 
-SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "12"))
 RARE = (0, 12, 17, 24)
 """Seeds that together reach the rare code paths. One test runs them all."""
 
 
-@pytest.mark.parametrize("seed", [seed for seed in range(SEEDS) if seed not in RARE])
+@pytest.mark.parametrize("seed", [seed for seed in random_seeds(5) if seed not in RARE])
 def test_random_faults_violate_no_invariant(seed: int) -> None:
     run_random_faults(seed, 15.0)
 

@@ -24,8 +24,7 @@ from covey.components.registry.state.entries import TermStarted, WritesOpened
 from covey.errors import CoveyError
 from support.mutation import assert_violates
 from support.registry.world import CLIENT_NODES, SERVER, SingleServerWorld, loaded_from
-
-SEEDS = int(os.environ.get("COVEY_SIM_SEEDS", "10"))
+from support.seeds import random_seeds
 
 
 def run_simulation(
@@ -76,7 +75,7 @@ def run_simulation(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", random_seeds(4))
 def test_acknowledged_writes_are_neither_lost_nor_repeated(seed: int) -> None:
     registry = run_simulation(seed)
     assert len([operation for operation in registry.completed if not isinstance(operation.result, CoveyError)]) > 50
@@ -216,6 +215,9 @@ MUTANTS: dict[Any, str] = {
     _break_the_digest_chain: "INV-3:",
 }
 
+FIRST_SEEDS = {ReportsOnlyTheNewestRevision: 4, _forget_outcomes: 3}
+"""The seed at which the search for a mutant starts. An outdated one only makes the search longer."""
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS)
@@ -225,7 +227,8 @@ def test_a_mutant_violates_its_invariant(mutant: Any, monkeypatch: pytest.Monkey
         machines["server" if issubclass(mutant, RegistryMachine) else "discovery"] = mutant
     else:
         mutant(monkeypatch)
-    assert_violates(lambda: [run_simulation(seed, **machines) for seed in range(30)], MUTANTS[mutant])
+    seeds = range(FIRST_SEEDS.get(mutant, 0), 30)
+    assert_violates(lambda: [run_simulation(seed, **machines) for seed in seeds], MUTANTS[mutant])
 
 
 def test_a_mutant_with_an_outdated_signature_is_not_counted_as_caught(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,19 +1,18 @@
-"""Random schedules of single messages, timers and syncs. COVEY_SIM_SEEDS runs more seeds."""
+"""Random schedules of single messages, timers and syncs."""
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 
 import pytest
 from support.registry.random_schedules import RandomSchedule
+from support.seeds import random_seeds
 
-SEEDS = 5 * int(os.environ.get("COVEY_SIM_SEEDS", "8"))
 SEEDS_PER_TEST = 20
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_PER_TEST))
+@pytest.mark.parametrize("first", random_seeds(SEEDS_PER_TEST)[::SEEDS_PER_TEST])
 def test_invariants_hold_under_random_schedules(first: int) -> None:
     counts: Counter[str] = Counter()
     for seed in range(first, first + SEEDS_PER_TEST):

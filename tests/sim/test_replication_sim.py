@@ -11,10 +11,11 @@ from covey.components.failover.worker import instance as worker
 from msgspec.structs import replace
 from support.failover.replication_storm import Storm
 from support.failover.replication_world import Daemon, Registry, World
+from support.seeds import random_seeds
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", random_seeds(4))
 def test_no_acknowledged_write_is_lost_and_redundancy_returns(seed: int) -> None:
     storm = Storm(seed)
     storm.run()

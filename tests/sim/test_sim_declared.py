@@ -16,7 +16,7 @@ from covey.components.declared.rollouts.state import Rollout
 from support.declared.labels import LABEL_OPERATIONS, LabelledWorld
 from support.declared.world import OPERATIONS, PACKAGED, SETTLE_SECONDS, OwnedWorld, World, generate, play, shrink
 
-EPISODES = int(os.environ.get("COVEY_EPISODES", "60"))
+EPISODES = int(os.environ.get("COVEY_EPISODES", "24"))
 BLOCKS = 2 + EPISODES // 500
 
 

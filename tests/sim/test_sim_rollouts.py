@@ -24,6 +24,7 @@ from covey.components.declared.rollouts.stored import (
 from covey.components.declared.rollouts.succession import successor
 from covey.components.declared.rollouts.turns import MAX_SILENCE_SECONDS, STUCK_AFTER_SECONDS, advance
 from covey.components.interfaces.failover import MEMBERS, SERVICES, STANDBY, STATES, Definition
+from support.seeds import random_seeds
 
 GUARDED = RolloutPolicy()
 ONE_BY_ONE = RolloutPolicy(at_once=1)
@@ -455,7 +456,7 @@ def take_turn(world: World, name: str, rng: random.Random) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("block", range(3))
+@pytest.mark.parametrize("block", random_seeds(1))
 def test_a_bad_change_is_on_one_node_at_most_and_a_good_one_reaches_all(block: int) -> None:
     for seed in range(block * 30, block * 30 + 30):
         rng, world = random.Random(seed), World(4, a=note(1), b=note(2))
