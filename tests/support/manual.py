@@ -35,13 +35,13 @@ RETRY_SECONDS = 60
 
 _CHECK = r"""
 check_output() {  # command, exit code, pattern, seconds
-    local deadline=$((SECONDS + $4)) code
+    local start=$SECONDS code
     while :; do
         code=0
         eval "$1" >"$CAPTURED" 2>&1 || code=$?
         if [ "$code" = "$2" ] && { cat "$CAPTURED"; echo; } | grep -Pzq -e "$3"; then return; fi
-        [ "$SECONDS" -lt "$deadline" ] || break
-        sleep 0.3
+        [ $((SECONDS - start)) -lt "$4" ] || break
+        if [ $((SECONDS - start)) -lt 2 ]; then sleep 0.3; else sleep 1; fi
     done
     if [ "$code" = "$2" ] && [ "$COMPARE_OUTPUT" = False ]; then return; fi
     printf 'the manual shows another result of: %s\nexit code %s, and this output:\n' "$1" "$code"

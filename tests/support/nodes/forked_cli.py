@@ -1,7 +1,7 @@
 """A fast `covey` command for shell scripts, because one page of documentation runs dozens of commands.
 
 `put_covey(directory)` installs a tiny program for the front of PATH. It passes its arguments, environment, working
-directory and standard streams to this process, which forks the real command from `covey.testing`'s preloaded parent.
+directory and standard streams to this process, which forks the real command from a preloaded parent.
 The program forwards signals and exits with the command's code. Killing it kills the command too.
 """
 
@@ -18,8 +18,9 @@ import threading
 from contextlib import ExitStack, suppress
 from functools import cache
 from pathlib import Path
+from unittest.mock import patch
 
-from covey.testing import fork_server_for
+from covey.components.daemon.process.fork_server import ForkServer
 
 COMMAND = """\
 #!{python} -IS
@@ -46,6 +47,13 @@ def put_covey(directory: Path) -> None:
     command.chmod(0o755)
 
 
+def _start_fork_server() -> ForkServer:
+    with patch.dict(os.environ, PYTHONPATH=str(Path(__file__).parents[2])):
+        server = ForkServer("covey.cli:run", "support.nodes.preloaded_cli")
+    atexit.register(server.close)
+    return server
+
+
 @cache
 def _start_server() -> Path:
     """Start accepting commands, and return the path of the socket."""
@@ -55,17 +63,17 @@ def _start_server() -> Path:
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(socket_path))
     listener.listen(64)
-    threading.Thread(target=_serve, args=(listener,), daemon=True).start()
+    threading.Thread(target=_serve, args=(listener, _start_fork_server()), daemon=True).start()
     return socket_path
 
 
-def _serve(listener: socket.socket) -> None:
+def _serve(listener: socket.socket, server: ForkServer) -> None:
     while True:
         client, _ = listener.accept()
-        threading.Thread(target=_run_command, args=(client,), daemon=True).start()
+        threading.Thread(target=_run_command, args=(client, server), daemon=True).start()
 
 
-def _run_command(client: socket.socket) -> None:
+def _run_command(client: socket.socket, server: ForkServer) -> None:
     """Fork the requested command, and send the client its process id and then its exit code."""
     with client, ExitStack() as stack:
         header, streams, _, _ = socket.recv_fds(client, 4, 3)
@@ -79,7 +87,7 @@ def _run_command(client: socket.socket) -> None:
         directory, count, *rest = [os.fsdecode(field) for field in request.split(b"\0")]
         environment = dict(pair.split("=", 1) for pair in rest[int(count) :])
         argv = rest[: int(count)]
-        process = fork_server_for(argv).start(argv, environment, output, errors, Path(directory), input=stdin)
+        process = server.start(argv, environment, output, errors, Path(directory), input=stdin)
         stack.close()  # A reader of the output waits until every copy of these descriptors is closed.
         with suppress(OSError):
             client.sendall(struct.pack("<I", process.pid))
