@@ -38,6 +38,12 @@ def test_lab(tmp_path):
     with following(tmp_path):
         log_traceback(tmp_path / "n2.log", "KeyError")
 
+@pytest.mark.logs_traceback("ValueError")
+def test_json(tmp_path):
+    with following(tmp_path, "node.log"), (tmp_path / "node.log").open("w") as file:
+        for error in ("ValueError", "KeyError"):
+            print(f'{{"at":"2030","trace":"Traceback (most recent call last): {error}"}}', file=file)
+
 def test_quiet(shared):
     pass
 """
@@ -49,4 +55,4 @@ def test_an_unexpected_traceback_fails_the_test_that_caused_it(tmp_path: Path) -
     command = [sys.executable, "-m", "pytest", "-rE", "-p", "support.daemon_logs", f"--basetemp={tmp_path / 'temp'}"]
     result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     failed = [line.split()[1].partition("::")[2] for line in result.stdout.splitlines() if line.startswith("ERROR ")]
-    assert failed == ["test_shared", "test_closed", "test_lab"], result.stdout
+    assert failed == ["test_shared", "test_closed", "test_lab", "test_json"], result.stdout

@@ -16,6 +16,7 @@ import psutil
 import pytest
 from covey.bus.transport.keys import make_keys
 from covey.config import cluster_secret
+from support.daemon_logs import following
 from support.nodes.fake_packages import put_controller
 from support.nodes.netns_cluster import can_build_network
 from support.waiting import block_until, wait_for_log
@@ -87,7 +88,7 @@ def test_a_node_repairs_its_key_reaps_orphans_reloads_its_level_and_logs_only_js
     put_controller(tmp_path, "noisy", "return []", before=PLUGIN)
     log = tmp_path / "log"
 
-    with container(log, "-m", "covey.cli", "node", "start", file) as parent:
+    with following(tmp_path, "node.log"), container(log, "-m", "covey.cli", "node", "start", file) as parent:
         wait_for_log(log, "the node is online")
         wait_for_log(log, "from a subprocess")
         (init,) = parent.children()

@@ -1,8 +1,8 @@
 """A pytest plugin that fails a test during which a daemon has logged a traceback.
 
-It follows the logs of every `covey.testing.Cluster`, whichever fixture has created it. A fixture whose tests start labs
-encloses them in `following`. The logs are read after each test, so a traceback in a shared cluster fails the test
-that caused it.
+It follows the logs of every `covey.testing.Cluster`, whichever fixture has created it. A fixture whose tests start
+other daemons encloses them in `following`. The logs are read after each test, so a traceback in a shared cluster fails
+the test that caused it.
 
 A test that provokes tracebacks says which: `@pytest.mark.logs_traceback("RuntimeError: boom")` allows the log records
 that contain one of the marker's texts.
@@ -19,7 +19,8 @@ import pytest
 from covey.testing import Cluster, Node
 
 TRACEBACK = "Traceback (most recent call last)"
-RECORD_START = re.compile(r"^(?=\d{4}-\d\d-\d\d \d\d:\d\d:\d\d)", re.MULTILINE)
+RECORD_START = re.compile(r'^(?=\d{4}-\d\d-\d\d \d\d:\d\d:\d\d|\{"at":)', re.MULTILINE)
+"""Matches both in what a daemon prints and in the JSON lines of the log in its state directory."""
 
 _bytes_read: dict[Path, int] = {}
 """The logs that are followed, and how much of each has been read."""
@@ -42,12 +43,12 @@ def _finish(log: Path) -> None:
 
 
 @contextmanager
-def following(directory: Path) -> Iterator[None]:
-    """At the end of the block, read the logs of all lab nodes below a directory."""
+def following(directory: Path, pattern: str = "n[0-9]*.log") -> Iterator[None]:
+    """At the end of the block, read the logs below a directory. The default pattern matches those of a lab."""
     try:
         yield
     finally:
-        for log in directory.rglob("n[0-9]*.log"):
+        for log in directory.rglob(pattern):
             _finish(log)
 
 

@@ -19,6 +19,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from support.daemon_logs import following
 from support.waiting import block_until
 
 ADDRESS = "192.0.2.100"
@@ -156,8 +157,9 @@ class Network:
             print(f"--- {log}", *log.read_text(errors="replace").splitlines()[-40:], sep="\n")
 
     def close(self) -> None:
-        for host in (self.client, *self.hosts.values()):
-            host.close()
+        with following(self.directory):
+            for host in (self.client, *self.hosts.values()):
+                host.close()
         shutil.rmtree(self.directory)
 
 
