@@ -55,7 +55,7 @@ def test_restarting_units_and_busy_mounts_do_not_outlast_a_kill(systemd_shell: S
     warnings = define(shell, resources, controllers={"ocf": {"options": {"agents": agents}}})
     assert "app.service is started by app.socket" in warnings
     assert "no watchdog and no fencing for the mount OcfHeartbeatFilesystem bound" in warnings
-    log = Path(f"/proc/{shell.systemd_pid}/root/run/covey/failover/guard.log")
+    log = shell.state / "failover/guard.log"
     block_until(lambda: log.exists() and "app: running" in log.read_text(), "the service")
     for name in ("data", "bound", "source"):
         shell.run(f"systemd-run --unit=in-{name} -p WorkingDirectory=/run/{name} sh -c 'trap \"\" TERM; sleep 1000'")

@@ -32,8 +32,8 @@ def test_the_example_runs_and_stops_when_the_daemon_is_killed(systemd_shell: Sys
         covey node install n1.yaml --unit /run/systemd/system/covey.service
         sed -i /^Restart=/d /run/systemd/system/covey.service; systemctl daemon-reload; systemctl start covey"""
     )
-    block_until(lambda: succeeds("covey cluster define web"), "the daemon")
-    systemd_shell.run("covey cluster wait-for ready; covey failover define web.yaml")
+    for line in ("cluster define web --timeout 90s", "cluster wait-for ready", f"failover define {tmp_path}/web.yaml"):
+        systemd_shell.covey(line)
     active = "systemctl is-active nginx", "ip address | grep 10.0.0.9/"
     block_until(lambda: all(map(succeeds, active)), "the service to start")
     assert succeeds("systemctl kill --kill-who=main --signal=KILL covey")

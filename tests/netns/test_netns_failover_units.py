@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -18,10 +19,11 @@ def start_service(shell: SystemdShell, *units: str) -> None:
     """Define the service `app` with these units, and wait until it runs."""
     service = {"resources": [{"class": "Service", "key": unit} for unit in units]}
     (shell.directory / "app.yaml").write_text(json.dumps({"covey": 1, "failover": {"app": service}}))
-    shell.run("covey failover define app.yaml")
-    block_until(lambda: shell.succeeds("covey failover ls | grep 'app  *running'"), "the service")
+    shell.covey(f"failover define {shell.directory}/app.yaml")
+    block_until(lambda: re.search("app +running", shell.covey("failover ls")), "the service")
 
 
+@pytest.mark.parametrize("two_hosts", ["inline"], indirect=True)
 def test_a_unit_that_survives_its_stop_is_killed_before_it_moves(two_hosts: list[SystemdShell], tmp_path: Path) -> None:
     # Both hosts lock the same file, as two databases would write to shared storage.
     script = tmp_path / "stubborn.sh"
@@ -33,8 +35,8 @@ def test_a_unit_that_survives_its_stop_is_killed_before_it_moves(two_hosts: list
     pid = first.show("db", "MainPID")
     assert pid != "0"
 
-    first.run("covey cluster wait-for ready")
-    first.run("covey failover move app --to n2")
+    first.covey("cluster wait-for ready")
+    first.covey("failover move app --to n2")
     assert second.show("db", "ActiveState") == "active"
     assert not first.succeeds(f"kill -0 {pid}")
     assert not (tmp_path / "overlap").exists()

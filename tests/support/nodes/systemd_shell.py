@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+from covey import testing
 
+from support.daemon_logs import following
 from support.failover.site import unavailable
 from support.nodes.systemd_hosts import PACKAGED_UNITS, systemd_hosts
-from support.waiting import block_until
 
 NODE_FILE = """\
 node: {{name: n1, state_dir: /run/covey, adapters: [127.1.0.1/16]}}
@@ -28,6 +31,8 @@ class SystemdShell:
     def __init__(self, systemd_pid: int, directory: Path) -> None:
         self.systemd_pid = systemd_pid
         self.directory = directory
+        self.state = Path(f"/proc/{systemd_pid}/root/run/covey")
+        """The state directory of the host's node, as this process reaches it."""
 
     def run(self, script: str) -> str:
         """Run a script that must succeed, and return its output."""
@@ -37,6 +42,12 @@ class SystemdShell:
 
     def succeeds(self, script: str) -> bool:
         return self._execute(script).returncode == 0
+
+    def covey(self, line: str) -> str:
+        """Run a command that only calls the node, and must succeed. It is forked outside the host, which is cheaper."""
+        answer = testing.run_covey(shlex.split(line), {**os.environ, "COVEY_STATE": str(self.state)}, 120)
+        assert answer.code == 0, f"covey {line}: {answer}"
+        return answer.out.strip()
 
     def show(self, unit: str, name: str) -> str:
         """Return a property of a unit."""
@@ -62,8 +73,8 @@ class SystemdShell:
         self.run("covey node install n1.yaml --unit /run/systemd/system/covey.service")
         self.add_units({"covey.service.d/test.conf": f"[Service]\n{service_settings}\n"})
         self.run("systemctl start covey")
-        block_until(lambda: self.succeeds("covey cluster define test --if-absent"), "the cluster")
-        self.run("covey cluster wait-for ready")
+        self.covey("cluster define test --timeout 90s")
+        self.covey("cluster wait-for ready")
 
     def _execute(self, script: str) -> subprocess.CompletedProcess[str]:
         prelude = f"cd {self.directory}; export COVEY_STATE=/run/covey; "
@@ -72,35 +83,39 @@ class SystemdShell:
         return subprocess.run(command, check=False, capture_output=True, text=True, timeout=120)
 
 
+@contextmanager
+def booted(directory: Path, *names: str) -> Iterator[list[int]]:
+    """Yield the pid of each host's systemd, or skip the test. At the end, check the logs of the hosts' nodes."""
+    if unavailable() or not shutil.which("systemctl"):
+        pytest.skip(unavailable() or "needs systemd")
+    with ExitStack() as stack:
+        try:
+            pids = stack.enter_context(systemd_hosts(directory, names))
+        except OSError as error:
+            pytest.skip(f"no systemd can be booted here: {error}")
+        for pid in pids.values():
+            stack.enter_context(following(SystemdShell(pid, directory).state, "node.log"))
+        yield list(pids.values())
+
+
 @pytest.fixture
 def systemd_shell(tmp_path: Path) -> Iterator[SystemdShell]:
-    if unavailable() or not shutil.which("systemctl"):
-        pytest.skip(unavailable() or "needs systemd")
-    with ExitStack() as stack:
-        try:
-            pids = stack.enter_context(systemd_hosts(tmp_path, ["n1"]))
-        except OSError as error:
-            pytest.skip(f"no systemd can be booted here: {error}")
-        yield SystemdShell(pids["n1"], tmp_path)
+    with booted(tmp_path, "n1") as (pid,):
+        yield SystemdShell(pid, tmp_path)
 
 
 @pytest.fixture
-def two_hosts(tmp_path: Path) -> Iterator[list[SystemdShell]]:
-    """Two hosts whose nodes form a cluster."""
-    if unavailable() or not shutil.which("systemctl"):
-        pytest.skip(unavailable() or "needs systemd")
-    with ExitStack() as stack:
-        try:
-            pids = stack.enter_context(systemd_hosts(tmp_path, ["n1", "n2"]))
-        except OSError as error:
-            pytest.skip(f"no systemd can be booted here: {error}")
-        first, second = hosts = [SystemdShell(pid, tmp_path / name) for name, pid in pids.items()]
+def two_hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[SystemdShell]]:
+    """Two hosts whose nodes form a cluster. An indirect parameter sets their isolation."""
+    isolation = getattr(request, "param", "process")
+    with booted(tmp_path, "n1", "n2") as pids:
+        first, second = hosts = [SystemdShell(pid, tmp_path / f"n{number}") for number, pid in enumerate(pids, 1)]
         for host in hosts:
             host.run("covey --state /run/covey node init node.yaml --adapter eth0")
+            host.run(f"sed -i /^isolation:/d node.yaml; echo 'isolation: {isolation}' >> node.yaml")
             host.run("covey node install node.yaml --unit /run/systemd/system/covey.service")
             host.run("systemctl daemon-reload; systemctl start covey")
-        block_until(lambda: first.succeeds("covey cluster define test --if-absent --wait"), "the cluster")
-        block_until(lambda: second.succeeds("covey node prepare --ls"), "the second daemon")
-        first.run(f"covey node define 10.0.0.2 --wait --timeout 90s --token {second.run('covey node prepare')}")
-        first.run("covey cluster wait-for ready")
+        first.covey("cluster define test --wait --timeout 90s")
+        first.covey(f"node define 10.0.0.2 --wait --timeout 90s --token {second.covey('node prepare')}")
+        first.covey("cluster wait-for ready")
         yield hosts
