@@ -60,7 +60,7 @@ def test_a_node_acts_on_the_settings_of_an_owner_by_its_labels(release: Path) ->
         node = cluster[1]
         put_backup(cluster.folder / "site", SECOND)
         node.environment["PYTHONPATH"] = str(cluster.folder / "site")
-        unpack(node, release / "state.tar.gz", release / "n1.yaml")
+        unpack(node, release / "state.tar.gz", release / "n1.yaml", inline=True)
         Path("zones/www").write_text("edited\n")
         try:
             node.start()

@@ -26,7 +26,7 @@ from support.failover.flags import kill_guard, remove_cgroups
 from support.nodes.backup_package import KEY, put_backup
 from support.registry.etcd import needs_etcd, running_etcd
 from support.waiting import block_until
-from upgrade.releases import FIXTURES, RELEASES, V0_2, V0_3, V0_7, since
+from upgrade.releases import FIXTURES, RELEASES, V0_1, V0_2, V0_3, V0_7, since
 
 pytestmark = [pytest.mark.cluster, pytest.mark.system]
 
@@ -38,10 +38,16 @@ SITE = {
 }
 
 
-def releases_since(first: str) -> pytest.MarkDecorator:
-    """Run a test with the directory of each release from this one on."""
-    return pytest.mark.parametrize("release", [FIXTURES / name for name in since(first)], ids=since(first))
+def with_releases(*names: str) -> pytest.MarkDecorator:
+    """Run a test with the directory of each of these releases."""
+    return pytest.mark.parametrize("release", [FIXTURES / name for name in names], ids=names)
 
+
+def releases_since(first: str) -> pytest.MarkDecorator:
+    return with_releases(*since(first))
+
+
+NEWEST = RELEASES[-1]
 
 all_releases = releases_since(RELEASES[0])
 
@@ -61,11 +67,15 @@ def node() -> Iterator[Node]:
         remove_cgroups(node.state)
 
 
-def unpack(node: Node, archive: Path, node_file: Path) -> None:
-    """Give the node a release's files. Only the port changes, so that several test runs can share a host."""
+def unpack(node: Node, archive: Path, node_file: Path, *, inline: bool = False) -> None:
+    """Give the node a release's files. The port changes, so that several test runs can share a host.
+
+    A node reads the same files with either isolation, and an inline node is cheaper.
+    """
     subprocess.run(["tar", "-xpf", archive, "-C", node.state.parent], check=True)
     (node.state / "outbox").mkdir()  # The pending responses succeed once this exists.
-    node.file.write_text(re.sub(r"(port: |\.\d+:)\d+", rf"\g<1>{node.port}", node_file.read_text()))
+    text = re.sub(r"(port: |\.\d+:)\d+", rf"\g<1>{node.port}", node_file.read_text())
+    node.file.write_text(text.replace("isolation: process", "isolation: inline") if inline else text)
 
 
 def values(node: Node, prefix: str = "/app/site/") -> dict[str, Any]:
@@ -106,6 +116,12 @@ def check_lease(node: Node, key: str) -> None:
 
 def check_cluster_file(node: Node, release: Path) -> None:
     assert yaml.safe_load(node.covey("cluster", "dump").out) == yaml.safe_load((release / "cluster.yaml").read_bytes())
+
+
+def check_dumped_file_changes_nothing(node: Node, release: Path) -> None:
+    node.wait_discovered()
+    applied = node.covey("cluster", "apply", str(release / "cluster.yaml"), "--prune", "--yes", "-o", "json").data
+    assert not applied["changed"], applied
 
 
 def check_resources_and_services(node: Node) -> None:
@@ -189,7 +205,7 @@ def check_enrolment(node: Node, release: Path) -> None:
 
 @all_releases
 def test_a_node_starts_from_its_node_file_key_and_state_directory(release: Path, node: Node) -> None:
-    unpack(node, release / "state.tar.gz", release / "n1.yaml")
+    unpack(node, release / "state.tar.gz", release / "n1.yaml", inline=release.name != NEWEST)
     assert any(node.state.rglob("snapshot-*"))
     start_and_check(node, release)
     status = node.call("registry", "status")
@@ -198,6 +214,7 @@ def test_a_node_starts_from_its_node_file_key_and_state_directory(release: Path,
     assert (audit.code, audit.err) == (0, "")
     assert "cluster_define" in audit.out
     if release.name in since(V0_2):
+        check_dumped_file_changes_nothing(node, release)
         check_resources_and_services(node)
         check_enrolment(node, release)
         check_output(node, release / "class.json", "resource", "class", "Job")
@@ -208,9 +225,10 @@ def test_a_node_starts_from_its_node_file_key_and_state_directory(release: Path,
 
 
 @needs_etcd
-@releases_since(V0_2)
+@with_releases(V0_2, NEWEST)
 def test_a_node_starts_from_its_keys_in_etcd(release: Path, node: Node) -> None:
-    unpack(node, release / "etcd-state.tar.gz", release / "etcd-n1.yaml")
+    """All releases have one layout in etcd. The values of each release are also in its state directory."""
+    unpack(node, release / "etcd-state.tar.gz", release / "etcd-n1.yaml", inline=True)
     snapshot = node.file.with_name("etcd.snapshot")
     snapshot.write_bytes(gzip.decompress((release / "etcd.snapshot.gz").read_bytes()))
     with running_etcd(start=False) as etcd:
@@ -235,13 +253,22 @@ def test_a_node_starts_from_its_keys_in_etcd(release: Path, node: Node) -> None:
 
 
 @all_releases
+def test_each_backup_is_intact_and_has_a_format_that_is_restored_below(release: Path) -> None:
+    for file in [release / "registry.backup", *release.glob("stale-*.backup")]:
+        assert int(file.read_bytes().split(maxsplit=2)[1]) in (1, 2, 101, 102)
+        result = run_covey(["registry", "backup", "--check", str(file)], os.environ)
+        assert result.code == 0, result.err
+
+
+@with_releases(V0_1, V0_2, NEWEST)
 def test_a_backup_is_restored(release: Path, node: Node) -> None:
+    """The first release wrote format 1, and the second introduced format 2."""
     result = node.covey("registry", "restore", str(release / "registry.backup"), "--node", str(node.file), "--yes")
     assert result.code == 0, result.err
     start_and_check(node, release)
 
 
-@releases_since(V0_3)
+@with_releases(V0_3)
 @pytest.mark.parametrize("file_format", [101, 102])
 def test_a_stale_backup_is_restored_with_a_warning(release: Path, file_format: int, node: Node) -> None:
     file = release / f"stale-{file_format}.backup"
@@ -261,12 +288,15 @@ def test_a_scheduled_backup_is_found_by_its_name_and_is_intact(release: Path) ->
     assert run_covey(["registry", "backup", "--check", str(file)], os.environ).code == 0
 
 
-@all_releases
-def test_an_export_is_imported(release: Path) -> None:
-    with running_cluster() as cluster:
-        result = cluster[1].covey("registry", "import", str(release / "export.yaml"))
-        assert result.code == 0, result.err
-        assert values(cluster[1]) == SITE
+def test_the_export_of_each_release_is_imported() -> None:
+    with running_cluster() as (node,):
+        for release in RELEASES:
+            assert values(node) == {}
+            result = node.covey("registry", "import", str(FIXTURES / release / "export.yaml"))
+            assert result.code == 0, result.err
+            assert values(node) == SITE, release
+            for key in SITE:
+                node.call("registry", "delete", key=key)
 
 
 @all_releases
@@ -279,16 +309,6 @@ def test_a_recording_is_read(release: Path) -> None:
     assert end["summary"]["undecodable"] == 0
     if release.name in since(V0_7):
         assert request["headers"] == event["headers"] == {"tenant": "acme"}
-
-
-@releases_since(V0_2)
-def test_a_dumped_cluster_file_changes_nothing_in_its_cluster(release: Path, node: Node) -> None:
-    unpack(node, release / "state.tar.gz", release / "n1.yaml")
-    node.start()
-    node.wait_online()
-    node.wait_discovered()
-    applied = node.covey("cluster", "apply", str(release / "cluster.yaml"), "--prune", "--yes", "-o", "json").data
-    assert not applied["changed"], applied
 
 
 @releases_since(V0_2)

@@ -66,7 +66,7 @@ def test_a_node_finishes_the_jobs_of_a_release(release: Path, source: str, node:
         result = node.covey("registry", "restore", str(release / "registry.backup"), "--node", str(node.file), "--yes")
         assert result.code == 0, result.err
     else:
-        unpack(node, release / "state.tar.gz", release / "n1.yaml")
+        unpack(node, release / "state.tar.gz", release / "n1.yaml", inline=True)
     node.start()
     node.wait_online()
     check_stored_jobs(node, release)

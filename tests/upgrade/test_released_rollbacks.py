@@ -66,7 +66,7 @@ def test_the_rollback_of_a_release_is_repeated_with_undefine(release: Path) -> N
         node = cluster[1]
         put_backup(cluster.folder / "site", SECOND)
         node.environment["PYTHONPATH"] = str(cluster.folder / "site")
-        unpack(node, release / "state.tar.gz", release / "n1.yaml")
+        unpack(node, release / "state.tar.gz", release / "n1.yaml", inline=True)
         try:
             node.start()
             node.wait_ready()
