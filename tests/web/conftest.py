@@ -40,9 +40,9 @@ def browser() -> Iterator[Browser]:
         yield playwright.chromium.launch(executable_path=chromium, args=CHROMIUM_FLAGS)
 
 
-@pytest.fixture
-def page(browser: Browser) -> Iterator[Page]:
-    """A tab that fails the test on a script error, a dialog, a policy violation or a request to another host."""
+@pytest.fixture(scope="module")
+def _tab(browser: Browser) -> Iterator[tuple[Page, list[object]]]:
+    """One tab for all tests, because a new one starts a process. The list collects its problems."""
     problems: list[object] = []
     with browser.new_context(permissions=["clipboard-read", "clipboard-write"]) as context:
         tab = context.new_page()
@@ -51,5 +51,18 @@ def page(browser: Browser) -> Iterator[Page]:
         tab.on("dialog", lambda dialog: (problems.append(dialog.message), dialog.dismiss()))
         tab.on("console", lambda line: "Content Security Policy" in line.text and problems.append(line.text))
         tab.on("request", lambda request: request.url.startswith("http://127.0.0.1:") or problems.append(request.url))
-        yield tab
+        yield tab, problems
+
+
+@pytest.fixture
+def page(_tab: tuple[Page, list[object]], console: Console) -> Iterator[Page]:
+    """An idle tab that fails the test on a script error, a dialog, a policy violation or a request to another host."""
+    tab, problems = _tab
+    problems.clear()
+    size = tab.viewport_size
+    yield tab
+    tab.goto(f"{console.guest_url}static/icon.svg")  # This ends the scripts. Another origin would start a process.
+    tab.evaluate("sessionStorage.clear()")  # It has the token.
+    tab.unroute_all(behavior="ignoreErrors")
+    tab.set_viewport_size(size)
     assert not problems

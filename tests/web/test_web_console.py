@@ -205,6 +205,7 @@ def test_the_overview_explains_alerts_and_services(lab: Cluster, page: Page, con
     assert lab[2].covey("condition", "define", str(file)).code == 0
     expect(panel(page, "Health")).to_contain_text(re.compile("Needs attention.*3 critical alerts"))
     assert lab[2].covey("condition", "silence", "dim", "--node", "n3", "--for", "1h", "--reason", MARKUP).code == 0
+    page.reload()  # The alerts have shown that the page updates itself, which takes 5 s each time.
     expect(panel(page, "Silences")).to_contain_text(re.compile(f"dim, node n3.*until.*{re.escape(MARKUP)}"))
     expect(panel(page, "Alerts").get_by_text("silenced")).to_have_count(1)
     assert lab[2].covey("condition", "unsilence", "dim", "--node", "n3").code == 0
@@ -212,6 +213,7 @@ def test_the_overview_explains_alerts_and_services(lab: Cluster, page: Page, con
         json.dumps({"covey": 1, "failover": {"shop": {"resources": [{"class": "Lamp", "key": "lamp-05"}]}}})
     )
     assert lab[2].covey("failover", "define", str(file)).code == 0
+    page.reload()
     expect(panel(page, "Failover services")).to_contain_text("shop")
     expect(panel(page, "Health")).to_contain_text("service shop is")  # the lamp never comes on
     panel(page, "Failover services").get_by_role("link", name="shop").click()
@@ -447,17 +449,6 @@ def test_the_tap_does_not_round_large_integers(lab: Cluster, page: Page, console
     expect(messages.locator("pre")).to_contain_text(str(2**63 - 1))
 
 
-def test_a_flood_does_not_grow_the_page(lab: Cluster, page: Page, console: Console) -> None:
-    messages = open_tap(page, console, "app.fl*")
-    flood(lab[2], 3000)
-    expect(messages).to_contain_text(re.compile(r"3,000 matched · [1-9][\d,]* skipped · 0 dropped"))
-    expect(messages.locator(".message")).to_have_count(MAX_BATCH_MESSAGES)
-    messages.get_by_role("button", name="Pause").click()
-    flood(lab[2], 5)
-    expect(messages).to_contain_text("3,005 matched")
-    expect(messages.locator(".preview").first).to_contain_text("2999")
-
-
 def test_a_recording_needs_no_cluster(lab: Cluster, page: Page, tmp_path: Path) -> None:
     file = tmp_path / "incident.pcapng"
     assert lab[2].covey("resource", "ls", "Host", "-s", 'Name != "needle"').code == 0
@@ -483,19 +474,42 @@ def test_a_recording_needs_no_cluster(lab: Cluster, page: Page, tmp_path: Path) 
         expect(page.locator(".step")).to_contain_text(json.dumps(MARKUP))
 
 
-@pytest.mark.parametrize("width", [400, 800])
-def test_every_tab_of_every_page_is_within_a_narrow_window(page: Page, console: Console, width: int) -> None:
-    page.set_viewport_size({"width": width, "height": 800})
+def test_a_flood_does_not_grow_the_page(lab: Cluster, page: Page, console: Console) -> None:
+    """This follows the test of a recording, which would otherwise have to read the flood."""
+    messages = open_tap(page, console, "app.fl*")
+    flood(lab[2], 3000)
+    expect(messages).to_contain_text(re.compile(r"3,000 matched · [1-9][\d,]* skipped · 0 dropped"))
+    expect(messages.locator(".message")).to_have_count(MAX_BATCH_MESSAGES)
+    messages.get_by_role("button", name="Pause").click()
+    flood(lab[2], 5)
+    expect(messages).to_contain_text("3,005 matched")
+    expect(messages.locator(".preview").first).to_contain_text("2999")
+
+
+IS_ANY_CLIPPED = """(elements) => new Promise((resolve) => {
+    const observer = new IntersectionObserver((entries) => {
+        observer.disconnect();
+        resolve(entries.some((entry) => entry.intersectionRatio < 0.99));
+    });
+    elements.forEach((element) => observer.observe(element));
+})"""
+"""Checks all elements as `to_be_in_viewport` does, but in one call to the browser."""
+
+
+def test_every_tab_of_every_page_is_within_a_narrow_window(page: Page, console: Console) -> None:
     page.goto(console.url)
     sections = page.get_by_role("navigation", name="Sections").get_by_role("link")
     expect(sections).to_have_count(9)
+    tabs = page.locator(".top nav a, .tabs a")
     addresses = [link.get_attribute("href") for link in sections.all()]
-    for address in [*addresses, "#/node?number=2", "#/queues?queue=mail", "#/resources?class=Host", "#/trace?cause=x"]:
-        page.goto(f"{console.guest_url}{address}")
-        expect(page.locator("main")).to_have_attribute("data-key", re.split(r"[/?]", address)[1])
-        for tab in page.locator(".top nav a, .tabs a").all():
-            expect(tab).to_be_in_viewport(ratio=0.99)
-        assert page.evaluate("document.documentElement.scrollWidth") <= width, address
+    addresses += ["#/node?number=2", "#/queues?queue=mail", "#/resources?class=Host", "#/trace?cause=x"]
+    for width in (400, 800):
+        page.set_viewport_size({"width": width, "height": 800})
+        for address in addresses:
+            page.goto(f"{console.guest_url}{address}")
+            expect(page.locator("main")).to_have_attribute("data-key", re.split(r"[/?]", address)[1])
+            block_until(lambda: not tabs.evaluate_all(IS_ANY_CLIPPED), f"the tabs of {address} to fit in {width} px")
+            assert page.evaluate("document.documentElement.scrollWidth") <= width, address
 
 
 def test_128_nodes_fit_on_the_screen(page: Page, console: Console) -> None:
