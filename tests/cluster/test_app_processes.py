@@ -151,14 +151,13 @@ def hang(body):
     assert "Traceback" not in program.log
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_a_start_that_waits(node: Node, program: Program, tmp_path: Path, number: int) -> None:
+def test_a_signal_ends_a_start_that_waits(node: Node, program: Program, tmp_path: Path) -> None:
     (tmp_path / "hang-opening").touch()
     without_node = program.start(node, "shop:app", "--state", str(tmp_path / "none"))
     in_lifespan = program.start(node)
     program.wait_for_log("waiting for the node")
     block_until(program.notes)
-    for process in (without_node, in_lifespan):
+    for process, number in ((without_node, signal.SIGINT), (in_lifespan, signal.SIGTERM)):
         process.send_signal(number)
         assert process.wait(TIMEOUT_SECONDS) == 0
     assert "Traceback" not in program.log

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from itertools import product
 from pathlib import Path
 
 import covey
@@ -94,23 +95,24 @@ def test_only_calls_in_flight_fail_and_none_runs_twice(tmp_path: Path, destinati
     assert set(caller.succeeded) <= set(handled)
 
 
-@pytest.mark.parametrize("options", [{}, {"ttl": 600}], ids=["plain", "ttl"])
-def test_registry_operations_wait_while_the_only_server_restarts(options: dict[str, int]) -> None:
+def test_registry_operations_wait_while_the_only_server_restarts() -> None:
     """One client is on the server's node, and the other's node forwards its requests."""
+    variants = [{}, {"ttl": 600}]
     with testing.running_cluster(2) as nodes, ExitStack() as stack:
-        threads = stack.enter_context(ThreadPoolExecutor(4))
+        threads = stack.enter_context(ThreadPoolExecutor(6))
         buses = [stack.enter_context(covey.connect_sync(node.state, wait_for_ready=True)) for node in nodes]
         nodes[1].stop()
         block_until(lambda: not buses[1].call("registry", "status")["primary"])
-        with pytest.raises(covey.NoQuorum) as caught:
-            buses[1].registry.put("/app/refused", 1, timeout=3, **options)
-        assert not caught.value.may_have_run
+        for options in variants:
+            with pytest.raises(covey.NoQuorum) as caught:
+                buses[1].registry.put("/app/refused", 1, timeout=3, **options)
+            assert not caught.value.may_have_run
 
         reads = [threads.submit(bus.registry.get, "/app/refused", timeout=60) for bus in buses]
         writes = [
             threads.submit(bus.registry.put, f"/app/{index}", 1, if_revision=0, timeout=60, **options)
-            for index, bus in enumerate(buses)
+            for index, (bus, options) in enumerate(product(buses, variants))
         ]
         nodes[1].start()
-        assert [write.exception() for write in writes] == [None, None]  # A second run would raise CompareFailed.
+        assert [write.exception() for write in writes] == [None] * 4  # A second run would raise CompareFailed.
         assert [type(read.exception()) for read in reads] == [covey.KeyNotFound] * 2

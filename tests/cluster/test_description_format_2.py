@@ -13,7 +13,7 @@ pytestmark = pytest.mark.cluster
 
 def test_values_survive_a_rename_and_reach_the_code_as_python_types(tmp_path: Path) -> None:
     description = put_backup(tmp_path, FIRST)
-    with running_cluster(isolation="process", environment={"PYTHONPATH": str(tmp_path)}) as (node,):
+    with running_cluster(environment={"PYTHONPATH": str(tmp_path)}) as (node,):
 
         def seen() -> str:
             return str(node.covey("resource", "run", "Job", KEY, "Show", "-o", "json").data["result"]["Seen"])

@@ -96,6 +96,9 @@ def test_a_full_queue_is_reported_early_then_named_and_can_be_unsubscribed(clust
         with pytest.raises(covey.QueueFull, match="the subscribed queue 'abandoned' is full"):
             bus.publish("order.large", body, durable=True)
         assert node.call("covey-queue", "jobs", queue="mail")["total"] == 0
+        with pytest.raises(covey.QueueFull, match="'abandoned' has used its share"):
+            bus.queue("abandoned").put(body)
+        assert bus.queue("other").put(body).state() == "ready"
         bus.queue("abandoned").unsubscribe("order.*")
         bus.publish("order.large", body, durable=True)
         assert node.call("covey-queue", "jobs", queue="mail")["total"] == 1

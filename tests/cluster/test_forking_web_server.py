@@ -101,7 +101,11 @@ def test_an_order_is_one_trace_across_three_nodes(start: Start, tmp_path: Path) 
     put_package(tmp_path / "site", "covey-notes", files, {"notes": "covey_notes:Notes"})
     orders = tmp_path / "orders.txt"
     orders.touch()
-    with http_receiver() as collector, closing(Cluster(3)) as nodes, socket.create_server(("127.0.0.1", 0)) as listener:
+    with (
+        http_receiver() as collector,
+        closing(Cluster(3, isolation="inline")) as nodes,
+        socket.create_server(("127.0.0.1", 0)) as listener,
+    ):
         for node in nodes:
             node.environment |= {
                 "OTEL_EXPORTER_OTLP_ENDPOINT": collector.url,

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -154,12 +155,11 @@ def test_a_node_that_does_not_start_shows_the_end_of_its_log(lab: Lab) -> None:
 def test_only_one_of_two_concurrent_starts_succeeds(lab: Lab) -> None:
     lab.lab("up", "--nodes", "1", "--isolation", "inline", "--detach")
     lab.lab("stop", "1")
-    command = [*COVEY, "lab", "start", "1", "--dir", str(lab.directory)]
-    starters = [subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) for _ in "12"]
-    stderr = [process.communicate(timeout=TIMEOUT_SECONDS)[1] for process in starters]
-    assert sorted(process.returncode for process in starters) == [0, 5], stderr
+    with ThreadPoolExecutor() as threads:
+        answers = list(threads.map(lambda _: lab.run("lab", "start", "1", "--dir", str(lab.directory)), range(2)))
+    assert sorted(answer.code for answer in answers) == [0, 5], answers
     pid = lab.pids()["n1"]
-    assert f"n1 is already running, process {pid}" in "".join(stderr)
+    assert f"n1 is already running, process {pid}" in "".join(answer.err for answer in answers)
     assert lab.lab("stop", "1")["pid"] == pid
     assert lab.pids() == {"n1": None}
     for path in Path("/proc").glob("[0-9]*/cmdline"):
@@ -199,12 +199,12 @@ def test_signal_during_startup_stops_the_started_nodes(lab: Lab, number: signal.
 
 
 def test_closed_stdout_stops_a_foreground_lab(lab: Lab) -> None:
-    command = [*COVEY, "lab", "up", "--nodes", "1", "--isolation", "inline", "--dir", str(lab.directory)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as watched:
-        assert watched.stdout is not None
-        pid = json.loads(watched.stdout.readline())["nodes"][0]["pid"]
-        watched.stdout.close()
-        os.kill(pid, signal.SIGKILL)  # The resulting update is written to a closed pipe.
-        watched.wait(timeout=TIMEOUT_SECONDS)
-    assert watched.returncode == 141
+    command = ["covey", "lab", "up", "--nodes", "1", "--isolation", "inline", "--dir", str(lab.directory)]
+    read_end, write_end = os.pipe()
+    with os.fdopen(read_end) as reader:
+        with os.fdopen(write_end, "wb") as writer, Path(os.devnull).open("wb") as null:
+            watched = preloaded().start(command, os.environ, writer, null)
+        pid = json.loads(reader.readline())["nodes"][0]["pid"]
+    os.kill(pid, signal.SIGKILL)  # The resulting update is written to a closed pipe.
+    assert watched.wait(TIMEOUT_SECONDS) == 141
     assert lab.pids() == {"n1": None}

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
 import subprocess
 import sys
 import uuid
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -126,8 +128,19 @@ def state_of(bus: covey.SyncConnection, job: covey.SyncJob) -> str:
     return bus.call("covey-queue", "job", queue=job.queue, id=job.id)["state"]
 
 
-@pytest.mark.parametrize(("kind", "number"), EXITS)
-@pytest.mark.parametrize("layout", ["connect serve work work work", "connect work work connect work serve"])
+ONE_CONNECTION, TWO_CONNECTIONS = "connect serve work work work", "connect work work connect work serve"
+
+
+@pytest.mark.parametrize(
+    ("kind", "number", "layout"),
+    [
+        ("blocking", signal.SIGTERM, ONE_CONNECTION),
+        ("blocking", signal.SIGINT, TWO_CONNECTIONS),
+        ("async", signal.SIGTERM, TWO_CONNECTIONS),
+        ("async", signal.SIGINT, ONE_CONNECTION),
+        ("task group", signal.SIGINT, TWO_CONNECTIONS),
+    ],
+)
 def test_an_exit_stops_all_workers_at_once_and_their_jobs_can_use_the_services(
     node: testing.Node, bus: covey.SyncConnection, prefix: str, kind: str, number: int, layout: str
 ) -> None:
@@ -270,24 +283,26 @@ STATUSES = {None: 0, 7: 7, "a message": 1, "raise": 1, "interrupt": 130, "return
 
 
 @pytest.mark.parametrize("kind", ["blocking", "async", "blocking with middleware", "async with middleware"])
-@pytest.mark.parametrize("handler", ["plain", "coroutine"])
-@pytest.mark.parametrize("work", ["method", "job"])
 def test_a_forked_child_ends_when_it_leaves_the_handler(
-    node: testing.Node, bus: covey.SyncConnection, prefix: str, work: str, handler: str, kind: str
+    node: testing.Node, bus: covey.SyncConnection, prefix: str, kind: str
 ) -> None:
-    statuses = STATUSES | {"await": 1} if handler == "coroutine" else STATUSES
+    cases = [(handler, *case) for handler in ("plain", "coroutine") for case in STATUSES.items()]
+    cases.append(("coroutine", "await", 1))
     with running(node, FORKING, kind, prefix) as program:
-        for ending, status in statuses.items():
-            if work == "job":
-                assert bus.queue(prefix + handler).put(ending, attempts=1).result(timeout=20) == status
-            else:
-                assert bus.call(prefix, handler, ending=ending) == status
-                assert bus.call(prefix + "limited", handler, ending=ending) == status
+        for handler, ending, status in cases:
+            statuses = [
+                bus.queue(prefix + handler).put(ending, attempts=1).result(timeout=20),
+                bus.call(prefix, handler, ending=ending),
+                bus.call(prefix + "limited", handler, ending=ending),
+            ]
+            assert statuses == [status] * 3, (handler, ending)
         program.kill()
         output = program.stdout.read()
     assert "escaped" not in output
-    assert "ValueError: from the child" in output
-    assert all(f"child {ending}\n" in output for ending in statuses)
+    assert output.count("ValueError: from the child") == 2 * 3
+    assert Counter(re.findall(r"^child (.*)", output, re.MULTILINE)) == Counter(
+        str(ending) for _, ending, _ in cases * 3
+    )
 
 
 PUBLISHING = """

@@ -83,12 +83,3 @@ def test_a_job_that_holds_the_gil_beyond_the_lease_runs_once(cluster: Callable[.
         with running_worker(node, tmp_path / "starts"):
             assert [job.result(TIMEOUT_SECONDS) for job in jobs] == [1, 1]
     assert Counter((tmp_path / "starts").read_text().split()) == {"gil": 1, "healthy": 1}
-
-
-def test_a_full_queue_does_not_keep_out_the_job_of_another(cluster: Callable[..., Cluster]) -> None:
-    with covey.connect_sync(cluster(1)[1].state) as bus:
-        for size in (250_000, 2000, 0):
-            with pytest.raises(covey.QueueFull):
-                while True:
-                    bus.queue("backlog").put(bytes(size))
-        assert bus.queue("q").put("small").state() == "ready"

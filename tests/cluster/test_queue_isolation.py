@@ -11,7 +11,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -19,7 +19,7 @@ import covey
 import psutil
 import pytest
 from covey.plugins.builtin.tracing.middleware import OpenTelemetry
-from covey.testing import Cluster, Node
+from covey.testing import Node, running_cluster
 from opentelemetry import trace
 from support.queues import isolated
 from support.waiting import TIMEOUT_SECONDS, block_until
@@ -59,8 +59,7 @@ if __name__ == "__main__":
 """
 
 IMPORTING = """
-import logging.handlers, os, socket, sqlite3, sys, time, covey
-from concurrent.futures import ThreadPoolExecutor
+import logging.handlers, os, socket, sys, time, covey
 from covey.components.client.queues.isolation import runner
 from covey.plugins.builtin.tracing.middleware import OpenTelemetry
 
@@ -97,8 +96,7 @@ recorder = Recorder()
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with closing(Cluster(1)) as cluster:
-        cluster.up()
+    with running_cluster() as cluster:
         yield cluster[1]
 
 
@@ -309,22 +307,33 @@ def working_with(node: Node, directory: Path, setup: str, expression: str) -> It
         yield bus.queue(name), directory / "log"
 
 
-@pytest.mark.parametrize(
-    ("setup", "expression", "named"),
-    [
-        ("a, b = socket.socketpair(); a.send(b'12')", "b.recv(1) == b'1'", "socket:["),
-        ("a, b = os.pipe(); os.write(b, b'12')", "os.read(a, 1) == b'1'", "pipe:["),
-        ("source = open(__file__)", "'import' in source.read()", "script.py"),
-        ("db = sqlite3.connect('db'); db.execute('pragma user_version=1')", "bool(db.execute('select 1'))", "/db"),
-        ("pool = ThreadPoolExecutor(1, 'pool'); pool.submit(int).result()", "pool.submit(bool, 1).result()", "pool_0"),
-    ],
-)
-def test_attempts_do_not_share_what_the_import_has_opened(node, tmp_path, setup, expression, named):
-    with working_with(node, tmp_path, setup, f"[{expression}, IMPORTED_BY == os.getpid()]") as (queue, log):
+def test_attempts_do_not_share_what_the_import_has_opened(node, tmp_path):
+    setup = "a, b = socket.socketpair(); a.send(b'12')"
+    with working_with(node, tmp_path, setup, "[b.recv(1) == b'1', IMPORTED_BY == os.getpid()]") as (queue, log):
         assert run(queue) == run(queue) == [True, True]
     [line] = log.read_text().splitlines()
     assert "each attempt imports the handler" in line
-    assert named in line
+    assert "socket:[" in line
+
+
+UNSHAREABLE = """
+import os, sqlite3
+from concurrent.futures import ThreadPoolExecutor
+from covey.components.client.job_server.import_state import Baseline
+
+baseline = Baseline()
+pipe = os.pipe()
+source = open("source")
+db = sqlite3.connect("db"); db.execute("pragma user_version=1")
+pool = ThreadPoolExecutor(1, "pool"); pool.submit(int).result()
+print(*baseline.find_unshareable())
+"""
+
+
+def test_pipes_input_files_databases_and_threads_cannot_be_shared_either(tmp_path):
+    (tmp_path / "source").touch()
+    found = subprocess.check_output([sys.executable, "-c", UNSHAREABLE], cwd=tmp_path, text=True)
+    assert not [name for name in ("pipe:[", "/source", "/db", "the thread pool_0") if name not in found]
 
 
 def test_covey_connections_logs_and_output_files_need_no_further_import(node, tmp_path):

@@ -8,13 +8,13 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from mailbox import Maildir
 from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.testing import Cluster, Node
+from covey.testing import Cluster, Node, running_cluster
 from support.http_receiver import http_receiver
 from support.otlp import read_spans
 from support.programs import Start, fetch, start, terminate
@@ -91,9 +91,7 @@ def ordering(shop: Shop) -> Iterator[dict[str, int]]:
 
 @pytest.mark.cluster
 def test_an_order_waits_for_the_warehouse_and_is_one_trace(shop: Shop) -> None:
-    with http_receiver() as collector, closing(Cluster(1)) as nodes:
-        node = nodes[1]
-        nodes.up()
+    with http_receiver() as collector, running_cluster() as (node,):
         node.environment |= {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, "OTEL_BSP_SCHEDULE_DELAY": "50"}
         node.environment["OTEL_SERVICE_NAME"] = "example"
         shop.start_web(node)

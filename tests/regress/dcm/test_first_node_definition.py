@@ -17,19 +17,19 @@ async def forget_decision(node: Node, definition: str) -> None:
     """Delete the decision key, which clusters from earlier versions lack."""
     async with connect(node.state, name="older", component=True) as bus:
         gone = {"op": "delete", "key": f"/index/definition/{definition}"}
-        assert (await bus.call("registry", "txn", compare=[], then=[gone]))["succeeded"]
+        assert (await bus.call("registry", "txn", compare=[], then=[gone], timeout=30))["succeeded"]
 
 
-@pytest.mark.parametrize(
-    "older", [False, True], ids=["bootstrapped by this version", "bootstrapped by an earlier version"]
-)
-def test_other_members_confirm_the_first_nodes_definition(older: bool) -> None:
+def test_other_members_confirm_the_first_nodes_definition() -> None:
     with closing(Cluster(3, isolation="inline", servers=3)) as cluster:
         cluster.up()
         first = cluster[1]
-        if older:
-            definition = first.call("dcm", "node_show")["definition_id"]
-            asyncio.run(forget_decision(first, definition))
+        definition = first.call("dcm", "node_show")["definition_id"]
         first.call("dcm", "node_offline", wait=True, timeout=30)
+        with pytest.raises(errors.Refused, match="lists this node"):
+            first.call("dcm", "node_forget", which="lab", timeout=20)
+
+        cluster[2].wait("a primary", lambda status: status["writable"], ask=("registry", "status"))
+        asyncio.run(forget_decision(cluster[2], definition))
         with pytest.raises(errors.Refused, match="lists this node"):
             first.call("dcm", "node_forget", which="lab", timeout=20)
