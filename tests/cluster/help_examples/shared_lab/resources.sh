@@ -3,7 +3,11 @@ covey resource class FileSystem
 covey resource ls Host
 covey resource show GpuDevice 0 --node n2 --fresh -o json
 covey resource refresh
+# The next poll, whose changes the watch would show, may be 30 s away.
+while sleep 1; do covey resource ls FileSystem --fresh >/dev/null; done &
+reader=$!
 follow 'Type' 130 covey resource watch FileSystem
+kill $reader
 covey resource set GpuDevice 0 PowerLimit=180 --node n2
 covey resource run GpuDevice 0 Reset Hard=true --node n2
 covey resource actions
