@@ -8,13 +8,13 @@ or for ZeroMQ's threads must set `fastest`.
 from __future__ import annotations
 
 import asyncio
+import os
 import selectors
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
-from pathlib import Path
 from typing import Any, TypeVar, TypeVarTuple
 
 from .threads import ThreadPolicy, thread_policy
@@ -43,10 +43,14 @@ suspended = threading.Event()
 
 
 def _is_zeromq_busy() -> bool:
-    """Whether one of libzmq's threads is running or waiting for a CPU."""
-    for task in Path("/proc/self/task").iterdir():
-        with suppress(OSError):  # The thread has just ended.
-            name, _, fields = (task / "stat").read_bytes().rpartition(b") ")
+    """Whether one of libzmq's threads is running or waiting for a CPU.
+
+    This runs four times in each virtual second, and pathlib would take twice as long as the system calls.
+    """
+    for task in os.listdir("/proc/self/task"):  # noqa: PTH208
+        # The file is missing if the thread has just ended.
+        with suppress(OSError), open(f"/proc/self/task/{task}/stat", "rb", buffering=0) as file:  # noqa: PTH123
+            name, _, fields = file.read().rpartition(b") ")
             if b"(ZMQbg/" in name and fields.startswith(b"R"):
                 return True
     return False
