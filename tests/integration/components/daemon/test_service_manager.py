@@ -39,6 +39,7 @@ def test_systemd_receives_ready_watchdog_and_stopping(isolation: str, tmp_path: 
             lab.close()
 
 
+@pytest.mark.logs_traceback("FileExistsError")
 @pytest.mark.parametrize("isolation", ["inline", "process"])
 @pytest.mark.parametrize("obstacle", ["port", "state"])
 def test_a_start_that_fails_does_not_report_readiness(isolation: str, obstacle: str, tmp_path: Path) -> None:
