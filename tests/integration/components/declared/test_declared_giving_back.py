@@ -241,7 +241,9 @@ def test_a_failed_renewal_takes_both_secrets_back_if_only_one_has_a_rollout(clus
 
 
 @pytest.mark.parametrize("values", [{}, {"Mode": "0600"}])
-def test_a_mode_is_repaired_without_the_secret_that_has_halted_the_rollout(cluster, tmp_path, values):
+def test_a_mode_is_repaired_without_the_secret_that_has_halted_the_rollout(cluster, tmp_path, monkeypatch, values):
+    monkeypatch.setattr("covey.controllers.builtin.file.templates.QUIET_SECONDS", 0.2)
+    monkeypatch.setattr("covey.controllers.builtin.file.SWEEP_SECONDS", 0.1)
     renewal = Renewal(cluster, tmp_path)
     renewal.site.apply(renewal.file("conf", {"rollout": renewal.rollout}, **values), wait="12s")
     renewal.fail("conf")
@@ -255,27 +257,27 @@ def test_a_mode_is_repaired_without_the_secret_that_has_halted_the_rollout(clust
     assert sorted((tmp_path / "checks").read_text().split()) == ["n1", "n1", "n2", "n2"]
 
 
-@pytest.mark.parametrize("edit", [None, "edited"])
-def test_a_damaged_file_is_not_repaired_with_the_secret_that_has_halted_the_rollout(cluster, tmp_path, edit):
+def test_a_damaged_file_is_not_repaired_with_the_secret_that_has_halted_the_rollout(cluster, tmp_path):
     renewal = Renewal(cluster, tmp_path)
-    renewal.site.apply(renewal.file("conf", {"rollout": renewal.rollout}), wait="12s")
-    renewal.fail("conf")
+    keys = {"rollout": renewal.rollout}
+    renewal.site.apply(renewal.file("deleted", keys) | renewal.file("edited", keys), wait="12s")
+    renewal.fail("deleted", "edited")
     (tmp_path / "checks").write_text("")
-    path = tmp_path / "conf.n2"
-    if edit:
-        path.write_text(edit)
-    else:
-        path.unlink()
+    deleted, edited = tmp_path / "deleted.n2", tmp_path / "edited.n2"
+    deleted.unlink()
+    edited.write_text("edited")
     renewal.nodes[2].call("resources", "declared", fresh=True)
     renewal.site.node.clock.advance("6s")
-    assert "waits for its turn" in renewal.nodes[2].call("resources", "declared")["items"][0]["hint"]
-    assert (path.read_text() if path.exists() else None, (tmp_path / "checks").read_text()) == (edit, "")
-    (tmp_path / "conf.secret").write_text("good-secret")
+    items = renewal.nodes[2].call("resources", "declared")["items"]
+    assert [item["name"] for item in items if "waits for its turn" in item["hint"]] == ["deleted", "edited"]
+    assert (deleted.exists(), edited.read_text(), (tmp_path / "checks").read_text()) == (False, "edited", "")
+    for name in ("deleted", "edited"):
+        (tmp_path / f"{name}.secret").write_text("good-secret")
 
     def is_repaired():
         if renewal.site.rollout["state"] == "halted":  # The controller notices the corrected secret in real time.
             renewal.site.node.call("resources", "rollout_retry")
-        return path.exists() and path.read_text() == "good-secret"
+        return deleted.exists() and deleted.read_text() == edited.read_text() == "good-secret"
 
     renewal.until(is_repaired, "the repair")
 

@@ -252,16 +252,17 @@ async def hang(*_):
     await asyncio.Event().wait()
 
 
-@pytest.mark.parametrize("method", [Restorable.has_removal_copy, fail, crash, hang])
-def test_a_plan_says_so_if_a_controller_cannot_tell_whether_it_has_a_copy(site, method, monkeypatch):
-    monkeypatch.setattr(site.plugin.Accounts, "has_removal_copy", method)
-    created = site.apply(site.entries("one", classes=["Account"]) | site.entries("two", classes=["Account"]))
-    assert sum(UNKNOWN_COPIES_WARNING in each for each in created["warnings"]) == 1
-    deleted = site.apply({})
-    for name in ("one", "two"):
-        assert column(deleted, name, "is_irreversible")[1]
-        assert "cannot tell whether this replaces a copy" in column(deleted, name, "removal_note")[1]
-        assert site.contents(name)[1] is None
+def test_a_plan_says_so_if_a_controller_cannot_tell_whether_it_has_a_copy(site, monkeypatch):
+    for method in (Restorable.has_removal_copy, fail, crash, hang):
+        monkeypatch.setattr(site.plugin.Accounts, "has_removal_copy", method)
+        one, two = (f"{method.__name__}-{number}" for number in (1, 2))
+        created = site.apply(site.entries(one, classes=["Account"]) | site.entries(two, classes=["Account"]))
+        assert sum(UNKNOWN_COPIES_WARNING in each for each in created["warnings"]) == 1, method
+        deleted = site.apply({})
+        for name in (one, two):
+            assert column(deleted, name, "is_irreversible")[1], name
+            assert "cannot tell whether this replaces a copy" in column(deleted, name, "removal_note")[1]
+            assert site.contents(name)[1] is None
 
 
 def test_a_deleted_resource_returns_with_its_reported_drift(site):

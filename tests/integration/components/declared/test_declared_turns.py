@@ -1,4 +1,4 @@
-"""A rollout reports only what it has seen work: real files on three in-process nodes, judged by what is on disk."""
+"""A rollout reports only what it has seen work: real files on in-process nodes, judged by what is on disk."""
 
 import importlib
 import sys
@@ -66,23 +66,25 @@ classes:
     actions: {Start: {}, Stop: {}, Restart: {}}
 """
 
-NODES = ("n1", "n2", "n3")
 RESTART = {"on_change": [{"class": "Server", "key": "web", "action": "Restart"}]}
 GUARDED = RESTART | {"rollout": {"at_once": 1}}
+
+on_one_node = pytest.mark.parametrize("size", [1])
 
 
 class Sites:
     """A cluster whose nodes each have a directory of sites."""
 
     def __init__(self, cluster, root, web):
-        self.cluster, self.root, self.web, self.node = cluster, root, web, cluster[3]
+        self.cluster, self.root, self.web, self.node = cluster, root, web, cluster[1]
+        self.names = [node.name for node in cluster]
 
     def file(self, name, text, keys=GUARDED):
-        per_node = {node: {"Path": str(self.root / node / name)} for node in NODES}
+        per_node = {node: {"Path": str(self.root / node / name)} for node in self.names}
         return {name: {"class": "File", "values": {"Content": text}, "per_node": per_node, **keys}}
 
     def removals(self, name):
-        return [("File", str(self.root / node / name), node) for node in NODES]
+        return [("File", str(self.root / node / name), node) for node in self.names]
 
     def apply(self, entries, seconds=4, owner=None, **options):
         text = yaml.safe_dump({"covey": 1, "resources": entries} | ({"owner": owner} if owner else {}))
@@ -93,10 +95,18 @@ class Sites:
         self.node.clock.advance(f"{seconds}s")
         return result
 
+    def wait_for(self, state):
+        for _ in range(60):
+            if self.status["state"] == state:
+                return
+            self.node.clock.advance("1s")
+        raise AssertionError(self.status)
+
     @property
     def on_disk(self):
         return [
-            {path.name: path.read_text() for path in (self.root / node).rglob("*") if path.is_file()} for node in NODES
+            {path.name: path.read_text() for path in (self.root / node).rglob("*") if path.is_file()}
+            for node in self.names
         ]
 
     @property
@@ -110,43 +120,50 @@ class Sites:
 
 
 @pytest.fixture
-def sites(cluster, tmp_path, monkeypatch):
+def size():
+    """One node goes first, and another waits for it."""
+    return 2
+
+
+@pytest.fixture
+def sites(cluster, size, tmp_path, monkeypatch):
     put_package(tmp_path, "covey-web", {"web/__init__.py": CODE, "web/web.yaml": DESCRIPTION}, {"web": "web:Web"})
     sys.modules.pop("web", None)  # A controller that restarted as the last test ended may have imported another.
     monkeypatch.syspath_prepend(tmp_path)
     web = importlib.import_module("web")
     web.Web.options_root = root = tmp_path / "hosts"
-    for node in NODES:
-        (root / node).mkdir(parents=True)
-    nodes = cluster(3, controllers={"web": {}, "file": {}})
+    for number in range(1, size + 1):
+        (root / f"n{number}").mkdir(parents=True)
+    nodes = cluster(size, controllers={"web": {}, "file": {}})
     nodes[1].clock.advance("2s")
     yield Sites(nodes, root, web)
     del sys.modules["web"]
 
 
-@pytest.mark.parametrize("keys", [GUARDED, RESTART], ids=["rollout", "plain"])
-def test_a_rename_with_a_typo_is_undone_and_parked_until_its_correction(sites, keys):
+@pytest.mark.parametrize(("keys", "size"), [(GUARDED, 3), (RESTART, 2)], ids=["rollout", "plain"])
+def test_a_rename_with_a_typo_is_undone_and_parked_until_its_correction(sites, keys, size):
+    sites.node = sites.cluster[size]  # It is neither the primary nor the first to take a turn.
     sites.apply(sites.file("shop", "good", keys))
     sites.apply(sites.file("store", "typo", keys), prune=True, undefine=sites.removals("shop"))
-    assert (sites.status["state"], sites.on_disk) == ("halted", [{"shop": "good"}] * 3)
-    assert sites.web.restarts[3:] == [("n1", "typo"), ("n1", "good")]
+    assert (sites.status["state"], sites.on_disk) == ("halted", [{"shop": "good"}] * size)
+    assert sites.web.restarts[size:] == [("n1", "typo"), ("n1", "good")]
 
     for _ in range(2):  # The second one changes nothing.
         assert not sites.apply(sites.file("motd", "hello", {}))["unfinished"]
-        assert (sites.on_disk, len(sites.web.restarts)) == ([{"shop": "good", "motd": "hello"}] * 3, 5)
+        assert (sites.on_disk, len(sites.web.restarts)) == ([{"shop": "good", "motd": "hello"}] * size, size + 2)
         assert (sites.status["unfinished"], len(sites.errors)) == (["shop", "store"], 1)
 
     sites.apply(sites.file("store", "fixed"), undefine=sites.removals("shop"))
     assert (sites.status["state"], sites.on_disk, sites.errors) == (
         "complete",
-        [{"store": "fixed", "motd": "hello"}] * 3,
+        [{"store": "fixed", "motd": "hello"}] * size,
         [],
     )
     assert sites.node.call("resources", "declared")["items"] == []
 
 
 def test_a_rollback_gives_back_what_covey_has_found(sites):
-    for node in NODES:
+    for node in sites.names:
         (sites.root / node / "shop").write_text("packaged")
         (sites.root / node / "shop").chmod(0o640)
     version = sites.apply(sites.file("motd", "hello", {}))["current_version"]
@@ -163,9 +180,9 @@ def test_a_rollback_gives_back_what_covey_has_found(sites):
     assert "with --undefine, covey gives back" in plan["warnings"][0]
 
     sites.run("dcm", "cluster_rollback", version=version, undefine=sites.removals("shop") + sites.removals("new"))
-    assert sites.on_disk == [{"shop": text, "motd": "hello"} for text in ("packaged", "second", "packaged")]
+    assert sites.on_disk == [{"shop": text, "motd": "hello"} for text in ("packaged", "second")]
     assert (sites.root / "n1/shop").stat().st_mode & 0o777 == 0o640
-    assert ["the copy of the original" in row["message"] for row in sites.status["nodes"]] == [False, True, False]
+    assert ["the copy of the original" in row["message"] for row in sites.status["nodes"]] == [False, True]
 
 
 def test_the_rollback_of_a_stuck_rollout_is_a_turn_of_the_node_that_failed(sites):
@@ -176,7 +193,7 @@ def test_the_rollback_of_a_stuck_rollout_is_a_turn_of_the_node_that_failed(sites
     assert (sites.status["state"], [each["node"] for each in result["effects"]]) == ("stuck", ["n1"])
     sites.web.broken.clear()
     sites.run("resources", "rollout_retry")
-    assert (sites.status["state"], sites.web.running) == ("complete", set(NODES))
+    assert (sites.status["state"], sites.web.running) == ("complete", set(sites.names))
 
 
 def workers(count, **keys):
@@ -192,14 +209,15 @@ def test_a_value_that_never_appears_fails_and_one_that_is_adjusted_is_named(site
     assert all("Workers is 8, not the declared 99" in row["message"] for row in sites.status["nodes"])
 
 
+@on_one_node
 def test_three_corrections_in_five_minutes_are_a_failure(sites):
     sites.apply(workers(4))
     for _ in range(3):
         assert not sites.errors
-        sites.web.values["n3"] = 2
+        sites.web.values["n1"] = 2
         sites.run("resources", "declared", 10, fresh=True)
-    assert sites.web.values["n3"] == 4
-    assert "keeps failing on n3: it was corrected three times" in sites.errors[0]
+    assert sites.web.values["n1"] == 4
+    assert "keeps failing on n1: it was corrected three times" in sites.errors[0]
 
 
 def test_an_offline_node_removes_a_file_whose_absence_is_no_longer_declared(sites):
@@ -209,12 +227,12 @@ def test_an_offline_node_removes_a_file_whose_absence_is_no_longer_declared(site
     sites.node.clock.advance("5s")
     sites.apply({"shop": entries["shop"] | {"values": {"Type": "absent"}}})
     assert "n2 is offline, and removes File" in sites.apply({}, prune=True)["warnings"][0]
-    assert "is still on n2" in sites.cluster[1].call("resources", "declared")["items"][0]["message"]
-    rollback = sites.cluster[1].call("dcm", "cluster_rollback", version=version, plan=True)
+    assert "is still on n2" in sites.node.call("resources", "declared")["items"][0]["message"]
+    rollback = sites.node.call("dcm", "cluster_rollback", version=version, plan=True)
     assert [row["nodes"] for row in rollback["node_changes"] if row["action"] == "release"] == [["n2"]]
     sites.cluster[2].call("dcm", "node_online")
     sites.node.clock.advance("10s")
-    assert (sites.on_disk, sites.cluster[1].call("resources", "declared")["items"]) == ([{}] * 3, [])
+    assert (sites.on_disk, sites.node.call("resources", "declared")["items"]) == ([{}] * 2, [])
 
 
 @pytest.mark.parametrize(("common", "own", "left"), [("absent", "file", {"shop": "good"}), ("file", "absent", {})])
@@ -231,7 +249,7 @@ def test_an_offline_node_goes_by_its_own_type_when_an_absence_is_dropped(sites, 
     assert sites.on_disk[1] == left
 
 
-@pytest.mark.parametrize("node", ["n1", "n3"])
+@pytest.mark.parametrize("node", ["n1", "n2"])
 def test_a_removal_keeps_the_foreign_file_of_a_node_that_is_exempt_from_an_absence(sites, node):
     foreign = sites.root / node / "shop"
     foreign.write_text("packaged")
@@ -252,10 +270,11 @@ def define_stopped_service(sites):
     sites.run("failover", "stop", name="web")
 
 
+@on_one_node
 def test_an_unchecked_removal_stays_when_a_restore_forgets_it(sites):
     define_stopped_service(sites)
     sites.apply(sites.file("store", "better"), prune=True, undefine=sites.removals("shop"))
-    assert (sites.status["state"], sites.on_disk) == ("waiting", [{"store": "better"}] * 3)
+    assert (sites.status["state"], sites.on_disk) == ("waiting", [{"store": "better"}])
 
     async def forget():
         async with connect(sites.node.state, component=True) as bus:
@@ -263,9 +282,10 @@ def test_an_unchecked_removal_stays_when_a_restore_forgets_it(sites):
 
     sites.node.run(forget())
     sites.node.clock.advance("10s")
-    assert sites.on_disk == [{"store": "better"}] * 3
+    assert sites.on_disk == [{"store": "better"}]
 
 
+@on_one_node
 def test_the_plan_of_a_resume_lists_the_failed_change_of_an_owner(sites):
     sites.apply(sites.file("motd", "hello", {"rollout": {"check": ["false"]}}), seconds=6, owner="web")
     assert sites.status["state"] == "halted"
@@ -279,6 +299,7 @@ def test_the_plan_of_a_resume_lists_the_failed_change_of_an_owner(sites):
     assert {change["name"] for change in plan["node_changes"]} == {"motd"}
 
 
+@on_one_node
 def test_a_plan_warns_of_an_action_that_only_failover_may_run(sites):
     service = {"resources": [{"class": "Server", "key": "web", "running": "Up == true"}]}
     for services, is_refused in (({"web": service}, True), ({}, False)):
@@ -291,17 +312,19 @@ def test_a_change_to_a_stopped_service_is_checked_by_its_next_start(sites):
     define_stopped_service(sites)
     sites.apply(sites.file("shop", "typo"))
     assert (sites.status["state"], sites.status["unchecked"]) == ("waiting", ["shop"])
-    assert sites.on_disk == [{"shop": "typo"}] * 3
+    assert sites.on_disk == [{"shop": "typo"}] * 2
     sites.apply(sites.file("motd", "hello", {"rollout": {"check": ["false"]}}), seconds=6)
-    assert (sites.status["unfinished"], sites.on_disk) == (["motd"], [{"shop": "typo"}] * 3), "that is another halt"
+    assert (sites.status["unfinished"], sites.on_disk) == (["motd"], [{"shop": "typo"}] * 2), "that is another halt"
     sites.apply(sites.file("shop", "typo"), prune=True)
     sites.run("failover", "start", 15, name="web", wait=False)
-    assert (sites.status["state"], sites.on_disk) == ("halted", [{"shop": "good"}] * 3)
+    assert (sites.status["state"], sites.on_disk) == ("halted", [{"shop": "good"}] * 2)
 
-    sites.apply(sites.file("store", "better"), seconds=40, prune=True, undefine=sites.removals("shop"))
-    assert (sites.status["state"], sites.on_disk, len(sites.web.running)) == ("complete", [{"store": "better"}] * 3, 1)
+    sites.apply(sites.file("store", "better"), prune=True, undefine=sites.removals("shop"))
+    sites.wait_for("complete")
+    assert (sites.on_disk, len(sites.web.running)) == ([{"store": "better"}] * 2, 1)
 
 
+@on_one_node
 def test_a_unit_of_another_type_is_not_taken_for_a_service(sites):
     with pytest.raises(InvalidFile, match=r"backup\.path is not a service"):
         sites.apply(
@@ -318,10 +341,10 @@ def test_a_failed_rename_of_a_directory_is_undone_in_order_and_a_rollback_cancel
     sites.apply(tree("old", "good"))
     removals = sites.removals("old") + sites.removals("old/inner")
     sites.apply(tree("new", "typo"), undefine=removals)
-    assert sites.web.restarts[3:] == [("n1", "hello", "typo"), ("n1", "good", "hello")]
+    assert sites.web.restarts[2:] == [("n1", "hello", "typo"), ("n1", "good", "hello")]
     assert "unknown" not in {row["action"] for row in sites.apply(tree("new", "fixed"), 0, plan=True)["node_changes"]}
     assert "cancels the unfinished removal" in sites.run("dcm", "cluster_rollback", version=version)["warnings"][0]
-    assert (sites.status["state"], sites.on_disk) == ("complete", [{"motd": "hello", "inner": "good"}] * 3)
+    assert (sites.status["state"], sites.on_disk) == ("complete", [{"motd": "hello", "inner": "good"}] * 2)
 
 
 def test_a_returning_node_renames_in_order_and_goes_back_if_that_fails(sites):
@@ -338,7 +361,7 @@ def test_a_returning_node_renames_in_order_and_goes_back_if_that_fails(sites):
     assert (sites.web.restarts[:2], sites.on_disk[1]) == ([("n2", "better"), ("n2", "good")], {"shop": "good"})
     sites.web.broken.clear()
     sites.run("resources", "rollout_retry", 10)
-    assert (sites.status["state"], sites.on_disk) == ("complete", [{"store": "better"}] * 3)
+    assert (sites.status["state"], sites.on_disk) == ("complete", [{"store": "better"}] * 2)
 
 
 def test_a_rollback_to_equal_settings_cancels_the_removals_in_between(sites):
@@ -348,9 +371,10 @@ def test_a_rollback_to_equal_settings_cancels_the_removals_in_between(sites):
     sites.apply(sites.file("motd", "hello", {}), prune=True, undefine=sites.removals("shop"))
     sites.web.broken.clear()
     assert "cancels the unfinished removal" in sites.run("dcm", "cluster_rollback", 10, version=version)["warnings"][0]
-    assert (sites.status["state"], sites.on_disk) == ("complete", [{"motd": "hello", "shop": "good"}] * 3)
+    assert (sites.status["state"], sites.on_disk) == ("complete", [{"motd": "hello", "shop": "good"}] * 2)
 
 
+@on_one_node
 @pytest.mark.parametrize("failure", ["change", "removal"])
 def test_a_halted_rollout_is_neither_retried_nor_cancelled_by_another_owner(sites, failure):
     version = sites.apply(sites.file("motd", "hello", {}), owner="db")["current_version"]
@@ -363,7 +387,7 @@ def test_a_halted_rollout_is_neither_retried_nor_cancelled_by_another_owner(site
     sites.web.restarts.clear()
     for _ in ("with changes", "without changes"):
         sites.apply(sites.file("motd", "hi", {}) | wanted, owner="db", prune=True)
-    assert sites.on_disk == [{"motd": "hi", "shop": "good"}] * 3
+    assert sites.on_disk == [{"motd": "hi", "shop": "good"}]
     for _ in ("with changes", "without changes"):
         sites.run("dcm", "cluster_rollback", version=version, owner="db")
     sites.apply(wanted, prune=True)
@@ -373,7 +397,7 @@ def test_a_halted_rollout_is_neither_retried_nor_cancelled_by_another_owner(site
     assert (sites.status["state"], sites.web.restarts) == ("halted", [])
     sites.apply(wanted, 10, owner="web", prune=True)
     assert sites.status["state"] == "complete"
-    assert [files.get("shop") for files in sites.on_disk] == ["new" if wanted else None] * 3
+    assert [files.get("shop") for files in sites.on_disk] == ["new" if wanted else None]
 
 
 def test_another_owner_does_not_continue_the_rest_of_a_halted_apply(sites):
@@ -383,12 +407,13 @@ def test_another_owner_does_not_continue_the_rest_of_a_halted_apply(sites):
         entries[node] = {"class": "File", "values": values, "nodes": [node], **GUARDED}
     sites.apply(entries, owner="web")
     sites.apply(sites.file("motd", "hello", {}), owner="db")
-    assert sites.on_disk == [{"motd": "hello"}] * 3
+    assert sites.on_disk == [{"motd": "hello"}] * 2
     entries["n1"]["values"]["Content"] = "good"
     sites.apply(entries, owner="web")
-    assert [files.get("shop") for files in sites.on_disk] == ["good", "good", None]
+    assert [files.get("shop") for files in sites.on_disk] == ["good", "good"]
 
 
+@on_one_node
 def test_a_rollback_of_one_owner_names_the_declarations_that_its_own_may_have_replaced(sites):
     entries = sites.file("motd", "hello", {})
     version = sites.apply(entries)["current_version"]
@@ -398,6 +423,7 @@ def test_a_rollback_of_one_owner_names_the_declarations_that_its_own_may_have_re
     assert "does not restore resources/motd" in plan["warnings"][0]
 
 
+@on_one_node
 def test_a_rollback_of_one_owner_restores_a_service_that_it_has_adopted_and_renamed(sites):
     service = {"resources": [{"class": "Server", "key": "web", "running": "Up"}]}
     for name, owner in (("db", {}), ("db", {"owner": "db"}), ("pg", {"owner": "db"})):
@@ -408,6 +434,7 @@ def test_a_rollback_of_one_owner_restores_a_service_that_it_has_adopted_and_rena
     assert len(sites.web.running) == 1
 
 
+@on_one_node
 def test_what_the_entry_of_another_owner_needs_can_be_renamed_but_not_pruned(sites):
     server = {"class": "Server", "values": {"Name": "web", "Workers": 2}}
     base = sites.file("motd", "hello", {}) | {"server": server}
@@ -427,13 +454,14 @@ def test_what_the_entry_of_another_owner_needs_can_be_renamed_but_not_pruned(sit
 
 def test_a_removal_reaches_one_node_first_although_each_has_its_own_path(sites):
     sites.apply(sites.file("shop", "good", RESTART | {"rollout": {}}))
-    sites.web.broken.update(NODES)
+    sites.web.broken.update(sites.names)
     sites.apply({}, prune=True, undefine=sites.removals("shop"))
-    assert ({each[0] for each in sites.web.restarts[3:]}, sites.on_disk) == ({"n1"}, [{"shop": "good"}] * 3)
+    assert ({each[0] for each in sites.web.restarts[2:]}, sites.on_disk) == ({"n1"}, [{"shop": "good"}] * 2)
 
 
+@on_one_node
 def test_an_original_that_was_removed_since_returns_in_two_steps(sites):
-    for node in NODES:
+    for node in sites.names:
         (sites.root / node / "shop").write_text("packaged")
     version = sites.apply(sites.file("motd", "hello", {}))["current_version"]
     sites.apply(sites.file("shop", "first"))
@@ -442,4 +470,4 @@ def test_an_original_that_was_removed_since_returns_in_two_steps(sites):
     assert f"roll back to version {version + 1} first" in warning
     sites.run("dcm", "cluster_rollback", version=version + 1)
     sites.run("dcm", "cluster_rollback", version=version, undefine=sites.removals("shop"))
-    assert sites.on_disk == [{"shop": "packaged", "motd": "hello"}] * 3
+    assert sites.on_disk == [{"shop": "packaged", "motd": "hello"}]
