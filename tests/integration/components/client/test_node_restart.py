@@ -12,6 +12,7 @@ from covey import Lease
 from covey.components.client.operations.logged import LoggedOperation
 from covey.components.client.operations.restart import Restart, Restarted
 from covey.components.diagnostics.readiness import wait_until_ready
+from covey.components.failover.component import restart_pauses
 from covey.components.failover.component.manager import Manager
 from covey.errors import CoveyError, Refused, RestartPostponed
 from covey.testing import HostedCluster, HostedNode, clock, cluster
@@ -64,23 +65,25 @@ def service(node: HostedNode) -> Any:
 
 
 @pytest.mark.slow
-def test_a_restart_keeps_the_service_and_an_operators_pause(pumps: Any, cluster: MakeCluster) -> None:
-    nodes = start_service(cluster)
-    owner, other = nodes[1], nodes[2]
+def test_a_restart_keeps_the_service_and_an_operators_pause(
+    pumps: Any, cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restart_pauses, "RESTART_WITHIN_SECONDS", 8.0)
+    other, owner = start_service(cluster, size=2, servers=1, on=2)
     assert restart(owner) == Restarted("online", ["water"])
     assert service(owner)["state"] == "running"
     assert {event["event"] for event in owner.call("failover", "history")}.isdisjoint({"failed", "fenced"})
 
     async def rejoin_while_an_operator_pauses() -> None:
-        assert (await other.bus.call("failover", "why", name="water"))["paused_for"] == "n1"
+        assert (await other.bus.call("failover", "why", name="water"))["paused_for"] == "n2"
         await other.bus.call("failover", "pause", name="water")
         await rejoin(owner)
 
     restart(owner, rejoin_while_an_operator_pauses)
     assert restart(owner).services == []
-    owner.clock.advance("35s")
+    owner.clock.advance("10s")
     assert service(owner)["reason"] == "an operator paused it"
-    assert pumps.journal == ["Start n1"]
+    assert pumps.journal == ["Start n2"]
 
 
 @pytest.mark.slow
@@ -151,18 +154,18 @@ def test_a_service_that_is_starting_postpones_the_restart(pumps: Any, cluster: M
 
 @pytest.mark.slow
 def test_a_node_that_does_not_return_is_reported_and_its_service_stays_paused(pumps: Any, cluster: MakeCluster) -> None:
-    nodes = start_service(cluster)
+    other, owner = start_service(cluster, size=2, servers=1, on=2)
 
     async def fail_to_start() -> None:
-        await set_state(nodes[1], "offline")
+        await set_state(owner, "offline")
         raise CoveyError("the unit did not restart")
 
     with pytest.raises(CoveyError, match="did not restart") as raised:
-        restart(nodes[1], fail_to_start)
+        restart(owner, fail_to_start)
     assert not isinstance(raised.value, RestartPostponed)
-    nodes[2].clock.advance("35s")
-    assert service(nodes[2])["reason"] == "it resumes when n1 has restarted"
-    assert pumps.running == {"n1"}
+    other.clock.advance("35s")
+    assert service(other)["reason"] == "it resumes when n2 has restarted"
+    assert pumps.running == {"n2"}
 
 
 def fence_attempts(node: HostedNode) -> list[str]:

@@ -167,14 +167,13 @@ def test_a_host_that_was_forced_away_with_its_service_is_not_fenced(pumps, clust
 
     move(visitor, "night", force=True)
     first.call("failover", "resume", name="water", force=True, timeout=60)
-    first.clock.advance("60s")
-    assert devices.calls == []
 
     def names_the_cause() -> bool:  # An attempt that has just begun has no result yet.
         first.clock.advance("0.5s")
         return "n3 is in the cluster night" in " ".join(first.call("failover", "why", name="water")["explanation"])
 
     block_until(names_the_cause, "the cause of the failed fencing")
+    assert devices.calls == []
     first.call("failover", "clear", name="water", force=True)
     assert wait_for_state(first, "running") == "n1"
 

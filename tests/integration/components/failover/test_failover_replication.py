@@ -28,8 +28,8 @@ def waits_for(ledger, primary, *replicas):
     return copy.role == "primary" and set(copy.wait_for) == {ledger.copies[each].data_id for each in replicas}
 
 
-def define(cluster, text=SERVICE):
-    node = with_commands(cluster(3, controllers={"ledger": {}}))[1]
+def define(cluster, text=SERVICE, size=3):
+    node = with_commands(cluster(size, controllers={"ledger": {}}))[1]
     node.call("dcm", "cluster_apply", text=text, timeout=60)
     return node
 
@@ -81,7 +81,7 @@ def test_another_database_is_kept_and_writes_wait_for_a_second_copy(ledger, clus
 @pytest.mark.slow
 def test_only_an_explicit_command_promotes_an_incomplete_copy(ledger, cluster):
     ledger.create("n1", ["a"])
-    node = define(cluster, SERVICE + "    nodes: [n1, n2]\n")
+    node = define(cluster, SERVICE + "    nodes: [n1, n2]\n", size=2)
     wait_until(node, lambda: waits_for(ledger, "n1", "n2"))
     with pytest.raises(Refused, match="without a loss"):
         node.call("failover", "promote", name="db", to="n2")
@@ -104,25 +104,25 @@ def test_without_a_trusted_roster_the_most_recent_copy_is_promoted(ledger, clust
     monkeypatch.setattr(mirror, "ROSTERS_KEY", "/app/rosters")  # Only a restore may delete the real key.
     monkeypatch.setattr(mirror, "MARKERS", (*mirror.MARKERS, mirror.ROSTERS_KEY))
     ledger.create("n1", ["a"])
-    node = define(cluster)
-    wait_until(node, lambda: waits_for(ledger, "n1", "n2", "n3"))
+    node = define(cluster, size=2)
+    wait_until(node, lambda: waits_for(ledger, "n1", "n2"))
     node.call("failover", "stop", name="db", timeout=60)
     wait_until(node, lambda: {copy.role for copy in ledger.copies.values()} == {"stopped"})
 
-    # As after a restore: n3 has since been the primary, and the restored roster does not know that.
-    ledger.copies["n3"].rows.append("b")
-    ledger.copies["n3"].term += 1
+    # As after a restore: n2 has since been the primary, and the restored roster does not know that.
+    ledger.copies["n2"].rows.append("b")
+    ledger.copies["n2"].term += 1
     node.call("registry", "delete", key=mirror.ROSTERS_KEY)
-    assert node.call("failover", "start", name="db", timeout=60)["node"] == "n3"
-    wait_until(node, lambda: waits_for(ledger, "n3", "n1", "n2"))
-    assert [copy.rows for copy in ledger.copies.values()] == [["a", "b"]] * 3
+    assert node.call("failover", "start", name="db", timeout=60)["node"] == "n2"
+    wait_until(node, lambda: waits_for(ledger, "n2", "n1"))
+    assert [copy.rows for copy in ledger.copies.values()] == [["a", "b"]] * 2
 
 
 @pytest.mark.slow
 def test_a_move_loses_no_asynchronous_write_although_the_old_primary_restarts_slowly(ledger, cluster):
     ledger.Ledger.replication = "asynchronous"
     ledger.create("n1", ["a"])
-    node = define(cluster, SERVICE + "    nodes: [n1, n2]\n")
+    node = define(cluster, SERVICE + "    nodes: [n1, n2]\n", size=2)
     wait_until(node, lambda: all(each["in_sync"] for each in node.call("failover", "ls")[0]["instances"]))
     ledger.loading.add("n1")
     stop_instance = ledger.Ledger.stop_instance

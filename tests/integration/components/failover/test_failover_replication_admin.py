@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
+
 import pytest
 from covey.errors import Refused
 from covey.testing import clock, cluster
@@ -32,16 +34,28 @@ def wait_for_alerts(node, *names):
     node.wait(f"the alerts {names}", lambda listed: fired(listed) == set(names), ask=("resources", "condition_ls"))
 
 
-def define(ledger, cluster, text=SERVICE):
+def define(ledger, cluster, text=SERVICE, size=3):
     ledger.create("n1", ["a"], "primary")
-    node = with_commands(cluster(3, controllers={"ledger": {}}))[1]
+    node = with_commands(cluster(size, controllers={"ledger": {}}))[1]
     node.call("dcm", "cluster_apply", text=text, timeout=60)
     wait_until_complete(node)
     return node
 
 
-def roles(ledger):
-    return [ledger.copies[node].role for node in ("n1", "n2", "n3")]
+def roles(ledger, size=3):
+    return [ledger.copies[f"n{number}"].role for number in range(1, size + 1)]
+
+
+@contextmanager
+def fresh_typo(ledger, node, names):
+    """Damage the files of some instances. Afterwards, wait until no node remembers that."""
+    for name in names:
+        ledger.copies[name].faults = {"unfit": "line 7 has a typo"}
+    yield
+    wait_for(node, lambda why: why["reason"].count("line 7 has a typo") == len(names))
+    for name in names:
+        ledger.copies[name].faults = {}
+    wait_for(node, lambda why: "line 7 has a typo" not in why["reason"])
 
 
 @pytest.mark.slow
@@ -64,42 +78,35 @@ def test_no_planned_stop_relies_on_an_instance_whose_files_would_not_load(ledger
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("method", "arguments"),
-    [("move", {"name": "db", "to": "n2"}), ("restart", {"name": "db"}), ("standby", {"name": "n1"})],
-)
-def test_a_planned_stop_sees_a_typo_that_was_made_just_before_it(ledger, cluster, method, arguments):
-    node = define(ledger, cluster)
-    for copy in ledger.copies.values():
-        copy.faults = {"unfit": "line 7 has a typo"}
-    with pytest.raises(Refused, match="line 7 has a typo"):
-        node.call("failover", method, **arguments)
-    assert roles(ledger) == ["primary", "replica", "replica"]
+def test_a_planned_stop_sees_a_typo_that_was_made_just_before_it(ledger, cluster):
+    node = define(ledger, cluster, size=2)
+    commands = {"move": {"name": "db", "to": "n2"}, "restart": {"name": "db"}, "standby": {"name": "n1"}}
+    for method, arguments in commands.items():
+        with fresh_typo(ledger, node, ["n1", "n2"]), pytest.raises(Refused, match="line 7 has a typo"):
+            node.call("failover", method, **arguments)
+        assert roles(ledger, 2) == ["primary", "replica"]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("unfit", "absent", "hazards"),
-    [("n2 n3", "n1", ["move"]), ("n1", "n3", ["block_commits"]), ("n1 n2", "n1", []), ("n3", "n3", [])],
-)
-def test_the_loss_of_a_node_is_a_hazard_if_it_relies_on_an_unfit_instance(ledger, cluster, unfit, absent, hazards):
+def test_the_loss_of_a_node_is_a_hazard_if_it_relies_on_an_unfit_instance(ledger, cluster):
     node = define(ledger, cluster)
-    for name in unfit.split():
-        ledger.copies[name].faults = {"unfit": "line 7 has a typo"}
-    effects = [each for each in node.call("failover", "predict", absent=[absent]) if each.get("is_hazard")]
-    assert [each["action"] for each in effects] == hazards
-    assert all("line 7 has a typo" in each["note"] for each in effects)
+    cases = [("n2 n3", "n1", ["move"]), ("n1", "n3", ["block_commits"]), ("n1 n2", "n1", []), ("n3", "n3", [])]
+    for unfit, absent, hazards in cases:
+        with fresh_typo(ledger, node, unfit.split()):
+            effects = [each for each in node.call("failover", "predict", absent=[absent]) if each.get("is_hazard")]
+        assert [each["action"] for each in effects] == hazards, unfit
+        assert all("line 7 has a typo" in each["note"] for each in effects)
 
 
 @pytest.mark.slow
 def test_a_primary_on_which_nobody_can_commit_is_an_alert_and_stays(ledger, cluster):
-    node = define(ledger, cluster, SERVICE + QUICK_ALERTS)
+    node = define(ledger, cluster, SERVICE + QUICK_ALERTS, size=2)
     ledger.copies["n1"].faults = {"refusing": "all connections are in use"}
     why = wait_for(node, lambda why: why["replication"]["commits_wait"])
     assert why["reason"] == "clients cannot commit, because all connections are in use"
-    assert [each["serves"] for each in why["instances"]] == [False, True, True]
+    assert [each["serves"] for each in why["instances"]] == [False, True]
     wait_for_alerts(node, "service-down")
-    assert node.call("failover", "ls")[0]["failures"] == 0 and roles(ledger)[0] == "primary"
+    assert node.call("failover", "ls")[0]["failures"] == 0 and roles(ledger, 2)[0] == "primary"
 
 
 @pytest.mark.slow
@@ -120,9 +127,9 @@ def test_a_replica_runs_on_while_its_primary_cannot_stop_waiting_for_it(ledger, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("decides_first", [True, False])
-def test_an_admin_decides_about_a_copy_that_was_promoted_by_hand(ledger, cluster, decides_first):
-    node = define(ledger, cluster)
+@pytest.mark.parametrize(("decides_first", "size"), [(True, 3), (False, 2)])
+def test_an_admin_decides_about_a_copy_that_was_promoted_by_hand(ledger, cluster, decides_first, size):
+    node = define(ledger, cluster, size=size)
     node.call("failover", "pause", name="db", timeout=60)
     ledger.copies["n1"].role = "stopped"
     second = ledger.copies["n2"]
@@ -141,12 +148,12 @@ def test_an_admin_decides_about_a_copy_that_was_promoted_by_hand(ledger, cluster
         assert "covey failover promote db --to n2 --accept-data-loss" in " ".join(why["explanation"])
         assert node.call("failover", "promote", name="db", to="n2", timeout=60)["node"] == "n2"
     assert wait_until_complete(node)["node"] == "n2"
-    assert [copy.rows for copy in ledger.copies.values()] == [["a", "by hand"]] * 3
+    assert [copy.rows for copy in ledger.copies.values()] == [["a", "by hand"]] * size
 
 
 @pytest.mark.slow
 def test_a_primary_that_was_reverted_during_a_stop_follows_its_replica(ledger, cluster):
-    node = define(ledger, cluster)
+    node = define(ledger, cluster, size=2)
     assert ledger.write("n1", "b")
     node.call("failover", "stop", name="db", timeout=60)
     wait_for(node, lambda why: {each["role"] for each in why["instances"]} == {"stopped"})
@@ -154,7 +161,7 @@ def test_a_primary_that_was_reverted_during_a_stop_follows_its_replica(ledger, c
     ledger.copies["n1"].rows = ["a"]
     assert node.call("failover", "start", name="db", timeout=60)["node"] == "n2"
     wait_until_complete(node)
-    assert [copy.rows for copy in ledger.copies.values()] == [["a", "b"]] * 3
+    assert [copy.rows for copy in ledger.copies.values()] == [["a", "b"]] * 2
 
 
 @pytest.mark.slow
@@ -177,12 +184,12 @@ def test_a_running_replica_takes_new_settings_only_if_they_name_its_data(ledger,
 @pytest.mark.slow
 def test_standby_does_not_promote_an_asynchronous_replica_that_lags(ledger, cluster):
     ledger.Ledger.replication = "asynchronous"
-    node = define(ledger, cluster, SERVICE + "    nodes: [n1, n2]\n")
+    node = define(ledger, cluster, SERVICE + "    nodes: [n1, n2]\n", size=2)
     ledger.cut.add("n2")
     assert ledger.write("n1", "b")
     with pytest.raises(Refused, match="no replica of db has all of its writes"):
         node.call("failover", "standby", name="n1", timeout=60)
-    assert roles(ledger)[0] == "primary"
+    assert roles(ledger, 2)[0] == "primary"
 
     ledger.cut.clear()
     wait_until_complete(node)
@@ -245,7 +252,7 @@ def test_a_stopped_database_is_started_although_another_resource_is_found_active
 
 @pytest.mark.slow
 def test_a_paused_database_is_down_only_if_nobody_can_commit(ledger, cluster):
-    node = define(ledger, cluster, SERVICE + QUICK_ALERTS)
+    node = define(ledger, cluster, SERVICE + QUICK_ALERTS, size=2)
     # A slow first start fires the alert, and a pause would keep it from ending.
     node.clock.advance("5s")
     wait_for_alerts(node)

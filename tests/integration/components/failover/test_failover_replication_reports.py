@@ -14,8 +14,8 @@ __all__ = ["clock", "cluster", "ledger"]  # fixtures
 SERVICE = "covey: 1\nfailover:\n  db:\n    replicated: {class: Ledger, key: main}\n"
 
 
-def define(cluster, text=SERVICE):
-    node = with_commands(cluster(3, controllers={"ledger": {}}))[1]
+def define(cluster, text=SERVICE, size=2):
+    node = with_commands(cluster(size, controllers={"ledger": {}}))[1]
     return node, node.call("dcm", "cluster_apply", text=text, timeout=60).get("warnings")
 
 
@@ -49,7 +49,7 @@ def findings(node):
 @pytest.mark.slow
 def test_a_broken_stream_is_an_alert_until_it_is_back_but_planned_work_is_not(ledger, cluster):
     ledger.create("n1", ["a"])
-    node, _ = define(cluster, SERVICE + "conditions: {service-down: {for: 3s}, service-degraded: {for: 3s}}")
+    node, _ = define(cluster, SERVICE + "conditions: {service-down: {for: 3s}, service-degraded: {for: 3s}}", size=3)
     why = wait_until_complete(node)
     assert "n2 has a replica, in sync, 0 bytes behind." in why["explanation"]
     assert takeovers(why) == [False] * 3  # The only registry server is on n1.

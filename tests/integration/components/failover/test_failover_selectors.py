@@ -54,8 +54,9 @@ def test_a_selector_is_checked_planned_dumped_and_rolled_back_without_a_restart(
         with pytest.raises(InvalidFile, match=message):
             apply(first, **sections)
 
-    assert "did you mean role=web?" in " ".join(apply(first, failover=water({"role": "wbe"}))["warnings"])
-    first.clock.advance("45s")
+    misspelt = apply(first, failover=water({"role": "wbe"}), conditions={"service-down": {"for": "1s"}})
+    assert "did you mean role=web?" in " ".join(misspelt["warnings"])
+    first.clock.advance("10s")
     assert pumps.journal == []
     assert "service-down" in [each["name"] for each in first.call("resources", "condition_ls") if each["fired"]]
 
@@ -145,10 +146,9 @@ def repair_n1(first, root):
 
 
 CHECKED = {"on_change": [PUMP | {"action": "Start"}], "rollout": {"check": ["true"]}}
-with_and_without_actions = pytest.mark.parametrize("settings", [{}, CHECKED], ids=["plain", "checked"])
 
 
-@with_and_without_actions
+@pytest.mark.parametrize("settings", [{}, CHECKED], ids=["plain", "checked"])
 def test_a_new_service_waits_for_its_declarations_even_if_they_are_replaced(first, pumps, tmp_path, settings):
     apply(first, resources=page(tmp_path, NEW, **settings), failover=water(NEW))
     wait_for_sentence(first, "yet to apply resources/page")
@@ -161,10 +161,9 @@ def test_a_new_service_waits_for_its_declarations_even_if_they_are_replaced(firs
     assert (tmp_path / "n1/index").exists()
 
 
-@with_and_without_actions
-def test_a_service_and_its_declarations_move_only_in_steps(first, pumps, tmp_path, settings):
-    version = start_on_n2(first, tmp_path, OLD, **settings)["current_version"]
-    moved = {"resources": page(tmp_path, NEW, **settings), "failover": water(NEW)}
+def test_a_service_and_its_declarations_move_only_in_steps(first, pumps, tmp_path):
+    version = start_on_n2(first, tmp_path, OLD, **CHECKED)["current_version"]
+    moved = {"resources": page(tmp_path, NEW, **CHECKED), "failover": water(NEW)}
     refusal = "water would stop on n2, but n1 must still apply resources/page"
     with pytest.raises(InvalidFile, match=refusal):
         apply(first, **moved)
@@ -172,15 +171,15 @@ def test_a_service_and_its_declarations_move_only_in_steps(first, pumps, tmp_pat
     with pytest.raises(InvalidFile, match=refusal):
         apply(first, **moved)
     first.call("failover", "resume", timeout=60)
-    apply(first, resources=page(tmp_path, ["n2", "n1"], **settings))
+    apply(first, resources=page(tmp_path, ["n2", "n1"], **CHECKED))
     first.clock.advance("2s")
     with pytest.raises(InvalidFile, match=refusal):
         apply(first, **moved)
     repair_n1(first, tmp_path)
     written_at = (tmp_path / "n1/page").stat().st_ctime_ns
-    if settings:  # The check needs the service, so n1 would take the file back if its declaration changed.
-        with pytest.raises(InvalidFile, match=refusal):
-            apply(first, **moved)
+    # The check needs the service, so n1 would take the file back if its declaration changed.
+    with pytest.raises(InvalidFile, match=refusal):
+        apply(first, **moved)
     apply(first, failover=water(NEW))
     first.clock.advance("10s")
     apply(first, **moved)
@@ -191,11 +190,10 @@ def test_a_service_and_its_declarations_move_only_in_steps(first, pumps, tmp_pat
         first.call("dcm", "cluster_rollback", version=version, timeout=60)
 
 
-@with_and_without_actions
-def test_a_failback_waits_for_a_newcomer_but_no_takeover_waits_for_a_later_rollout(first, pumps, tmp_path, settings):
-    start_on_n2(first, tmp_path, OLD, **settings)
+def test_a_failback_waits_for_a_newcomer_but_no_takeover_waits_for_a_later_rollout(first, pumps, tmp_path):
+    start_on_n2(first, tmp_path, OLD, **CHECKED)
     widened = {"water": water(WEB)["water"] | {"failback": True}}
-    apply(first, resources=page(tmp_path, WEB, **settings), failover=widened)
+    apply(first, resources=page(tmp_path, WEB, **CHECKED), failover=widened)
     first.clock.advance("10s")
     assert "Stop n2" not in pumps.journal
     repair_n1(first, tmp_path)

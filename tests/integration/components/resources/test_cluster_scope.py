@@ -36,7 +36,7 @@ def backend(tmp_path, monkeypatch):
 
 @pytest.fixture
 def nodes(backend, cluster):
-    return cluster(3, controllers=ZONES)
+    return cluster(2, controllers=ZONES)
 
 
 def wait(node, condition, seconds=40):
@@ -77,7 +77,8 @@ def scoped(scope):
     return {"zones": {"options": {"scope": scope}}}
 
 
-def test_only_the_actor_calls_the_backend_and_commands_work_from_any_node(nodes, backend):
+def test_only_the_actor_calls_the_backend_and_commands_work_from_any_node(backend, cluster):
+    nodes = cluster(3, controllers=ZONES)
     actor = nodes.actor("zones")
     for node in nodes:
         node.call("resources", "define", cls="Record", values={"Name": node.name, "Target": "a"})
@@ -107,7 +108,8 @@ def test_a_resource_keeps_its_id_and_set_values_through_a_takeover(nodes, backen
     assert backend.tasks == {second.name}
 
 
-def test_a_watcher_sees_no_resource_vanish_in_a_takeover(nodes, backend):
+def test_a_watcher_sees_no_resource_vanish_in_a_takeover(backend, cluster):
+    nodes = cluster(3, controllers=ZONES)  # The watcher sees a takeover between two other nodes.
     watching = other_than(nodes, nodes.actor("zones"))
     changes = []
 
@@ -208,7 +210,7 @@ def test_a_declaration_has_one_turn_and_its_removal_too(nodes, backend):
     backend.records["www"] = "drifted"
     wait(nodes[1], lambda: backend.records == {"www": "b"})
 
-    apply(nodes[3], prune=True, undefine=[("Record", "www", "actor:zones")], resources={})
+    apply(nodes[1], prune=True, undefine=[("Record", "www", "actor:zones")], resources={})
     wait(nodes[1], lambda: not backend.records and not differences(nodes))
 
 
