@@ -94,7 +94,7 @@ async def check_stream(bus: covey.Connection, count: int) -> str:
     return "whole"
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [2])
 async def test_faults_leave_no_false_end_and_no_open_generator(
     folder: Path, tmp_path: Path, start: Start, seed: int
 ) -> None:

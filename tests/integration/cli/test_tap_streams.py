@@ -63,24 +63,25 @@ async def test_a_recording_continues_after_a_broker_restart(folder: Path) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("option", ["--buffer", "--write"])
 async def test_a_burst_is_kept_whole(option: str, folder: Path) -> None:
+    count = taps.DEFAULT_BUFFER_RECORDS * 3 // 2
     value = "16MB" if option == "--buffer" else str(folder / "a.pcapng")
 
     async with (
         run_broker(BrokerSettings(f"{folder}/run")) as (broker, _),
         connect(folder) as bus,
-        running(folder, "tap", "app.*", option, value, "--count", "40000") as tap,
+        running(folder, "tap", "app.*", option, value, "--count", str(count)) as tap,
     ):
         await wait_until(lambda: broker.taps)
         await bus.call("bus", "ping")
         tap.send_signal(signal.SIGSTOP)
-        for number in range(40_000):
+        for number in range(count):
             await bus.publish("app.burst", "x" * 100)
             if number % 1000 == 999:
                 await bus.call("bus", "ping")
         tap.send_signal(signal.SIGCONT)
         stdout, _ = await tap.communicate()
     summary = json.loads(stdout.splitlines()[-1])["summary"]
-    assert summary["matched"] == summary["shown"] == 40_000
+    assert summary["matched"] == summary["shown"] == count
 
 
 @pytest.mark.slow

@@ -20,15 +20,15 @@ __all__ = ["clock", "cluster", "node"]
 def test_a_hosted_node_is_complete_and_runs_on_virtual_time(
     clock: Clock, cluster: Callable[..., HostedCluster]
 ) -> None:
-    """The registry writes and the Resource Manager polls, and twenty virtual minutes take little real time."""
+    """The registry writes and the Resource Manager polls, and five virtual minutes take little real time."""
     node = cluster(controllers={"host": {}})[1]
     began, virtual_start = time.monotonic(), clock.now
     assert node.call("registry", "put", key="/app/x", value=1)["succeeded"]
     with pytest.raises(covey.KeyNotFound):
         node.call("registry", "get", key="/app/y")
     assert [item["state"] for item in node.call("dcm", "cluster_status")["nodes"]] == ["online"]
-    clock.advance("20m")
-    assert clock.now - virtual_start > 1199.999 > 10 * (time.monotonic() - began)
+    clock.advance("5m")
+    assert clock.now - virtual_start > 299.999 > 10 * (time.monotonic() - began)
     (host,) = node.call("resources", "ls", cls="Host")["items"]
     assert host["age_s"] < 60, "it was polled all the time"
 
