@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 from covey.config.host.cgroups import delegated_cgroup
-from support.failover.flags import Flags, events, failover, findings, has_guard, kill_guard, run_on_second
+from support.failover.flags import CLASS, Flags, events, failover, findings, has_guard, kill_guard, run_on_second
 from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
@@ -43,68 +43,41 @@ classes:
 """
 
 DB = [{"class": "Flag", "key": "a"}, {"class": "Daemon", "key": "db"}]
+SLOW_STOP = {"lease": "20s", "stop_timeout": "12s"}
 
 
-def start_daemon_service(start_flags, stop_script, **settings):
-    """Run a service with a real process on n2, and return that process."""
+def start_daemon_service(start_flags, **settings) -> Flags:
+    """Run a service with a real process on n2. Its stop action has no effect."""
     flags: Flags = start_flags(2, up=False)
     (flags.folder / "daemon.yaml").write_text(DAEMON)
-    (flags.folder / "stop").write_text(stop_script)
+    (flags.folder / "stop").write_text("exit 0")
     for node in flags.cluster:
         node.file.write_text(node.file.read_text().replace('"flag.yaml"', '"flag.yaml", "daemon.yaml"'))
     flags.cluster.up()
     run_on_second(flags, resources=DB, **settings)
-    return flags, psutil.Process(int((flags.folder / "n2.pid").read_text()))
+    return flags
+
+
+def process_on(flags: Flags, node: str) -> psutil.Process:
+    return psutil.Process(int((flags.folder / f"{node}.pid").read_text()))
 
 
 needs_cgroups = pytest.mark.skipif(delegated_cgroup() is None, reason="needs a cgroup that this user can divide")
 
 
-@needs_cgroups
-@pytest.mark.parametrize("stop_script", ["exit 1", "exit 0"], ids=["fails", "has no effect"])
-def test_a_move_kills_what_the_stop_action_leaves_running(start_flags, stop_script):
-    flags, process = start_daemon_service(start_flags, stop_script, stop_timeout="1s")
-    assert "doctor.failover_unprotected" not in findings(flags.cluster[1])
-    assert failover(flags.cluster[1], "move", "web", "--to", "n1")["state"] == "running"
-    assert (flags.journal(), process.is_running()) == (["stop n2.a", "start n1.a"], False)
-    block_until(lambda: ("n2", "killed") in events(flags))
+def wait_for_restart(flags: Flags, failures: int) -> None:
+    flags.wait_for_row(flags.cluster[1], lambda row: (row["state"], row["failures"]) == ("running", failures))
 
 
-@needs_cgroups
-@pytest.mark.parametrize(
-    "complication", [pytest.param("a new guard", marks=pytest.mark.extended), "it has left its cgroup"]
-)
-def test_a_hanging_stop_is_killed_before_another_node_takes_over(start_flags, complication):
-    flags, process = start_daemon_service(start_flags, "sleep 1000", lease="20s", stop_timeout="12s")
-    first, second = flags.cluster
-    if complication == "a new guard":
-        kill_guard(second.state)
-        block_until(lambda: (second.state / "failover/guard.log").read_text().count("web: running") == 2)
-    else:
-        (delegated_cgroup() / "cgroup.procs").write_text(str(process.pid))
-    second.kill()
-    flags.wait(first, "running", "n1")
-    assert not process.is_running() and "two owners" not in flags.journal()
-    block_until(lambda: not has_guard(second.state))
-    assert flags.active == ["n1.a"]
+def resource_that_is_restarted_alone_loses_its_leftover_processes(flags: Flags) -> None:
+    process = process_on(flags, "n2")
+    (flags.folder / "n2.pid").unlink()  # The daemon counts as stopped, like a database that has left a backend.
+    wait_for_restart(flags, 1)
+    assert (process.is_running(), flags.journal(), flags.active) == (False, [], ["n2.a"])
 
 
-@needs_cgroups
-def test_kill_false_is_reported_and_a_failed_stop_then_blocks(start_flags):
-    flags, process = start_daemon_service(start_flags, "exit 1", kill=False)
-    first, _ = flags.cluster
-    warning = "no watchdog, no fence command and no way to kill it, because `kill` is false"
-    assert warning in first.covey("failover", "define", flags.file(resources=DB, kill=False, restarts=2)).err
-    assert warning in " ".join(failover(first, "why", "web")["explanation"])
-    assert "doctor.failover_unprotected" in findings(first)
-    assert first.covey("failover", "stop", "web").code == 1
-    assert (flags.wait(first, "blocked", "n2")["enabled"], process.is_running()) == (False, True)
-
-
-@needs_cgroups
-def test_a_service_that_is_restarted_by_hand_during_a_pause_counts_as_unprotected(start_flags):
-    flags, process = start_daemon_service(start_flags, "exit 1")
-    first, _ = flags.cluster
+def service_that_is_restarted_by_hand_during_a_pause_counts_as_unprotected(flags: Flags) -> None:
+    first, process = flags.cluster[1], process_on(flags, "n2")
     failover(first, "pause")
     failover(first, "resume")
     flags.wait(first, "running", "n2")
@@ -116,13 +89,73 @@ def test_a_service_that_is_restarted_by_hand_during_a_pause_counts_as_unprotecte
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as replacement:
         (flags.folder / "n2.pid").write_text(str(replacement.pid))
         failover(first, "resume")
-        assert "was not started by this guard" in " ".join(flags.wait(first, "running", "n2")["explanation"])
+        row = flags.wait(first, "running", "n2")
+        assert "was not started by this guard" in " ".join(row["explanation"])
+    wait_for_restart(flags, row["failures"] + 1)
 
 
-def test_a_service_stops_with_the_old_controller_and_starts_with_the_reloaded_one(start_flags):
-    flags = start_flags(2)
+def move_kills_what_the_stop_action_leaves_running(flags: Flags, source: str, target: str, stop_script: str) -> None:
+    first, process = flags.cluster[1], process_on(flags, source)
+    (flags.folder / "stop").write_text(stop_script)
+    flags.wait_standby(first, target)
+    flags.journal()
+    kills = events(flags).count((source, "killed"))
+    assert failover(first, "move", "web", "--to", target)["state"] == "running"
+    assert (flags.journal(), process.is_running()) == ([f"stop {source}.a", f"start {target}.a"], False)
+    block_until(lambda: events(flags).count((source, "killed")) > kills)
+
+
+def hanging_stop_is_killed_before_another_node_takes_over(flags: Flags) -> None:
+    first, second = flags.cluster
+    process = process_on(flags, "n2")
+    (flags.folder / "stop").write_text("sleep 1000")
+    second.kill()
+    flags.wait(first, "running", "n1")
+    assert not process.is_running() and "two owners" not in flags.journal()
+    block_until(lambda: not has_guard(second.state))
+    assert flags.active == ["n1.a"]
+
+
+def kill_false_is_reported_and_a_failed_stop_then_blocks(flags: Flags) -> None:
+    first, process = flags.cluster[1], process_on(flags, "n1")
+    (flags.folder / "stop").write_text("exit 1")
+    warning = "no watchdog, no fence command and no way to kill it, because `kill` is false"
+    assert warning in first.covey("failover", "define", flags.file(resources=DB, kill=False, **SLOW_STOP)).err
+    assert warning in " ".join(failover(first, "why", "web")["explanation"])
+    assert "doctor.failover_unprotected" in findings(first)
+    assert first.covey("failover", "stop", "web").code == 1
+    assert (flags.wait(first, "blocked", "n1")["enabled"], process.is_running()) == (False, True)
+
+
+@needs_cgroups
+def test_processes_that_outlast_their_stop_are_killed_unless_that_is_forbidden(start_flags) -> None:
+    """Each scenario continues from the one before it."""
+    flags = start_daemon_service(start_flags, stop_timeout="1s", monitor="500ms")
     first, _ = flags.cluster
-    run_on_second(flags, resources=[{"class": "Flag", "key": "a"}])
+    resource_that_is_restarted_alone_loses_its_leftover_processes(flags)
+    service_that_is_restarted_by_hand_during_a_pause_counts_as_unprotected(flags)
+    move_kills_what_the_stop_action_leaves_running(flags, "n2", "n1", "exit 0")
+    failover(first, "define", flags.file(resources=DB, nodes=["n2", "n1"], **SLOW_STOP))
+    move_kills_what_the_stop_action_leaves_running(flags, "n1", "n2", "exit 1")
+    flags.wait_standby(first, "n1")
+    (delegated_cgroup() / "cgroup.procs").write_text(str(process_on(flags, "n2").pid))  # It leaves its cgroup.
+    hanging_stop_is_killed_before_another_node_takes_over(flags)
+    kill_false_is_reported_and_a_failed_stop_then_blocks(flags)
+
+
+@needs_cgroups
+@pytest.mark.extended
+def test_a_new_guard_kills_a_hanging_stop_before_another_node_takes_over(start_flags) -> None:
+    flags = start_daemon_service(start_flags, **SLOW_STOP)
+    second = flags.cluster[2]
+    kill_guard(second.state)
+    block_until(lambda: (second.state / "failover/guard.log").read_text().count("web: running") == 2)
+    hanging_stop_is_killed_before_another_node_takes_over(flags)
+
+
+def service_stops_with_the_old_controller_and_starts_with_the_reloaded_one(flags: Flags) -> None:
+    first, _ = flags.cluster
+    run_on_second(flags, "1m", resources=[{"class": "Flag", "key": "a"}])
     described = flags.folder / "flag.yaml"
     described.write_text(described.read_text().replace("flag.sh", "new.sh"))
     (flags.folder / "new.sh").write_text((flags.folder / "flag.sh").read_text().replace('"$1 ', '"new $1 '))
@@ -141,6 +174,35 @@ def test_a_service_stops_with_the_old_controller_and_starts_with_the_reloaded_on
     row = flags.wait_for_row(first, lambda row: "waiting for the start of Flag a since 20" in row["reason"])
     assert "which times out after 30 s, at 20" in row["explanation"][1]
     (flags.folder / "delay-start.n2.a").unlink()
+    flags.wait(first, "running", "n2")
+
+
+def new_guard_that_cannot_load_the_controller_blocks_the_service(flags: Flags) -> None:
+    first, second = flags.cluster
+    flags.wait_standby(first, "n1")
+    (flags.folder / "flag.yaml").unlink()  # The first node's guard has already read it.
+    kill_guard(second.state)
+    row = flags.wait_for_row(first, lambda row: row["state"] == "blocked" or row["node"] == "n1")
+    assert (row["state"], row["node"], flags.active) == ("blocked", "n2", ["n2.a"])
+
+
+def only_force_lifts_the_block_of_an_absent_node(flags: Flags) -> None:
+    first, second = flags.cluster
+    flags.power_off(second)
+    (flags.folder / "flag.yaml").write_text(CLASS.replace("flag.sh", "new.sh"))
+    flags.wait_absent(first, "n2")
+    refused = first.covey("failover", "clear", "web")
+    assert refused.code == 5 and "may still be running on n2" in refused.err
+    failover(first, "clear", "web", "--force")
+    flags.wait(first, "running", "n1")
+
+
+def test_a_changed_controller_waits_for_the_next_start_and_a_missing_one_blocks(start_flags) -> None:
+    """Each scenario continues from the one before it."""
+    flags = start_flags(2)
+    service_stops_with_the_old_controller_and_starts_with_the_reloaded_one(flags)
+    new_guard_that_cannot_load_the_controller_blocks_the_service(flags)
+    only_force_lifts_the_block_of_an_absent_node(flags)
 
 
 @pytest.mark.skipif(not Path("/usr/lib/ocf/resource.d/heartbeat").is_dir(), reason="needs the package resource-agents")
@@ -173,14 +235,6 @@ def test_a_new_guard_stops_an_agent_with_the_parameters_that_it_was_started_with
     assert flags.active == ["n2.old"]
     failover(first, "move", "web", "--to", "n1")
     assert flags.active == ["n1.new"]
-
-
-def test_a_resource_that_is_restarted_alone_loses_its_leftover_processes(start_flags):
-    flags, process = start_daemon_service(start_flags, "exit 0", monitor="200ms")
-    (flags.folder / "n2.pid").unlink()  # The daemon counts as stopped, like a database that has left a backend.
-    flags.wait_for_row(flags.cluster[1], lambda row: (row["state"], row["failures"]) == ("running", 1))
-    assert (process.is_running(), flags.journal(), flags.active) == (False, [], ["n2.a"])
-    assert failover(flags.cluster[1], "undefine", "web", "--yes")["stopped"]
 
 
 @pytest.mark.extended

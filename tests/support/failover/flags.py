@@ -86,9 +86,9 @@ class FlagResources:
     def wait_for_row(self, client: Node, holds: Callable[[Any], bool], name: str = "web") -> Any:
         return client.wait("the service to change", holds, 90, ask=("failover", "why"), name=name)
 
-    def wait_standby(self, client: Node, node: str) -> None:
+    def wait_standby(self, client: Node, node: str, name: str = "web") -> None:
         ready = {f"{node} can take it over.", f"{node} can run it after a planned move."}
-        self.wait_for_row(client, lambda row: bool(ready & set(row["explanation"])))
+        self.wait_for_row(client, lambda row: bool(ready & set(row["explanation"])), name)
 
     def wait_absent(self, client: Node, node: str) -> None:
         """Wait until a node's report has expired."""
@@ -164,6 +164,24 @@ def run_on_second(flags: FlagResources, lease: str = "10m", **settings: object) 
     failover(flags.cluster[1], "define", flags.file(nodes=["n2", "n1"], lease=lease, **settings))
     flags.wait(flags.cluster[1], "running", "n2")
     flags.wait_standby(flags.cluster[1], "n1")
+    flags.journal()
+
+
+def move(flags: FlagResources, node: str, name: str = "web") -> None:
+    """Move a service as soon as that node can take it."""
+    first = flags.cluster[1]
+    flags.wait_standby(first, node, name)
+    first.call("failover", "move", name=name, to=node, timeout=90)
+
+
+def return_to_second(flags: FlagResources, name: str = "web", /, lease: str = "10m", **settings: object) -> None:
+    """Like `run_on_second`, for a service that exists. It gets a new lock, and with that its new lease."""
+    first = flags.cluster[1]
+    if flags.wait_for_row(first, lambda row: row["state"] == "running", name)["node"] == "n2":
+        move(flags, "n1", name)
+    failover(first, "define", flags.file(name, nodes=["n2", "n1"], lease=lease, **settings))
+    move(flags, "n2", name)
+    flags.wait_standby(first, "n1", name)
     flags.journal()
 
 
