@@ -5,27 +5,28 @@ from __future__ import annotations
 import json
 import re
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.testing import Node
-from support.dcm.enrolling_nodes import configure, formed, generating_keys
+from covey.testing import Cluster, Node
+from support.dcm.enrolling_nodes import configure, formed, generating_keys, wipe
 from support.failover.flags import Flags
 from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
 
 
-def backed_up(node: Node, generation: int | None = None) -> list[dict[str, Any]]:
-    """Wait until three nodes have a backup, of this generation if one is given. Return the newest of each."""
+def backed_up(node: Node, generation: int | None = None, copies: int = 3) -> list[dict[str, Any]]:
+    """Wait until this many nodes have a backup, of this generation if one is given. Return the newest of each."""
 
     def holds(schedules: Any) -> bool:
-        if not schedules or schedules[0]["copies"] != 3:
+        if not schedules or schedules[0]["copies"] != copies:
             return False
         return all(generation in (None, each["files"][0]["incarnation"][0]) for each in schedules[0]["nodes"])
 
-    return [each["files"][0] for each in node.wait("three backups", holds, 90, ask=("backups", "ls"))[0]["nodes"]]
+    return [each["files"][0] for each in node.wait("the backups", holds, 90, ask=("backups", "ls"))[0]["nodes"]]
 
 
 def complete_listing(node: Node, *options: str) -> str:
@@ -40,8 +41,36 @@ def apply(node: Node, path: Path, **sections: Any) -> None:
     assert result.code == 0, result.err
 
 
+def test_a_cluster_is_recovered_after_every_state_directory_was_lost(nodes: Callable[..., Cluster]) -> None:
+    """Only the node files, the cluster secret and the scheduled backups are left. The nodes' keys are lost too."""
+    first, second = cluster = nodes(2)
+    generating_keys(cluster)
+    configure(cluster, servers=2)
+    for node in cluster:
+        node.start()
+    original = formed(first, "n1 n2", "n1 n2")["id"]
+    cluster.wait_ready()
+    first.call("registry", "put", key="/app/kept", value=42)
+    directory = str(cluster.folder / "backups")
+    apply(first, cluster.folder / "cluster.yaml", backups={"nightly": {"directory": directory, "every": "24h"}})
+    backed_up(first, copies=2)
+
+    for node in cluster:
+        wipe(node)
+    restored = first.covey("registry", "restore", directory, "--node", str(first.file), "--hold", "--yes")
+    assert restored.code == 0, restored.err
+    for node in cluster:
+        node.start()
+    assert formed(first, "n1 n2", "n1 n2")["id"] == original
+    cluster.wait_ready()
+    assert second.call("registry", "get", key="/app/kept")["value"] == 42
+    resumed = first.covey("cluster", "resume", "--yes")
+    assert resumed.code == 0, resumed.err
+    backed_up(first, first.call("registry", "status")["incarnation"][0], copies=2)
+
+
 @pytest.mark.extended
-def test_a_cluster_is_recovered_after_every_state_directory_was_lost(start_flags) -> None:
+def test_services_and_alerts_are_recovered_although_an_empty_cluster_has_formed(start_flags) -> None:
     flags: Flags = start_flags(3, up=False)
     cluster, directory, file = flags.cluster, flags.folder / "backups", flags.folder / "cluster.yaml"
     generating_keys(cluster)

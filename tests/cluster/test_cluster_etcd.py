@@ -97,7 +97,6 @@ def test_no_node_erases_itself_when_etcd_loses_its_definition(nodes: Callable[..
         assert files and files <= set(second.state.glob("*/configuration/*"))
 
 
-@pytest.mark.extended
 def test_wiped_servers_wait_until_the_data_in_etcd_is_adopted(nodes: Callable[..., Cluster]) -> None:
     with running_etcd() as etcd:
         lab = nodes(2)
@@ -134,24 +133,23 @@ def test_wiped_servers_wait_until_the_data_in_etcd_is_adopted(nodes: Callable[..
         assert etcd.ctl("get", "--prefix", "/covey/", "--keys-only").count("/keys/cluster/definition") == 1
 
 
-@pytest.mark.extended
 def test_backup_and_restore_move_a_cluster_between_the_engines(nodes: Callable[..., Cluster]) -> None:
-    lab = nodes(3, servers=2)
+    lab = nodes(2, servers=2)
     lab.up()
-    first, second, third = lab
+    first, second = lab
     embedded = {node: node.file.read_text() for node in lab}
     for start in (0, 150):
         first.call("registry", "txn", then=[{"op": "put", "key": f"/app/{start + n}", "value": n} for n in range(150)])
     lease = first.call("registry", "put", key="/app/leased", value=1, ttl=3600)["lease"]
 
     def identities() -> list[Any]:
-        return [(row["number"], row["name"], row["id"]) for row in third.call("dcm", "cluster_status")["nodes"]]
+        return [(row["number"], row["name"], row["id"]) for row in second.call("dcm", "cluster_status")["nodes"]]
 
     def move(engine: str, configure: Callable[[], None]) -> None:
         before, revision = identities(), second.call("registry", "put", key="/app/last", value=engine)["revision"]
         file = str(lab.folder / f"to-{engine}.backup")
-        assert third.covey("registry", "backup", file).code == 0
-        for node in (third, second, first):
+        assert second.covey("registry", "backup", file).code == 0
+        for node in (second, first):
             node.stop()
         configure()
         first.state.rename(lab.folder / f"before-{engine}")
@@ -162,16 +160,15 @@ def test_backup_and_restore_move_a_cluster_between_the_engines(nodes: Callable[.
         first.start()
         first.wait_online()
         second.start()
-        third.start()
         lab.wait_online()
         assert first.covey("registry", "define-server", "2", "--wait").code == 0
-        assert [node.call("registry", "status")["engine"] for node in lab] == [engine] * 3
+        assert [node.call("registry", "status")["engine"] for node in lab] == [engine] * 2
         assert identities() == before
         assert second.call("registry", "get", key="/app/last", consistency="stale")["value"] == engine
-        assert len(third.call("registry", "ls", prefix="/app/")["items"]) == 302
-        assert third.call("registry", "lease_ttl", lease=lease)["keys"] == ["/app/leased"]
-        assert third.call("registry", "put", key="/app/last", value=0)["revision"] > revision
-        third.call("groups", "join", group="app")
+        assert len(second.call("registry", "ls", prefix="/app/")["items"]) == 302
+        assert second.call("registry", "lease_ttl", lease=lease)["keys"] == ["/app/leased"]
+        assert second.call("registry", "put", key="/app/last", value=0)["revision"] > revision
+        second.call("groups", "join", group="app")
 
     def back() -> None:
         for node, text in embedded.items():

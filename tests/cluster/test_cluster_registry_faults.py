@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
@@ -130,14 +130,16 @@ def full_disk_stops_only_its_server(three_servers: Cluster, load: Workload) -> N
         wait_for_three_voters(three_servers)
 
 
+def test_the_registry_stays_linearizable_while_servers_are_paused_and_killed(cluster: Callable[..., Cluster]) -> None:
+    three_servers = cluster(3, servers=3)
+    with client_load(three_servers, "hosts") as clients:
+        resumed_primary_serves_no_stale_read(three_servers, clients)
+        killing_all_servers_loses_nothing(three_servers, clients)
+
+
 @pytest.mark.extended
-def test_the_registry_stays_linearizable_through_host_and_disk_faults(three_servers: Cluster) -> None:
+def test_the_registry_stays_linearizable_through_disk_faults(three_servers: Cluster) -> None:
     """The scenarios share one cluster, because its start takes longer than any of them."""
-    for scenario in (
-        resumed_primary_serves_no_stale_read,
-        killing_all_servers_loses_nothing,
-        corrupt_replica_is_reported_and_rebuilt,
-        full_disk_stops_only_its_server,
-    ):
+    for scenario in (corrupt_replica_is_reported_and_rebuilt, full_disk_stops_only_its_server):
         with client_load(three_servers, scenario.__name__) as clients:
             scenario(three_servers, clients)
