@@ -55,6 +55,7 @@ def wait_for_states(node: Node, *states: str) -> list[str]:
     ]
 
 
+@pytest.mark.logs_traceback("RuntimeError: refused '<redacted>'", "CalledProcessError: Command '['false'")
 @pytest.mark.parametrize("isolation", ["process", "inline"])
 def test_no_secret_is_shown_or_written(nodes: Callable[..., Cluster], tmp_path: Path, isolation: str) -> None:
     jobs = Jobs(tmp_path)
@@ -119,6 +120,7 @@ def test_the_cli_detaches_follows_and_cancels_long_actions(nodes: Callable[..., 
 
 
 @pytest.mark.extended
+@pytest.mark.logs_traceback("MemoryError")
 def test_the_memory_limit_applies_to_the_controller_but_not_its_commands(
     nodes: Callable[..., Cluster], tmp_path: Path
 ) -> None:

@@ -64,7 +64,7 @@ OPEN = "security: {{mode: open}}\nisolation: inline\n"
 VALID_FILES = {
     "least": "# a file\n---\n" + NODE + OPEN + "...\n",
     "flow": "{{node: {{name: n1, state_dir: '{state}', adapters: ['{first}'], port: {port}}},\n"
-    " security: {{mode: open}}}}",
+    " security: {{mode: open}}, isolation: inline}}",
     "every-setting": NODE.replace("  port", "  identity: {{value: abc}}\n  port")
     + "security:\n  mode: open\n  key: {{file: none.key}}\n  roles: {{admin: [root, nobody-here], operator: [adm]}}\n"
     + "isolation: process\nliveness: {{interval: 500ms}}\n"

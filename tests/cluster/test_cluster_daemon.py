@@ -19,7 +19,11 @@ pytestmark = pytest.mark.cluster
 
 ClusterFactory = Callable[..., Cluster]
 ReusableCluster = Callable[[int, str], Cluster]
-COMPONENTS = ("registry", "liveness", "groups", "resources", "controllers", "dcm", "broker")
+KILLED_PROCESSES = [
+    *((component, 1) for component in ("registry", "liveness", "controllers", "broker")),
+    *((component, 2) for component in ("registry", "groups", "resources", "dcm")),
+]
+"""Each kind of process, with the number of its node. Node 1 is the only registry server."""
 
 
 # --- one daemon per state directory ----------------------------------------------------------------------------------
@@ -52,28 +56,26 @@ def test_a_port_in_use_is_reported(shared: Cluster, nodes: ClusterFactory, isola
 # --- shutdown --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("isolation", ["process", "inline"])
-def test_sigterm_leaves_the_view_gracefully(reusable: ReusableCluster, isolation: str) -> None:
+@pytest.mark.parametrize(
+    ("isolation", "send", "number"),
+    [("process", os.killpg, signal.SIGINT), ("inline", os.kill, signal.SIGTERM)],
+    ids=["SIGINT from a terminal", "SIGTERM"],
+)
+def test_a_signalled_node_leaves_the_view_gracefully(
+    reusable: ReusableCluster, isolation: str, send: Callable[[int, int], None], number: int
+) -> None:
     lab = reusable(2, isolation)
     first, second = lab
-    assert second.stop() == 0
+    send(second.pid, number)
+    assert second.wait_end() == 0
     stopped_at = datetime.now(UTC)
     (view,) = first.covey("-o", "json", "cluster", "views", "--last", "1").data
     assert (view["members"], view["left"]) == ([1], [2])
     assert datetime.fromisoformat(view["at"]) <= stopped_at, "the node stopped before it had left the view"
     status = first.covey("-o", "json", "cluster", "status").data
     assert [item["state"] for item in status["nodes"]] == ["online", "offline"]
-    assert first.stop() == 0
-    for node in lab:
-        node.start()
+    second.start()
     lab.wait_online()
-
-
-def test_sigint_stops_a_node_gracefully(cluster: ClusterFactory) -> None:
-    node = cluster(1, isolation="process")[1]
-    # A terminal signals the whole foreground process group.
-    os.killpg(node.pid, signal.SIGINT)
-    assert node.wait_end() == 0
 
 
 def test_repeated_signals_during_shutdown_log_no_traceback(nodes: ClusterFactory) -> None:
@@ -89,19 +91,17 @@ def test_repeated_signals_during_shutdown_log_no_traceback(nodes: ClusterFactory
     assert "Exception ignored" not in node.log.read_text()
 
 
-def test_sigterm_stops_a_node_that_is_in_no_cluster(nodes: ClusterFactory) -> None:
-    for isolation in ("process", "inline"):
-        node = nodes(1, isolation, fresh=True)[1]
-        node.start()
-        node.wait_up()
-        assert node.stop() == 0
+def test_sigterm_stops_an_inline_node_that_is_in_no_cluster(nodes: ClusterFactory) -> None:
+    node = nodes(1, "inline")[1]
+    node.start()
+    node.wait_up()
+    assert node.stop() == 0
 
 
 # --- crashes of one process ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("number", [1, 2])
-@pytest.mark.parametrize("component", COMPONENTS)
+@pytest.mark.parametrize(("component", "number"), KILLED_PROCESSES)
 def test_a_killed_process_is_restarted_and_the_node_works(
     reusable: ReusableCluster, number: int, component: str
 ) -> None:

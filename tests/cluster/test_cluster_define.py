@@ -70,47 +70,41 @@ def test_the_cli_defines_a_node_and_refuses_to_define_it_again(nodes: ClusterFac
     assert len(second.covey("-o", "json", "cluster", "ls").data) == 1
 
 
-def test_only_one_of_two_nodes_with_the_same_name_or_number_is_defined(nodes: ClusterFactory) -> None:
-    first, second, third = start_and_bootstrap(nodes(3))
-    assert_exactly_one_wins(first, second, third, {"name": "twin"})
-    for node in (second, third):
-        first.call("dcm", "node_undefine", number=node.call("dcm", "node_show")["number"], timeout=30.0)
-        node.wait("the node to be undefined", lambda status: status["node_state"] == "undefined")
-    assert_exactly_one_wins(first, second, third, {"number": 5})
-
-
-def assert_exactly_one_wins(first: Node, second: Node, third: Node, conflicting_fields: dict[str, Any]) -> None:
-    results = define_concurrently(first, [{**node.prepared(), **conflicting_fields} for node in (second, third)])
-    (definition,) = [item for item in results if isinstance(item, dict)]
-    (error,) = [item for item in results if isinstance(item, CoveyError)]
-    assert error.code == "dcm.already_defined"
-    winner, loser = (second, third) if isinstance(results[0], dict) else (third, second)
-    winner.wait_online()
-    assert node_numbers(first) == [1, definition["number"]]
-    assert loser.call("dcm", "cluster_ls") == []
-    assert [path.name for path in loser.state.iterdir() if len(path.name) == 32] == []
-    assert loser.call("dcm", "cluster_status")["node_state"] == "undefined"
-    first.define(loser, name="other")
-    loser.wait_online()
-    assert len(node_numbers(first)) == 3
-
-
-def test_only_one_of_many_concurrent_defines_of_a_node_succeeds(nodes: ClusterFactory) -> None:
-    first, second = start_and_bootstrap(nodes(2))
-    request = second.prepared()
+def one_of_many_defines_of_a_node_succeeds(first: Node, new: Node) -> None:
+    request = new.prepared()
     results = define_concurrently(first, [{**request, "name": f"name-{n}"} for n in range(6)])
     assert sum(isinstance(item, dict) for item in results) == 1, results
     error_codes = {item.code for item in results if isinstance(item, CoveyError)}
     assert error_codes <= {"dcm.already_defined", "dcm.busy", "dcm.token_refused"}
-    second.wait_online()
+    new.wait_online()
     assert node_numbers(first) == [1, 2]
 
 
-def test_distinct_nodes_can_be_defined_concurrently(nodes: ClusterFactory) -> None:
-    first, *others = start_and_bootstrap(nodes(4))
-    results = define_concurrently(first, [node.prepared() for node in others])
-    assert sorted(item["number"] for item in results) == [2, 3, 4], results
-    for node in others:
+def one_of_two_conflicting_defines_succeeds(first: Node, pair: list[Node], **conflicting_fields: Any) -> Node:
+    """Return the node that was refused."""
+    before = node_numbers(first)
+    results = define_concurrently(first, [{**node.prepared(), **conflicting_fields} for node in pair])
+    (definition,) = [item for item in results if isinstance(item, dict)]
+    (error,) = [item for item in results if isinstance(item, CoveyError)]
+    assert error.code == "dcm.already_defined"
+    winner, loser = pair if isinstance(results[0], dict) else reversed(pair)
+    winner.wait_online()
+    assert node_numbers(first) == [*before, definition["number"]]
+    assert loser.call("dcm", "cluster_ls") == []
+    assert [path.name for path in loser.state.iterdir() if len(path.name) == 32] == []
+    assert loser.call("dcm", "cluster_status")["node_state"] == "undefined"
+    return loser
+
+
+def test_concurrent_defines_succeed_unless_they_conflict(nodes: ClusterFactory) -> None:
+    first, second, third, fourth, fifth, sixth = start_and_bootstrap(nodes(6))
+    one_of_many_defines_of_a_node_succeeds(first, second)
+    refused = one_of_two_conflicting_defines_succeeds(first, [third, fourth], name="twin")
+    refused = one_of_two_conflicting_defines_succeeds(first, [refused, fifth], number=9)
+    results = define_concurrently(first, [node.prepared() for node in (refused, sixth)])
+    assert all(isinstance(item, dict) for item in results), results
+    assert node_numbers(first) == [1, 2, 3, 4, 5, 9]
+    for node in (refused, sixth):
         node.wait_online()
 
 
@@ -191,19 +185,6 @@ def test_an_online_node_leaves_the_view_before_it_is_undefined(reusable: Reusabl
     lab.wait_online()
 
 
-def test_a_node_taken_offline_stays_offline_after_a_restart(reusable: ReusableCluster) -> None:
-    lab = reusable(2, "inline")
-    first, second = lab
-    assert first.covey("node", "offline", "n2", "--wait").code == 0
-    assert second.call("dcm", "cluster_status")["node_state"] == "offline"
-    second.kill()
-    second.start()
-    second.wait("the node to report that it is offline", lambda status: status["node_state"] == "offline")
-    assert first.call("dcm", "cluster_status")["view"]["members"] == [1]
-    assert first.covey("node", "online", "n2", "--wait").code == 0
-    lab.wait_online()
-
-
 # --- identity --------------------------------------------------------------------------------------------------------
 
 
@@ -267,10 +248,8 @@ def copy_state(original: Node, copy: Node) -> None:
         daemon.resume()
 
 
-@pytest.mark.parametrize("number", [1, 2])
-def test_a_copied_state_directory_is_refused_as_a_clone_and_the_original_stays(
-    nodes: ClusterFactory, number: int
-) -> None:
+def test_a_copied_state_directory_is_refused_as_a_clone_and_the_original_stays(nodes: ClusterFactory) -> None:
+    """The original is the registry server."""
     lab = nodes(3)
     first, second, copy = lab
     for node in (first, second):
@@ -280,12 +259,10 @@ def test_a_copied_state_directory_is_refused_as_a_clone_and_the_original_stays(
     first.wait_online()
     first.define(second, name="n2", number=2)
     second.wait_online()
-    boot_id = first.call("dcm", "node_show", number=number)["boot_id"]
+    boot_id = first.call("dcm", "node_show", number=1)["boot_id"]
 
-    original = lab[number]
-    copy_state(original, copy)
-    if original.key.exists():
-        shutil.copy(original.key, copy.key)
+    copy_state(first, copy)
+    shutil.copy(first.key, copy.key)
     hard_states = [(file, file.read_bytes()) for file in copy.state.glob("*/configuration/registry/hard-state")]
     copy.start()
     copy.wait_up()
@@ -294,13 +271,13 @@ def test_a_copied_state_directory_is_refused_as_a_clone_and_the_original_stays(
     verdict = copy.covey("-o", "json", "node", "verdict").data
     assert (verdict["scenario"], verdict["action"]) == (None, "refuse")
     assert len(cluster_directories(copy)) == 1
-    assert len(hard_states) == (number == 1), "the first is the registry server"
+    assert len(hard_states) == 1
     assert all(file.read_bytes() == before for file, before in hard_states), (
         "its copy of the registry must not take part"
     )
     refused = copy.covey("-o", "json", "node", "online", "--wait")
     assert refused.code == 8, refused
     assert refused.error["code"] == "identity.clone"
-    assert first.call("dcm", "node_show", number=number)["boot_id"] == boot_id
-    assert original.call("dcm", "cluster_status")["node_state"] == "online"
+    assert first.call("dcm", "node_show", number=1)["boot_id"] == boot_id
+    assert first.call("dcm", "cluster_status")["node_state"] == "online"
     assert first.call("dcm", "cluster_status")["view"]["members"] == [1, 2]

@@ -39,24 +39,19 @@ def boot_id_of(number: int, status: Any) -> str:
     return next(str(row["boot_id"]) for row in status["nodes"] if row["number"] == number)
 
 
-@pytest.mark.parametrize("isolation", ["process", pytest.param("inline", marks=pytest.mark.smoke)])
+@pytest.mark.smoke
 def test_a_killed_node_is_removed_from_the_view_and_rejoins(
-    reusable: ReusableCluster, isolation: str, record_property: Callable[[str, object], None]
+    reusable: ReusableCluster, record_property: Callable[[str, object], None]
 ) -> None:
-    lab = reusable(3, isolation)
+    lab = reusable(3, "inline")
     first, second, third = lab
     old_boot_id = boot_id_of(3, first.call("dcm", "cluster_status"))
-    processes = third.processes()
-    if isolation == "process":
-        assert set(processes.values()) >= COMPONENTS, processes
 
     killed_at = time.monotonic()
-    # This kills only the supervisor, and raises if a child survives.
     third.kill()
     for node in (first, second):
         node.wait("n3 to be offline", lambda status: state_of(3, status) == "offline", 30)
-    record_property(f"offline_seconds_{isolation}", round(time.monotonic() - killed_at, 2))
-    assert not [pid for pid in processes if is_alive(pid, processes[pid])]
+    record_property("offline_seconds", round(time.monotonic() - killed_at, 2))
 
     history = views(first)
     assert views(second) == history
@@ -74,6 +69,17 @@ def test_a_killed_node_is_removed_from_the_view_and_rejoins(
     assert history[-1][1] == [1, 2, 3]
     hosts = third.covey("-o", "json", "resource", "ls", "Host", "--node", "n3").data
     assert len(hosts) == 1
+
+
+def test_no_process_outlives_a_killed_supervisor(reusable: ReusableCluster) -> None:
+    lab = reusable(2, "process")
+    node = lab[2]
+    processes = node.processes()
+    assert set(processes.values()) >= COMPONENTS, processes
+    node.kill()  # This kills only the supervisor, and raises if a child survives.
+    assert not [pid for pid in processes if is_alive(pid, processes[pid])]
+    node.start()
+    lab.wait_ready()
 
 
 def test_killing_the_only_registry_server_stops_writes_until_it_returns(reusable: ReusableCluster) -> None:

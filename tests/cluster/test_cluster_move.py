@@ -11,6 +11,7 @@ from covey import connect_sync
 from covey.errors import CoveyError, WrongCluster
 from covey.testing import Cluster, Node
 from support.nodes.fake_components import SERVE, put_component, source
+from support.nodes.isolation import isolate_components
 
 pytestmark = pytest.mark.cluster
 
@@ -148,7 +149,10 @@ def test_a_node_killed_during_a_move_returns_in_exactly_one_cluster(nodes: Clust
 def test_a_plugin_component_keeps_its_process_and_data_through_a_move(nodes: ClusterFactory, tmp_path: Path) -> None:
     main = 'context.kept.setdefault("seen", []).append(context.local.cluster_name)\n'
     put_component(tmp_path, "diary", source("diary", main + SERVE.replace("VALUE", 'context.kept["seen"]')))
-    _, _, third = two_clusters(nodes(3, "process", environment={"PYTHONPATH": str(tmp_path)}))
+    lab = nodes(3)
+    lab[3].environment["PYTHONPATH"] = str(tmp_path)
+    isolate_components(lab[3])
+    _, _, third = two_clusters(lab)
     third.wait("the component", lambda seen: seen == ["A"], ask=("diary", "get"))
     assert third.covey("node", "move", "--to", "B").code == 0
     third.wait("the component", lambda seen: seen == ["A", "B"], ask=("diary", "get"))

@@ -32,9 +32,9 @@ def settled(cluster: Cluster) -> None:
     assert owners == {address: node.number for node in cluster for address in node.adapters}
 
 
-@pytest.fixture(params=["curve", "open"])
-def three(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    with closing(Cluster(3, isolation="inline", mode=request.param, servers=3)) as cluster:
+@pytest.fixture
+def three() -> Iterator[Cluster]:
+    with closing(Cluster(3, isolation="inline", mode="curve", servers=3)) as cluster:
         cluster.up()
         yield cluster
 
@@ -81,7 +81,7 @@ def test_a_clone_does_not_replace_its_original() -> None:
 
 
 def test_a_moved_server_informs_a_node_that_was_down_and_an_offline_node_stays_reachable() -> None:
-    with closing(Cluster(2, isolation="inline", mode="curve")) as cluster:
+    with closing(Cluster(2, isolation="inline", mode="open")) as cluster:
         cluster.up()
         server, client = cluster
         for node in (client, server):

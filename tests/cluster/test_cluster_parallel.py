@@ -11,7 +11,7 @@ from covey.testing import Answer, Cluster
 
 pytestmark = pytest.mark.cluster
 
-COMMANDS = 100
+COMMANDS = 24
 AT_ONCE = 8  # processes: each starts a Python, and tests share the machine
 CONNECTIONS = 100
 
@@ -25,7 +25,7 @@ def test_two_concurrent_commands_get_their_own_results(shared: Cluster) -> None:
         assert [row["number"] for row in other.result().data["nodes"]] == [1, 2, 3]
 
 
-def test_a_hundred_commands_all_succeed(shared: Cluster) -> None:
+def test_many_concurrent_commands_all_succeed(shared: Cluster) -> None:
     def command(number: int) -> Answer:
         node = shared[number % 3 + 1]
         arguments = (

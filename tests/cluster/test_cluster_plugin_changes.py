@@ -85,7 +85,7 @@ def codes(node: Node) -> set[str]:
 
 
 def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
-    lab = nodes(2, "inline", fresh=True)
+    lab = nodes(2, "inline")
     one, two = lab
     for name in ("n1-a", "n1-b", "n2-c"):
         (tmp_path / name).touch()

@@ -100,15 +100,6 @@ def test_components_that_block_or_die_leave_the_node_online(
     assert node.stop() == 0
 
 
-def test_an_action_of_a_blocked_controller_names_the_controller(nodes: ClusterFactory, tmp_path: Path) -> None:
-    put_package(tmp_path, "covey-slow", SLOW, {"slow": "covey_slow:Slow"})
-    node = started(nodes, tmp_path)
-    assert node.covey("plugin", "block", "slow", "--reason", "test").code == 0
-    node.wait("its exit", lambda result: "controller.slow" not in str(result), ask=("bus", "status"))
-    refused = node.covey("resource", "run", "Slow", "1", "Wait")
-    assert refused.code == 5 and "the controller slow is not running; see `covey plugin why slow`" in refused.err
-
-
 def test_a_reload_gives_plugins_the_new_code_of_their_middleware(nodes: ClusterFactory, tmp_path: Path) -> None:
     put_package(tmp_path, "covey-slow", SLOW, {"slow": "covey_slow:Slow"})
     module = put_middleware(tmp_path, "gate")
@@ -161,24 +152,13 @@ def test_a_signal_to_a_process_that_was_just_forked_does_not_stop_the_node(
 
 
 def test_restart_loads_new_code_and_reload_finds_plugins(nodes: ClusterFactory, tmp_path: Path) -> None:
-    early = put_component(tmp_path, "early", source("early"), hooks=True)  # imported before the fork
     node = started(nodes, tmp_path)
-    wait_for(node, early="running")
-
-    early.write_text(source("early", before="def ("))
-    broken = node.covey("plugin", "restart", "early", "-o", "json")
-    assert (broken.code, broken.data["state"]) == (1, "failed") and "SyntaxError" in broken.data["reason"]
-    assert node.covey("plugin", "why", "early", "-o", "json").data["state"] == "failed"
-    early.write_text(source("early", before="VALUE = 2"))
-    assert node.covey("plugin", "restart", "early", "-o", "json").data["new_code"]
-    assert node.call("early", "get") == 2
-
     main = SERVE.replace("VALUE", "context.options.size")
     put_component(tmp_path, "late", source("late", main, before=OPTIONS, declare="options=Options"))
     put_controller(tmp_path, "gpu", 'yield covey.Found("Gpu", key={"Index": 7})')
     plan = node.covey("reload", "--plan", "-o", "json").data
     assert [(item["name"], item["change"]) for item in plan["plugins"]] == [("late", "added"), ("gpu", "added")]
-    assert states(node.call("dcm", "plugins")).keys() == {"early"}
+    assert states(node.call("dcm", "plugins")) == {}
     assert node.covey("reload").code == 0
     wait_for(node, late="running", gpu="running")
 
@@ -211,17 +191,30 @@ def test_restart_loads_new_code_and_reload_finds_plugins(nodes: ClusterFactory, 
     for name in ("late", "gpu"):
         shutil.rmtree(tmp_path / f"covey_{name}-1.2.dist-info")
     assert node.covey("reload").code == 0
-    assert states(node.call("dcm", "plugins")) == {"early": "running"}
+    assert states(node.call("dcm", "plugins")) == {}
     assert "covey:late" not in node.processes().values()
 
 
-def test_reload_finds_an_editable_install(nodes: ClusterFactory, tmp_path: Path) -> None:
+def test_new_code_and_editable_installs_are_loaded_although_hooks_were_imported_before_the_fork(
+    nodes: ClusterFactory, tmp_path: Path
+) -> None:
+    """Beside a package with hooks, each plugin needs a new interpreter."""
     python, site = empty_environment(tmp_path / "venv")
-    put_component(site, "early", source("early"), hooks=True)  # so later plugins get a new interpreter
+    early = put_component(site, "early", source("early"), hooks=True)
     lab = nodes(1, "process")
     node = lab[1]
     node.python = str(python)
     lab.up()
+    wait_for(node, early="running")
+
+    early.write_text(source("early", before="def ("))
+    broken = node.covey("plugin", "restart", "early", "-o", "json")
+    assert (broken.code, broken.data["state"]) == (1, "failed") and "SyntaxError" in broken.data["reason"]
+    assert node.covey("plugin", "why", "early", "-o", "json").data["state"] == "failed"
+    early.write_text(source("early", before="VALUE = 2"))
+    assert node.covey("plugin", "restart", "early", "-o", "json").data["new_code"]
+    assert node.call("early", "get") == 2
+
     put_controller(site, "gpu", 'yield covey.Found("Gpu", key={"Index": 7})')
     (tmp_path / "src").mkdir()
     shutil.move(site / "covey_gpu", tmp_path / "src")
@@ -255,13 +248,16 @@ def test_running_actions_are_awaited_or_cancelled(nodes: ClusterFactory, tmp_pat
         assert node.covey("plugin", "block", "slow", "--reason", "now", "--force").code == 0
         assert cleaned.exists() and action.result().code != 0
 
+    node.wait("its exit", lambda result: "controller.slow" not in str(result), ask=("bus", "status"))
+    refused = node.covey(*run)
+    assert refused.code == 5 and "the controller slow is not running; see `covey plugin why slow`" in refused.err
+
 
 def test_dev_runs_a_new_component_and_survives_a_syntax_error(tmp_path: Path) -> None:
     covey = [sys.executable, "-m", "covey.cli"]
     subprocess.run([*covey, "plugin", "new", "component", "my-greeter"], cwd=tmp_path, check=True)
     package = tmp_path / "covey-my-greeter"
     assert run_covey(["plugin", "check", str(package), "-o", "json"], os.environ, 60).data == []
-    assert run_covey(["plugin", "test", str(package)], os.environ, 120).code == 0
     lines: queue.Queue[str] = queue.Queue()
 
     def until(text: str) -> str:

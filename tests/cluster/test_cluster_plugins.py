@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -49,6 +50,7 @@ def site(tmp_path: Path) -> Path:
     return site
 
 
+@pytest.mark.logs_traceback("the bus of raiser is on fire", "MemoryError", "rate limit exceeded")
 @pytest.mark.parametrize("isolation", ["process", pytest.param("inline", marks=pytest.mark.extended)])
 def test_faulty_controllers_fail_alone_and_are_listed_with_their_reason(
     nodes: Callable[..., Cluster], site: Path, isolation: str, record_property: Callable[[str, object], None]
@@ -61,8 +63,9 @@ def test_faulty_controllers_fail_alone_and_are_listed_with_their_reason(
         put_controller(site, "flooder", FLOOD, method="async def", before="import asyncio")
     lab = nodes(1, isolation, environment={"PYTHONPATH": str(site)}, hardware=True)
     node = lab[1]
+    plain_file = node.file.read_text()
     if isolated:
-        node.file.write_text(node.file.read_text() + "controllers: {eater: {memory: 128MiB}}\n")
+        node.file.write_text(plain_file + "controllers: {eater: {memory: 128MiB}}\n")
     node.start()
     node.wait_up()
     began = time.monotonic()
@@ -131,7 +134,7 @@ def test_faulty_controllers_fail_alone_and_are_listed_with_their_reason(
     blocked = ["fine", "filesystem"]  # one has its own process, and one shares it
     for name in blocked:
         assert node.covey("plugin", "block", name, "--reason", f"{name} is wrong").code == 0
-    # Check now and after a restart.
+    # Check now, and after a restart without the other packages.
     for after_restart in (False, True):
         rows = rows_by_name(node.call("dcm", "plugins"))
         for name in blocked:
@@ -141,6 +144,9 @@ def test_faulty_controllers_fail_alone_and_are_listed_with_their_reason(
                 node.call(f"controller.{name}", "status")
         if not after_restart:
             assert node.stop() == 0
+            for info in set(site.glob("*.dist-info")) - set(site.glob("covey_fine-*")):
+                shutil.rmtree(info)
+            node.file.write_text(plain_file)
             node.start()
             node.wait_up()
             node.wait_online(DISCOVERY_DEADLINE + 30)

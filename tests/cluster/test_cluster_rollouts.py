@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from covey.testing import Answer, Cluster, Node, running_cluster
+from covey.testing import Answer, Cluster, Node
 from support.nodes.fake_packages import put_example
 from support.waiting import block_until
 
@@ -15,11 +15,9 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def environment(tmp_path: Path) -> dict[str, str]:
     put_example(tmp_path, Path(__file__).parents[2] / "examples" / "controller-notes")
-    environment = {"PYTHONPATH": str(tmp_path), "COVEY_NOTES": str(tmp_path / "{node}")}
-    with running_cluster(3, servers=3, environment=environment) as cluster:
-        yield cluster
+    return {"PYTHONPATH": str(tmp_path), "COVEY_NOTES": str(tmp_path / "{node}")}
 
 
 def apply(node: Node, directory: Path, entry: str, *options: str) -> Answer:
@@ -28,8 +26,11 @@ def apply(node: Node, directory: Path, entry: str, *options: str) -> Answer:
     return node.covey("cluster", "apply", str(file), *options, "-o", "json", timeout=90)
 
 
-def test_a_bad_change_reaches_one_node_even_if_that_node_is_lost(cluster: Cluster, tmp_path: Path) -> None:
-    first, second, third = cluster
+def test_a_bad_change_reaches_one_node_even_if_that_node_is_lost(
+    nodes: Callable[..., Cluster], environment: dict[str, str], tmp_path: Path
+) -> None:
+    first, second, third = cluster = nodes(3, servers=3, environment=environment)
+    cluster.up()
 
     def texts(name: str = "list") -> list[str | None]:
         paths = [tmp_path / node.name / f"{name}.txt" for node in cluster]
@@ -71,31 +72,36 @@ def test_a_bad_change_reaches_one_node_even_if_that_node_is_lost(cluster: Cluste
     block_until(lambda: texts() == ["milk"] * 3, "n1 to return to the previous text")
 
 
-def test_each_owner_in_a_shared_rollout_gets_its_own_outcome(cluster: Cluster, tmp_path: Path) -> None:
-    def apply_as(owner: str, nodes: str, script: str, *options: str) -> Answer:
+def test_each_owner_in_a_shared_rollout_gets_its_own_outcome(
+    nodes: Callable[..., Cluster], environment: dict[str, str], tmp_path: Path
+) -> None:
+    cluster = nodes(2, environment=environment)
+    cluster.up()
+
+    def apply_as(owner: str, names: str, script: str, *options: str) -> Answer:
         rollout = f"{{at_once: 1, timeout: 60s, check: [sh, -c, '{script}']}}"
-        entry = f"{{class: Note, nodes: [{nodes}], values: {{Name: {owner}, Text: new}}, rollout: {rollout}}}"
+        entry = f"{{class: Note, nodes: [{names}], values: {{Name: {owner}, Text: new}}, rollout: {rollout}}}"
         file = tmp_path / f"{owner}.yaml"
         file.write_text(f"covey: 1\nowner: {owner}\nresources:\n  {owner}-note: {entry}\n")
-        return cluster[3].covey("cluster", "apply", str(file), *options, timeout=90)
+        return cluster[2].covey("cluster", "apply", str(file), *options, timeout=90)
 
     def declarations() -> list[str]:
-        return cluster[3].call("resources", "rollout_status")["declarations"]
+        return cluster[2].call("resources", "rollout_status")["declarations"]
 
     with ThreadPoolExecutor(2) as pool:
         script = f"until [ -e {tmp_path}/go ]; do sleep 0.1; done; exit 1"
         web = pool.submit(apply_as, "web", "n1, n2", script, "--wait")
         block_until(lambda: "web-note" in declarations(), "the apply of web")
-        db = pool.submit(apply_as, "db", "n1, n2, n3", "true", "--wait")
+        db = pool.submit(apply_as, "db", "n1, n2", "true", "--wait")
         block_until(lambda: "db-note" in declarations(), "the apply of db")
         (tmp_path / "go").touch()
     assert db.result().code == 0, db.result().err
     assert "web" not in db.result().out
-    assert len(list(tmp_path.glob("n?/db.txt"))) == 3
+    assert len(list(tmp_path.glob("n?/db.txt"))) == 2
     assert not (tmp_path / "n2" / "web.txt").exists()
     assert web.result().code == 1
     assert "rollback --owner web" in web.result().err
 
-    failed = apply_as("db", "n3", "exit 2", "--wait", "-o", "json")
-    assert "n3: resources/db-note" in failed.error["message"]
+    failed = apply_as("db", "n2", "exit 2", "--wait", "-o", "json")
+    assert "n2: resources/db-note" in failed.error["message"]
     assert "rollback --owner db" in failed.error["hint"]

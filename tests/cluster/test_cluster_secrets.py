@@ -70,6 +70,7 @@ class Vault(covey.Controller):
 
 
 @pytest.mark.smoke
+@pytest.mark.logs_traceback("ValueError: Options(")
 def test_secrets_appear_in_no_output_or_file(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
     put_package(
         tmp_path,

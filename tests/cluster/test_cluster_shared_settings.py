@@ -39,12 +39,13 @@ def test_one_file_brings_a_class_and_its_service_which_keeps_the_settings_that_i
         node, file = cluster[1], tmp_path / "cluster.yaml"
         file.write_text(FILE.replace("FLAG", "old"))
         assert node.covey("cluster", "apply", str(file)).code == 0
-        block_until(lambda: "running" in node.covey("failover", "ls").out)
+        node.wait("the service", lambda rows: rows and rows[0]["state"] == "running", 90, ask=("failover", "ls"))
         assert (node.state / "old").exists()
 
         file.write_text(FILE.replace("FLAG", "new"))
         assert "on n1: the failover service web needs a restart" in node.covey("cluster", "apply", str(file)).err
-        block_until(lambda: "restart" in node.covey("failover", "ls").out)
+        node.wait("the pending restart", lambda rows: rows[0]["pending_restart"], 90, ask=("failover", "ls"))
+        assert "restart" in node.covey("failover", "ls").out
         assert (node.state / "old").exists() and not (node.state / "new").exists()
         assert node.covey("failover", "stop", "web").code == 0
         assert not (node.state / "old").exists()

@@ -7,10 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from covey.testing import Cluster
+from support.nodes.fake_packages import put_controller
 
 SLOW_SYNCS = """
-import os, time
-
 def slowed(sync):
     def wait_and_sync(descriptor):
         if os.path.exists({switch!r}):
@@ -20,14 +19,14 @@ def slowed(sync):
 
 os.fsync, os.fdatasync = slowed(os.fsync), slowed(os.fdatasync)
 """
-"""A `sitecustomize` module that delays every sync while a file exists."""
+"""Part of a controller's module, which delays every sync of an inline node while a file exists."""
 
 
 def test_a_killed_primary_is_replaced_and_the_slow_disks_are_named(tmp_path: Path) -> None:
     switch = tmp_path / "slow"
-    (tmp_path / "sitecustomize.py").write_text(SLOW_SYNCS.format(switch=str(switch)))
+    put_controller(tmp_path, "brake", "return []", before=SLOW_SYNCS.format(switch=str(switch)))
     environment = {"PYTHONPATH": str(tmp_path)}
-    with closing(Cluster(3, isolation="inline", servers=3, fresh=True, environment=environment)) as cluster:
+    with closing(Cluster(3, isolation="inline", servers=3, environment=environment)) as cluster:
         cluster.up()
         primary = cluster.wait_voting(1, 2, 3)["primary"]
         survivors = [node for node in cluster if node is not cluster[primary]]

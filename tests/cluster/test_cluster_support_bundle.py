@@ -15,6 +15,7 @@ import pytest
 from covey.testing import Cluster, Node
 from support.nodes.bundles import OpenedBundle
 from support.nodes.fake_packages import put_package
+from support.nodes.isolation import isolate_components
 from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
@@ -113,7 +114,7 @@ def start_cluster(nodes: Callable[..., Cluster], directory: Path) -> Cluster:
     agent.write_text(AGENT)
     agent.chmod(0o755)
     environment = {"PYTHONPATH": str(directory), "PLANTED": PLANTED["env"]}
-    cluster = nodes(2, "process", environment=environment, hardware=True, mode="curve", servers=2)
+    cluster = nodes(2, environment=environment, hardware=True, mode="curve", servers=2)
     (cluster.folder / "word").write_text(PLANTED["option"])
     (cluster.folder / "word").chmod(0o600)
     agents = {"db": {"agent": "ocf:test:Db", "parameters": {"dsn": PLANTED["parameter"]}}}
@@ -121,6 +122,8 @@ def start_cluster(nodes: Callable[..., Cluster], directory: Path) -> Cluster:
         "vault": {"options": {"word": {"file": "word"}, "plain": "${env:PLANTED}"}},
         "ocf": {"options": {"root": str(directory / "ocf"), "agents": agents}},
     }
+    controllers |= {name: {"enabled": False} for name in ("adapter", "filesystem", "network", "process", "service")}
+    isolate_components(cluster[1])
     for node in cluster:
         node.file.write_text(f"{node.file.read_text()}controllers: {json.dumps(controllers)}\n")
     cluster.up()
@@ -157,6 +160,7 @@ def plant(cluster: Cluster, directory: Path) -> list[str]:
     return secrets
 
 
+@pytest.mark.logs_traceback("ValueError: leaking ")
 def test_a_bundle_has_what_can_be_reached_and_no_planted_value(nodes: Callable[..., Cluster], tmp_path: Path) -> None:
     cluster = start_cluster(nodes, tmp_path)
     secrets = plant(cluster, tmp_path)

@@ -4,22 +4,17 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable
 
 import covey
 import pytest
-from covey.testing import Cluster, running_cluster
+from covey.testing import Cluster
 
 pytestmark = pytest.mark.cluster
 
 
-@pytest.fixture
-def pair() -> Iterator[Cluster]:
-    with running_cluster(2, isolation="process") as cluster:
-        yield cluster
-
-
-def test_a_watch_has_no_gap_or_duplicate_when_its_broker_is_killed(pair: Cluster) -> None:
+def test_a_watch_has_no_gap_or_duplicate_when_its_broker_is_killed(reusable: Callable[[int, str], Cluster]) -> None:
+    pair = reusable(2, "process")
     with covey.connect_sync(pair[1].state) as writer, covey.connect_sync(pair[2].state) as reader:
         written = [writer.registry.put(f"/app/watched/{name}", 0) for name in "ab"]
         with reader.registry.watch("/app/watched/", retry=covey.RetryDelay(0.002, 0.002)) as watch:
