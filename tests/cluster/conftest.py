@@ -19,6 +19,7 @@ REUSABLE_CLUSTERS: dict[tuple[int, str], Cluster] = {}
 """The clusters that are reused between tests, by number of nodes and isolation."""
 
 SHARED = (3, "process")
+"""Only this cluster runs the controllers that inspect the host, because they make each start of a node dearer."""
 
 RECOVERY_TIMEOUT_SECONDS = 20.0
 """A reusable cluster that is not ready this long after a test is replaced."""
@@ -42,7 +43,7 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 def get_or_start_cluster(nodes: int, isolation: str) -> Cluster:
     """Return a reusable cluster with all nodes ready, starting it if necessary."""
     if (nodes, isolation) not in REUSABLE_CLUSTERS:
-        running = Cluster(nodes, isolation=isolation, hardware=True)
+        running = Cluster(nodes, isolation=isolation, hardware=(nodes, isolation) == SHARED)
         try:
             running.up()
         except BaseException:

@@ -138,7 +138,8 @@ def has_all_functions(components: Any) -> bool:
 
 
 def all_plugins_running(plugins: Any) -> bool:
-    return all(item["state"] == "running" or item["reason"].startswith("nothing to do") for item in plugins)
+    enabled = [item for item in plugins if item["state"] != "blocked"]
+    return all(item["state"] == "running" or item["reason"].startswith("nothing to do") for item in enabled)
 
 
 def pid_of(node: Node, component: str) -> int:

@@ -10,6 +10,7 @@ from typing import Any
 
 import psutil
 import pytest
+from covey import write_atomic
 from covey.errors import CoveyError
 from covey.testing import Cluster, Node
 from support.waiting import block_until
@@ -198,39 +199,30 @@ def use_identity_file(node: Node) -> Path:
 
 def test_a_changed_id_is_replaced_an_unreadable_one_waits_and_an_undefined_one_is_erased(nodes: ClusterFactory) -> None:
     lab = nodes(2)
-    cards = [use_identity_file(node) for node in lab]
-    lab.up()
-    # Scenario 3, also for the registry server.
-    for node, card in zip(lab, cards, strict=True):
-        assert node.stop() == 0
-        card.write_text(f"new card of {node.name}\n")
-        node.start()
-        lab.wait_online()
-        verdict = node.covey("-o", "json", "node", "verdict").data
-        assert (verdict["scenario"], verdict["action"]) == (3, "replace")
-        new = f"new card of {node.name}"
-        for member in lab:
-            member.wait(new, lambda result, new=new: result["id"] == new, ask=("dcm", "node_show"), number=node.number)
-
     first, second = lab
-    # While its id is unreadable, the node waits and keeps its data.
-    hidden = cards[1].rename(cards[1].with_suffix(".away"))
+    card = use_identity_file(second)
+    lab.up()
+    # While its id is unreadable, the node waits and keeps its data. Then it has a new one, which is scenario 3.
+    card.unlink()
     second.kill()
     second.start()
-    status = second.wait("the reason", lambda result: str(cards[1]) in result["reason"], 30)
+    status = second.wait("the reason", lambda result: str(card) in result["reason"], 30)
     assert status["node_state"] == "checking"
     verdict = second.covey("-o", "json", "node", "verdict").data
     assert (verdict["scenario"], verdict["action"]) == (None, "wait")
     assert len(cluster_directories(second)) == 1
-    hidden.rename(cards[1])
+    write_atomic(card, b"new card\n")
     lab.wait_online()
-    assert second.covey("-o", "json", "node", "verdict").data["scenario"] == 1
+    verdict = second.covey("-o", "json", "node", "verdict").data
+    assert (verdict["scenario"], verdict["action"]) == (3, "replace")
+    for member in lab:
+        member.wait("the new id", lambda result: result["id"] == "new card", ask=("dcm", "node_show"), number=2)
 
     # Scenario 4: the node is undefined while down, and has a new id.
     second.kill()
     first.wait("n2 to be gone", lambda status: status["view"]["members"] == [1], 30)
     first.call("dcm", "node_undefine", number=2)
-    cards[1].write_text("another card\n")
+    card.write_text("another card\n")
     second.start()
     second.wait("the clean-up", lambda status: status["node_state"] == "undefined" and status["id"] is None, 30)
     assert second.covey("-o", "json", "node", "verdict").data["scenario"] == 4

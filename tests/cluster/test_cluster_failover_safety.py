@@ -9,7 +9,17 @@ from pathlib import Path
 import psutil
 import pytest
 from covey.config.host.cgroups import delegated_cgroup
-from support.failover.flags import CLASS, Flags, events, failover, findings, has_guard, kill_guard, run_on_second
+from support.failover.flags import (
+    CLASS,
+    Flags,
+    events,
+    failover,
+    findings,
+    has_guard,
+    kill_guard,
+    return_to_second,
+    run_on_second,
+)
 from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
@@ -153,9 +163,39 @@ def test_a_new_guard_kills_a_hanging_stop_before_another_node_takes_over(start_f
     hanging_stop_is_killed_before_another_node_takes_over(flags)
 
 
+def new_guard_stops_an_agent_with_the_parameters_that_it_was_started_with(flags: Flags) -> None:
+    first, second = flags.cluster
+    originals = {node.name: node.file.read_text() for node in flags.cluster}
+
+    def configure(file):
+        """Return what the second node says about the reload."""
+        for node in flags.cluster:
+            agent = {"agent": "ocf:heartbeat:Dummy", "parameters": {"state": f"{flags.folder}/on/{node.name}.{file}"}}
+            ocf = f'controllers: {{"ocf": {json.dumps({"options": {"agents": {"d": agent}}})}, '
+            node.file.write_text(originals[node.name].replace("controllers: {", ocf))
+            result = node.covey("reload", "-o", "json")
+            assert result.code == 0
+        return result.data["changed"]
+
+    configure("old")
+    flags.cluster.wait_ready()
+    resources = [{"class": "OcfHeartbeatDummy", "key": "d"}]
+    difference = "d has other optional settings than on n2 (state)"
+    file = flags.file(nodes=["n2", "n1"], resources=resources, lease="1m")
+    assert difference in first.covey("failover", "define", file).err
+    flags.wait_for_row(first, lambda row: row["state"] == "running" and difference in " ".join(row["explanation"]))
+    assert [change["services"] for change in configure("new")] == [["web"]]
+    flags.wait_for_row(first, lambda row: row["state"] == "running" and bool(row["pending_restart"]))
+    kill_guard(second.state)
+    block_until(lambda: (second.state / "failover/guard.log").read_text().count("web: running") == 2)
+    assert flags.active == ["n2.old"]
+    failover(first, "move", "web", "--to", "n1")
+    assert flags.active == ["n1.new"]
+
+
 def service_stops_with_the_old_controller_and_starts_with_the_reloaded_one(flags: Flags) -> None:
     first, _ = flags.cluster
-    run_on_second(flags, "1m", resources=[{"class": "Flag", "key": "a"}])
+    return_to_second(flags, lease="1m", resources=[{"class": "Flag", "key": "a"}])
     described = flags.folder / "flag.yaml"
     described.write_text(described.read_text().replace("flag.sh", "new.sh"))
     (flags.folder / "new.sh").write_text((flags.folder / "flag.sh").read_text().replace('"$1 ', '"new $1 '))
@@ -197,44 +237,14 @@ def only_force_lifts_the_block_of_an_absent_node(flags: Flags) -> None:
     flags.wait(first, "running", "n1")
 
 
+@pytest.mark.skipif(not Path("/usr/lib/ocf/resource.d/heartbeat").is_dir(), reason="needs the package resource-agents")
 def test_a_changed_controller_waits_for_the_next_start_and_a_missing_one_blocks(start_flags) -> None:
     """Each scenario continues from the one before it."""
     flags = start_flags(2)
+    new_guard_stops_an_agent_with_the_parameters_that_it_was_started_with(flags)
     service_stops_with_the_old_controller_and_starts_with_the_reloaded_one(flags)
     new_guard_that_cannot_load_the_controller_blocks_the_service(flags)
     only_force_lifts_the_block_of_an_absent_node(flags)
-
-
-@pytest.mark.skipif(not Path("/usr/lib/ocf/resource.d/heartbeat").is_dir(), reason="needs the package resource-agents")
-def test_a_new_guard_stops_an_agent_with_the_parameters_that_it_was_started_with(start_flags):
-    flags = start_flags(2)
-    first, second = flags.cluster
-    originals = {node.name: node.file.read_text() for node in flags.cluster}
-
-    def configure(file):
-        """Return what the second node says about the reload."""
-        for node in flags.cluster:
-            agent = {"agent": "ocf:heartbeat:Dummy", "parameters": {"state": f"{flags.folder}/on/{node.name}.{file}"}}
-            ocf = f'controllers: {{"ocf": {json.dumps({"options": {"agents": {"d": agent}}})}, '
-            node.file.write_text(originals[node.name].replace("controllers: {", ocf))
-            result = node.covey("reload", "-o", "json")
-            assert result.code == 0
-        return result.data["changed"]
-
-    configure("old")
-    flags.cluster.wait_ready()
-    resources = [{"class": "OcfHeartbeatDummy", "key": "d"}]
-    difference = "d has other optional settings than on n2 (state)"
-    file = flags.file(nodes=["n2", "n1"], resources=resources, lease="1m")
-    assert difference in first.covey("failover", "define", file).err
-    flags.wait_for_row(first, lambda row: row["state"] == "running" and difference in " ".join(row["explanation"]))
-    assert [change["services"] for change in configure("new")] == [["web"]]
-    flags.wait_for_row(first, lambda row: row["state"] == "running" and bool(row["pending_restart"]))
-    kill_guard(second.state)
-    block_until(lambda: (second.state / "failover/guard.log").read_text().count("web: running") == 2)
-    assert flags.active == ["n2.old"]
-    failover(first, "move", "web", "--to", "n1")
-    assert flags.active == ["n1.new"]
 
 
 @pytest.mark.extended

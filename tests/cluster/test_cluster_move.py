@@ -146,23 +146,18 @@ def test_a_node_killed_during_a_move_returns_in_exactly_one_cluster(nodes: Clust
     assert settled_placement(third)[0] in ("A", "B")
 
 
-def test_a_plugin_component_keeps_its_process_and_data_through_a_move(nodes: ClusterFactory, tmp_path: Path) -> None:
+def test_a_plugin_component_follows_a_move_with_its_data_but_a_bound_program_does_not(
+    nodes: ClusterFactory, tmp_path: Path
+) -> None:
+    """The program does outlive a restart."""
     main = 'context.kept.setdefault("seen", []).append(context.local.cluster_name)\n'
     put_component(tmp_path, "diary", source("diary", main + SERVE.replace("VALUE", 'context.kept["seen"]')))
-    lab = nodes(3)
-    lab[3].environment["PYTHONPATH"] = str(tmp_path)
-    isolate_components(lab[3])
-    _, _, third = two_clusters(lab)
-    third.wait("the component", lambda seen: seen == ["A"], ask=("diary", "get"))
-    assert third.covey("node", "move", "--to", "B").code == 0
-    third.wait("the component", lambda seen: seen == ["A", "B"], ask=("diary", "get"))
-
-
-def test_a_bound_program_outlives_a_restart_but_does_not_follow_a_move(nodes: ClusterFactory) -> None:
     _, second, third = two_clusters(nodes(3))
     with connect_sync(third.state, cluster="A") as bus, bus.serve("echo", {"hello": lambda: "hello"}):
         news = bus.subscribe("news")
         assert third.stop() == 0
+        third.environment["PYTHONPATH"] = str(tmp_path)
+        isolate_components(third)
         third.start()
         third.wait("the service to return", lambda result: result == "hello", ask=("echo", "hello"))
         third.wait_online()
@@ -170,7 +165,9 @@ def test_a_bound_program_outlives_a_restart_but_does_not_follow_a_move(nodes: Cl
         bus.publish("news", "of A")
         assert news.get(timeout=30).body == "of A"
 
-        third.call("dcm", "node_move", to="B", timeout=60.0)
+        third.wait("the component", lambda seen: seen == ["A"], ask=("diary", "get"))
+        assert third.covey("node", "move", "--to", "B").code == 0
+        third.wait("the component", lambda seen: seen == ["A", "B"], ask=("diary", "get"))
         with pytest.raises(WrongCluster):
             bus.registry.put("/app/where", "A")
         with pytest.raises(WrongCluster):

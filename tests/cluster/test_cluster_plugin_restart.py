@@ -62,7 +62,7 @@ SLOW = {
 
 
 def started(nodes: ClusterFactory, site: Path, isolation: str = "process") -> Node:
-    lab = nodes(1, isolation, environment={"PYTHONPATH": str(site)}, hardware=True)
+    lab = nodes(1, isolation, environment={"PYTHONPATH": str(site)})
     lab.up()
     return lab[1]
 
@@ -231,7 +231,7 @@ def test_running_actions_are_awaited_or_cancelled(nodes: ClusterFactory, tmp_pat
     with ThreadPoolExecutor() as pool:
         action = pool.submit(node.covey, *run)
         node.wait("the action", lambda _: began.exists())
-        node.file.write_text(node.file.read_text() + "controllers: {slow: {memory: 2GiB}}\n")
+        node.file.write_text(node.file.read_text().replace("controllers: {", "controllers: {slow: {memory: 2GiB}, "))
         assert "Slow.Wait" in node.covey("reload", "--plan").err
         refused = node.covey("reload")
         assert refused.code == 5 and "Slow.Wait" in refused.err

@@ -119,11 +119,11 @@ def test_invalid_options_give_a_warning_and_a_reload_with_valid_ones_recovers(
 ) -> None:
     files = {"covey_seven/__init__.py": SEVEN, "covey_seven/seven.yaml": SEVEN_YAML}
     put_package(tmp_path, "covey-seven", files, {"seven": "covey_seven:Seven"})
-    node = nodes(1, isolation, environment={"PYTHONPATH": str(tmp_path)}, hardware=True)[1]
+    node = nodes(1, isolation, environment={"PYTHONPATH": str(tmp_path)})[1]
     text = node.file.read_text()
 
     def options(count: str) -> None:
-        node.file.write_text(f"{text}controllers: {{seven: {{options: {{count: {count}}}}}}}\n")
+        node.file.write_text(text.replace("controllers: {", f"controllers: {{seven: {{options: {{count: {count}}}}}, "))
 
     options("7")
     node.start()

@@ -83,8 +83,8 @@ def test_a_role_in_the_node_file_grants_exactly_its_permissions(nodes: ClusterFa
 
 def test_reloaded_roles_and_settings_survive_a_restart_of_the_broker_and_the_dcm(cluster: ClusterFactory) -> None:
     """A restarted process must use the reloaded node file, not the one that the node started with."""
-    node = cluster(1, isolation="process", hardware=True)[1]
-    text = node.file.read_text()
+    node = cluster(1, isolation="process")[1]
+    text = node.file.read_text().replace("controllers: {", "controllers: {host: {enabled: false}, ")
     put = ("registry", "put", {"key": "/app/users", "value": 1})
 
     def put_as_user() -> dict[str, Any] | None:
@@ -92,7 +92,7 @@ def test_reloaded_roles_and_settings_survive_a_restart_of_the_broker_and_the_dcm
         return None if response.get("error") == "bus.no_service" else response
 
     for roles, expected_field in (("{admin: [nobody]}", "result"), ("{}", "error")):
-        new_text = text.replace("key: {", f"roles: {roles}, key: {{") + "controllers: {adapter: {enabled: false}}\n"
+        new_text = text.replace("key: {", f"roles: {roles}, key: {{")
         node.file.write_text(new_text)
         assert node.covey("-o", "json", "reload").data["applied"]
         assert expected_field in call_as_user(node, put)[0]
@@ -105,7 +105,8 @@ def test_reloaded_roles_and_settings_survive_a_restart_of_the_broker_and_the_dcm
             lambda _, killed=killed: killed[0] in [n for p, n in node.processes().items() if p != killed[1]],
         )
         node.wait_online()
+        node.wait("the registry", lambda status: status["writable"], ask=("registry", "status"))
         # Each process reconnects to a new broker by itself, so the registry can come and go after the DCM.
         assert block_until(put_as_user, "the registry").get("error") == "bus.denied", component
         assert node.covey("-o", "json", "reload", "--plan").data["changed"] == [], component
-        assert {plugin["name"]: plugin["state"] for plugin in node.call("dcm", "plugins")}["adapter"] == "blocked"
+        assert {plugin["name"]: plugin["state"] for plugin in node.call("dcm", "plugins")}["host"] == "blocked"
