@@ -62,7 +62,6 @@ NODE = "node:\n  name: {name}\n  state_dir: {state}\n  adapters: [{first}, {seco
 OPEN = "security: {{mode: open}}\nisolation: inline\n"
 
 VALID_FILES = {
-    "least": "# a file\n---\n" + NODE + OPEN + "...\n",
     "flow": "{{node: {{name: n1, state_dir: '{state}', adapters: ['{first}'], port: {port}}},\n"
     " security: {{mode: open}}, isolation: inline}}",
     "every-setting": NODE.replace("  port", "  identity: {{value: abc}}\n  port")
@@ -70,9 +69,11 @@ VALID_FILES = {
     + "isolation: process\nliveness: {{interval: 500ms}}\n"
     + "controllers:\n  host: {{poll: 1m, discover: 1h}}\n"
     + "  filesystem: {{enabled: false}}\n  exec: {{enabled: false}}\n",
-    "from-elsewhere": NODE.replace("{port}", "${{env:CV_PORT}}").replace("{name}", "${{env:CV_NO_NAME:-nn}}")
+    "from-elsewhere": "# a file\n---\n"
+    + NODE.replace("{port}", "${{env:CV_PORT}}").replace("{name}", "${{env:CV_NO_NAME:-nn}}")
     + "  identity: {{file: /proc/sys/kernel/random/boot_id}}\n"
-    + OPEN,
+    + OPEN
+    + "...\n",
     "odd": NODE.replace("{state}", "./a b/../ünï/x")
     .replace("{name}", "no")
     .replace("{second}", "127.9.9.9/8, 127.255.255.254/32")

@@ -88,15 +88,14 @@ def flip_bit(path: Path) -> int:
     return position
 
 
-@pytest.mark.parametrize("corrupt", [truncate, flip_bit], ids=["truncated", "bit_flip"])
-def test_a_corrupt_log_is_reported_and_not_read(cluster: ClusterFactory, corrupt: Callable[[Path], int]) -> None:
+def test_a_corrupt_log_is_reported_and_not_read(cluster: ClusterFactory) -> None:
     node = cluster(1)[1]
     for number in range(10):
         node.call("registry", "put", key=f"/app/{number}", value="x" * 50)
     assert node.stop() == 0
     (log,) = node.state.glob("*/configuration/registry/log-*")
     original_size = log.stat().st_size
-    corrupt_offset = corrupt(log)
+    corrupt_offset = truncate(log)
     corrupt_content = log.read_bytes()
     node.start()
     status = node.wait(

@@ -9,8 +9,6 @@ import json
 import os
 import pwd
 import socket
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from importlib.metadata import entry_points
@@ -24,6 +22,7 @@ from covey.components.dcm.enrolment.messages import NONCE_BYTES, Application
 from covey.errors import CoveyError, Denied, EnrolmentRefused, NotFound
 from covey.testing import Cluster
 from support.failover.devices import Devices
+from support.nodes.as_other_user import call_as
 from support.waiting import block_until
 
 pytestmark = [
@@ -34,7 +33,6 @@ pytestmark = [
 
 VISITOR, APPLICATION, OPERATOR, ADMIN = "nobody", "bin", "daemon", "root"
 CANARY = "canary"
-AS_OTHER_USER = Path(__file__).parents[1] / "support" / "nodes" / "as_other_user.py"
 
 HARMLESS_USES = {
     "none": "It has no arguments.",
@@ -117,10 +115,8 @@ class Lab:
 
     def call(self, user: str, *calls: tuple[str, dict[str, Any]]) -> list[dict[str, Any]]:
         """Call methods on the first node as a user, and return the result or error of each."""
-        words = [word for method, arguments in calls for word in (*method.rsplit(".", 1), json.dumps(arguments))]
-        command = [sys.executable, AS_OTHER_USER, self.cluster[1].state, str(pwd.getpwnam(user).pw_uid), *words]
-        output = subprocess.check_output(command, text=True, timeout=100)
-        return [json.loads(line) for line in output.splitlines()[2:]]
+        split = [(*method.rsplit(".", 1), arguments) for method, arguments in calls]
+        return call_as(pwd.getpwnam(user).pw_uid, self.cluster[1].state, *split)
 
     def errors(self, user: str, *calls: tuple[str, dict[str, Any]]) -> list[str]:
         return [outcome.get("error", "") for outcome in self.call(user, *calls)]

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
-import subprocess
-import sys
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
 from covey.testing import Cluster, Node
+from support.nodes.as_other_user import call_as
 from support.waiting import block_until
 
 pytestmark = [
@@ -23,7 +20,6 @@ pytestmark = [
 ReusableCluster = Callable[[int, str], Cluster]
 ClusterFactory = Callable[..., Cluster]
 NOBODY = 65534
-SCRIPT = Path(__file__).parents[1] / "support" / "nodes" / "as_other_user.py"
 
 
 def call_as_user(node: Node, *calls: tuple[str, str, dict[str, Any]], uid: int = NOBODY) -> list[dict[str, Any]]:
@@ -31,16 +27,7 @@ def call_as_user(node: Node, *calls: tuple[str, str, dict[str, Any]], uid: int =
     for directory in (node.state, *node.state.parents):
         if not directory.stat().st_mode & 0o001 and str(directory).startswith(("/tmp/", "/dev/shm/")):
             directory.chmod(directory.stat().st_mode | 0o011)  # Only root can enter the temporary directory.
-    argv = [word for service, method, arguments in calls for word in (service, method, json.dumps(arguments))]
-    process = subprocess.run(
-        [sys.executable, str(SCRIPT), str(node.state), str(uid), *argv],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert process.returncode == 0, process.stderr
-    return [json.loads(line) for line in process.stdout.splitlines()[2:]]
+    return call_as(uid, node.state, *calls)
 
 
 def test_a_user_without_a_role_can_read_but_not_write(reusable: ReusableCluster) -> None:
