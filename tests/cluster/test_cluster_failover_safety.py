@@ -127,10 +127,13 @@ def hanging_stop_is_killed_before_another_node_takes_over(flags: Flags) -> None:
 
 
 def kill_false_is_reported_and_a_failed_stop_then_blocks(flags: Flags) -> None:
-    first, process = flags.cluster[1], process_on(flags, "n1")
+    first = flags.cluster[1]
     (flags.folder / "stop").write_text("exit 1")
+    first.call("failover", "stop", name="web", timeout=90)  # After the next start, the guard has the new definition.
     warning = "no watchdog, no fence command and no way to kill it, because `kill` is false"
     assert warning in first.covey("failover", "define", flags.file(resources=DB, kill=False, **SLOW_STOP)).err
+    first.call("failover", "start", name="web", timeout=90)
+    process = process_on(flags, "n1")
     assert warning in " ".join(failover(first, "why", "web")["explanation"])
     assert "doctor.failover_unprotected" in findings(first)
     assert first.covey("failover", "stop", "web").code == 1
