@@ -97,6 +97,8 @@ class RegistryCapability:
     """`backup` takes `consistency`."""
     ROLLBACK_HOLD = Capability("0.4.0")
     """`accept_rollback` takes `hold`."""
+    RELUCTANCE = Capability("0.9.0")
+    """The methods `avoid_leadership` and `avoids_leadership`."""
 
 
 class GroupsCapability:

@@ -679,10 +679,16 @@ class RegistryMachine:
             self._reply(waiter, TransferResult(self.node, self.epoch))
         elif not self.raft.leadership.transfer_leadership(self._now, request.to):
             subject = f"node {request.to} cannot" if request.to else "no other server can"
-            raise Refused(f"{subject} become the primary: the target must be a reachable, intact, caught-up voter")
+            requirement = "a reachable, intact, caught-up voter that does not avoid the leadership"
+            raise Refused(f"{subject} become the primary: the target must be {requirement}")
         else:
             assert self.raft.leadership.transfer is not None
             self._transfer_requests.add(self.raft.leadership.transfer.deadline, waiter)
+
+    def _on_reluctance_changed(self, event: messages.ReluctanceChanged) -> None:
+        self.raft.is_reluctant = event.is_reluctant
+        if self.raft.leadership:
+            self.raft.leadership.hand_over_if_reluctant(self._now)
 
     def _on_shutting_down(self, event: messages.ShuttingDown) -> None:
         if self.raft.leadership and not self.raft.is_only_voter:
@@ -752,6 +758,7 @@ class RegistryMachine:
         messages.SnapshotWritten: lambda self, event: self._snapshots.on_written(event.index),
         messages.SnapshotFailed: lambda self, event: self._snapshots.schedule.on_write_failed(),
         messages.DiskSpaceExhausted: _on_disk_full,
+        messages.ReluctanceChanged: _on_reluctance_changed,
         messages.ShuttingDown: _on_shutting_down,
     }
     _request_handlers: dict[type[Any], Callable[[RegistryMachine, Any, Waiter], None]] = {

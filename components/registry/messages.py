@@ -191,6 +191,12 @@ class DiskSpaceExhausted(msgspec.Struct, frozen=True):
     reason: str
 
 
+class ReluctanceChanged(msgspec.Struct, frozen=True):
+    """Whether this server wants to lead only if no other can."""
+
+    is_reluctant: bool
+
+
 class ShuttingDown(msgspec.Struct, frozen=True):
     """This server is shutting down gracefully. A primary transfers leadership first."""
 

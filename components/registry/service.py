@@ -108,7 +108,15 @@ def _gather_results(calls: Sequence[Callable[[], Awaitable[Any]]]) -> Awaitable[
 class RegistryService:
     """The cluster's replicated key-value store."""
 
-    def __init__(self, engine: RequestRouter, permissions: Permissions, node: int, engines: Sequence[str]) -> None:
+    def __init__(
+        self,
+        engine: RequestRouter,
+        lifecycle: ReplicaLifecycle,
+        permissions: Permissions,
+        node: int,
+        engines: Sequence[str],
+    ) -> None:
+        self._lifecycle = lifecycle
         self._permissions = permissions
         self._engines = list(engines)
         self._engine = engine
@@ -383,6 +391,14 @@ class RegistryService:
         """Transfer leadership to node `to`, or to the most up-to-date voter if 0."""
         return self._engine.execute(messages.TransferLeadership(to), request)
 
+    @verb(Role.COMPONENT)
+    async def avoid_leadership(self, *, reason: str, avoid: bool = True) -> None:
+        """Have this node's server lead only while no other can, until every `reason` is withdrawn or it restarts.
+
+        A primary hands over, and waits a few seconds at most for its successor. The server remains a voter.
+        """
+        await self._lifecycle.avoid_leadership(reason, avoid)
+
     @verb(Role.ADMIN)
     async def accept_rollback(self, *, hold: Hold | None = None) -> RollbackResult:
         """Continue after etcd was restored from an older snapshot. The writes since that snapshot are lost."""
@@ -399,6 +415,11 @@ class RegistryService:
     def newest_format(self) -> int:
         """Return the newest log and snapshot format that this node reads."""
         return NEWEST_FORMAT
+
+    @verb(Role.COMPONENT)
+    def avoids_leadership(self) -> bool:
+        """Return whether this node has a reason not to lead. On etcd, the primary asks before it hands over."""
+        return bool(self._lifecycle.reasons_not_to_lead)
 
     @verb(Role.COMPONENT)
     def engines(self) -> list[str]:
@@ -432,11 +453,9 @@ async def main(context: ComponentContext) -> None:
     # Once requests are served, the primary may rebuild a damaged replica before the boot step is reported.
     replica = engine.local_engine
     startup_fault = replica.read_only_reason if replica is not None and replica.damage else lifecycle.startup_error
+    handlers = RegistryService(engine, lifecycle, permissions, local.node, engines)
     try:
-        async with (
-            context.bus.serve(SERVICE, RegistryService(engine, permissions, local.node, engines)) as service,
-            asyncio.TaskGroup() as tasks,
-        ):
+        async with context.bus.serve(SERVICE, handlers) as service, asyncio.TaskGroup() as tasks:
             service.cluster_id = local.cluster_id
             service.max_concurrent = MAX_RUNNING_REQUESTS
             service.checks_callers_of = APPLICATION_METHODS

@@ -81,6 +81,7 @@ class Settings(msgspec.Struct, frozen=True):
     min_skipped_bytes: int = 4 * MIB  # The least that a snapshot must save, to be sent instead of available entries.
     max_promotion_lag: int = 100  # A learner is promoted once it lacks at most this many entries.
     transfer_timeout_seconds: float = 2.0
+    hand_over_retry_seconds: float = 5.0  # Between a reluctant primary's attempts, each of which holds up writes.
 
     # Storage.
     segment_bytes: int = 8 * MIB  # A new log segment starts at this size.

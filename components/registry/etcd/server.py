@@ -21,7 +21,7 @@ from ....bus.rpc.timing.retry_delay import RetryDelay, jittered
 from ....config.utilities.node_names import NodeNames
 from ....errors import CoveyError, NoQuorum, NotPrimary, Overloaded, Refused
 from ...interfaces.hold import Hold
-from ...interfaces.registry import EtcdStatus, Phase, RegistryStatus, RollbackResult, TransferResult
+from ...interfaces.registry import HAND_OVER_SECONDS, EtcdStatus, Phase, RegistryStatus, RollbackResult, TransferResult
 from .. import messages
 from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
 from ..raft.states import STALE_HINT
@@ -83,7 +83,7 @@ class EtcdEngine:
         self._session: Session | None = None
         self._primary: Primary | None = None
         self._fault: Fault | None = None
-        self._group_formed = self._leaving = False
+        self._group_formed = self._leaving = self._is_reluctant = False
         self._epoch_tasks: set[asyncio.Task[Any]] = set()  # These are cancelled when the epoch ends.
         self._other_tasks: set[asyncio.Task[Any]] = set()
         self._announcer = Announcer(self._settings.max_pollers, self._settings.poller_expiry_seconds)
@@ -180,6 +180,7 @@ class EtcdEngine:
             log.warning("etcd is usable again")
         session = Session(self._etcd, mirror, self._node, self._on_state_changed)
         session.writable, session.wants_to_lead = self._group_formed, not self._leaving
+        session.is_reluctant = self._is_reluctant
         self._mirror, self._session, self._fault = mirror, session, None
         self._on_state_changed()
         return session
@@ -197,7 +198,8 @@ class EtcdEngine:
             primary = self._primary = Primary(session, self._bus)
             session.on_applied = primary.watches.wake
             log.info("this server is the primary in epoch %d", primary.fence.epoch)
-            for coroutine in (primary.maintain(), primary.answer_challenges(), primary.leases.run_expiry()):
+            duties = (primary.maintain(), primary.answer_challenges(), primary.leases.run_expiry())
+            for coroutine in (*duties, self._hand_over_while_reluctant(primary)):
                 self._start_task(self._epoch_tasks, coroutine, partial(self._on_background_task_done, session))
         for effect in self._announcer.announce(self.leading, self._loop.time()):
             if isinstance(effect, Send):
@@ -222,6 +224,28 @@ class EtcdEngine:
                 self._saved_progress = seen
             except OSError as error:
                 log.debug("the progress file cannot be written: %s", error)
+
+    async def set_reluctant(self, is_reluctant: bool) -> None:
+        """Lead only while no other server is willing and able to, or end that. A primary waits for its successor."""
+        self._is_reluctant = is_reluctant
+        if self._session is not None:
+            self._session.is_reluctant = is_reluctant
+        if self._primary is not None:
+            await self._hand_over_if_reluctant(self._primary)
+
+    async def _hand_over_while_reluctant(self, primary: Primary) -> None:
+        while True:
+            await self._hand_over_if_reluctant(primary)
+            await asyncio.sleep(self._settings.hand_over_retry_seconds)
+
+    async def _hand_over_if_reluctant(self, primary: Primary) -> None:
+        with contextlib.suppress(CoveyError, Fault, TimeoutError):  # The session notices a lasting fault by itself.
+            async with asyncio.timeout(HAND_OVER_SECONDS):
+                if self._is_reluctant and await primary.servers.hand_over():
+                    await self._wait_for_successor(primary)
+
+    async def _wait_for_successor(self, primary: Primary) -> None:
+        await primary.fence.session.control_changed.until(lambda: self.leading.epoch > primary.fence.epoch)
 
     async def resign(self) -> None:
         """Stop campaigning, and give up the election key so that another server takes over at once."""
@@ -347,7 +371,7 @@ class EtcdEngine:
                 await primary.servers.resign(target)
             try:
                 async with asyncio.timeout(self._settings.transfer_timeout_seconds):
-                    await primary.fence.session.control_changed.until(lambda: self.leading.epoch > primary.fence.epoch)
+                    await self._wait_for_successor(primary)
             except TimeoutError:
                 raise Refused(
                     f"no other server took over within {self._settings.transfer_timeout_seconds:g} s"

@@ -21,6 +21,9 @@ PROBE_TIMEOUT_SECONDS = 2.0
 REACHABILITY_TIMEOUT_SECONDS = 0.3
 """Timeout in seconds for checking that a successor is reachable."""
 
+WILLINGNESS_TIMEOUT_SECONDS = 1.0
+"""The same for a reluctant primary, which stays if no server responds, and so allows for a busy one."""
+
 BLIND_TRANSFER_INTERVAL_SECONDS = 30.0
 """Seconds between transfers to unreachable servers, which would otherwise pass leadership around in a partition."""
 
@@ -47,13 +50,10 @@ class Servers:
             raise Refused(
                 f"{subject} become the primary: the target must be a registry server that is connected to etcd"
             )
-        reachable = [
-            number
-            for number, responded in zip(
-                eligible, await asyncio.gather(*map(self._is_reachable, eligible)), strict=True
-            )
-            if responded
-        ]
+        willing, reluctant = await self._ask_servers(eligible, REACHABILITY_TIMEOUT_SECONDS)
+        if target in reluctant:
+            raise Refused(f"node {target} cannot become the primary: it avoids the leadership")
+        reachable = willing or reluctant
         if (
             not reachable
             and not target
@@ -63,15 +63,35 @@ class Servers:
             raise Refused(
                 "no other server can become the primary: none is reachable, and the last one reached none either"
             )
-        etcd, successor = self._fence.etcd, layout.Successor((reachable or eligible)[0], not reachable)
+        await self._name_successor(layout.Successor((reachable or eligible)[0], not reachable))
+
+    async def hand_over(self) -> bool:
+        """Give up the election key if another server is reachable and willing to lead. Return whether one is."""
+        willing, _ = await self._ask_servers(self.successors(), WILLINGNESS_TIMEOUT_SECONDS)
+        if willing:
+            await self._name_successor(layout.Successor(willing[0], False))
+        return bool(willing)
+
+    async def _name_successor(self, successor: layout.Successor) -> None:
+        etcd = self._fence.etcd
         await self._fence.apply(etcd.put(layout.SUCCESSOR, layout.encode(successor)), etcd.delete(layout.PRIMARY))
 
-    async def _is_reachable(self, number: int) -> bool:
-        try:
-            await call_registry(self._bus, node=number, timeout=REACHABILITY_TIMEOUT_SECONDS).engines()
-        except CoveyError:
-            return False
-        return True
+    async def _ask_servers(self, numbers: list[int], timeout: float) -> tuple[list[int], list[int]]:
+        """Return the servers that are willing to lead, and those that are reluctant. The others are unreachable."""
+        willing: list[int] = []
+        reluctant: list[int] = []
+
+        async def ask(number: int) -> None:
+            try:
+                is_reluctant = await call_registry(self._bus, node=number, timeout=timeout).avoids_leadership()
+            except NoVerb:  # The node lacks `RegistryCapability.RELUCTANCE`.
+                is_reluctant = False
+            except CoveyError:
+                return
+            (reluctant if is_reluctant else willing).append(number)
+
+        await asyncio.gather(*map(ask, numbers))
+        return sorted(willing, key=numbers.index), sorted(reluctant, key=numbers.index)
 
     async def change(self, request: ChangeServers) -> ServersResult:
         """Add, remove, start or stop a server."""

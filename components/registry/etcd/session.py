@@ -89,6 +89,7 @@ class Session:
         self.lease = 0
         self.writable = False  # Whether this server enables user writes as the primary.
         self.wants_to_lead = True
+        self.is_reluctant = False  # The other servers get the first chance in an election.
         self.blind_transfer_at = float("-inf")  # When a primary that was cut off last resigned.
         self.no_space: Fault | None = None
         self.acknowledged = mirror.witness  # The newest write that this server has acknowledged.
@@ -230,8 +231,8 @@ class Session:
             await self.control_changed.until(lambda: mirror.election_key is None and self._may_campaign())
             if mirror.successor.blind:
                 self.blind_transfer_at = asyncio.get_running_loop().time()
-            if mirror.successor.node not in (0, self.node):
-                await asyncio.sleep(GRACE_SECONDS)
+            if mirror.successor.node != self.node and (mirror.successor.node or self.is_reluctant):
+                await asyncio.sleep(2 * GRACE_SECONDS if self.is_reluctant else GRACE_SECONDS)
                 if mirror.election_key is not None:
                     continue
             vacant = [etcd.modified_at(name, 0) for name in (layout.PRIMARY, layout.HALTED)]

@@ -74,6 +74,7 @@ class Progress(msgspec.Struct):
     last_sent_at: float = float("-inf")
     disk_full_reason: str = ""
     write_seconds: float | None = None  # The latency of its disk, if it is known.
+    is_reluctant: bool = False  # It wants to lead only if no other server can.
     round: int = 0  # The newest heartbeat round that it answered.
     run_id: int = 0  # The follower's current `Raft.run_id`, or 0 until it responds.
     run_first_seen_round: int = 0  # Responses to rounds up to this one may come from an earlier run.

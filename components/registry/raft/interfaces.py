@@ -62,6 +62,7 @@ class RaftNode(Protocol):
     voted_for: int
     hard_state_dirty: bool
     state: State
+    is_reluctant: bool
     leader: int
     leader_status: LeaderStatus
     upgraded_servers: tuple[int, ...]

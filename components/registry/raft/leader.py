@@ -63,6 +63,7 @@ class Leadership:
         self.round = 0
         self.confirmed_round = 0  # The newest round that a majority answered.
         self.transfer: LeadershipTransfer | None = None
+        self._next_hand_over_at = now
         self.round_requested = False  # A read waits for a round that starts at the end of this event loop iteration.
         # By server, the errors of the full disks that prevent any commit.
         self.blocking_full_disks: dict[int, str] = {}
@@ -106,6 +107,7 @@ class Leadership:
         self._next_heartbeat_at = now + self._raft.settings.heartbeat_seconds
         if not self._check_quorum(now):
             return
+        self.hand_over_if_reluctant(now)
         self._choose_spare_followers()
         is_idle = self._is_idle()
         self.broadcast_heartbeat(now)
@@ -404,6 +406,7 @@ class Leadership:
             return
         log = self._raft.log
         progress.write_seconds = message.write_seconds
+        progress.is_reluctant = message.is_reluctant
         if progress.disk_full_reason != message.disk_full_reason:
             progress.disk_full_reason = message.disk_full_reason
             self.update_blocking_full_disks(now)
@@ -649,15 +652,26 @@ class Leadership:
 
     # --- leadership transfer ---
 
-    def transfer_leadership(self, now: float, target: int) -> int:
+    def hand_over_if_reluctant(self, now: float) -> None:
+        """Start a transfer if this server is reluctant to lead, and another is willing."""
+        if not self._raft.is_reluctant or self.transfer or now < self._next_hand_over_at:
+            return
+        if self.transfer_leadership(now, target=0, only_willing=True):
+            self._next_hand_over_at = now + self._raft.settings.hand_over_retry_seconds
+
+    def transfer_leadership(self, now: float, target: int, only_willing: bool = False) -> int:
         """Start a transfer to a voter, or to the most up-to-date one if `target` is 0.
 
-        Return it, or 0 if none can lead.
+        Return it, or 0 if none can lead. A reluctant voter is the last resort, and is not eligible with `only_willing`
+        or as the `target`.
         """
         configuration = self._raft.log.configuration
         eligible = {server for server in configuration.voters if server not in configuration.stopped}
         eligible &= self.healthy_servers(now) - {self._raft.node}
         eligible = {server for server in eligible if target in (0, server)}
+        willing = {server for server in eligible if not self.followers[server].is_reluctant}
+        if willing or only_willing or target:
+            eligible = willing
         if not eligible or self.blocking_full_disks:
             return 0
         successor = max(eligible, key=lambda server: (self.followers[server].match_index, -server))

@@ -68,6 +68,9 @@ class Election:
         raft = self._raft
         if raft.leader:
             raft.forget_leader()
+            if raft.is_reluctant:  # The others go first. It cannot abstain, since its log may be the only complete one.
+                self.deadline = now + raft.settings.min_election_seconds
+                return
         self.deadline = now + self._random_retry_delay()
         if (
             raft.state is State.DAMAGED

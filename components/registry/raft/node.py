@@ -49,6 +49,7 @@ class Raft:
         self.random = random
         self.state = State.FOLLOWER
         self.run_id = random.getrandbits(RUN_ID_BITS)  # It changes at each start, and when the replica is damaged.
+        self.is_reluctant = False  # It votes as usual, but wants to lead only if no other server can.
         self.leader = 0
         self.leader_status = LeaderStatus()
         self.upgraded_servers: tuple[int, ...] = (node,)  # The servers known to support client leases.
@@ -474,6 +475,7 @@ class Raft:
             disk_full_reason=disk_full_reason,
             format=NEWEST_FORMAT,
             write_seconds=self.write_latency.seconds,
+            is_reluctant=self.is_reluctant,
         )
 
     def _send_success(self, source: int, round: int, match_index: int) -> None:
@@ -507,6 +509,7 @@ class Raft:
             disk_full_reason=self.disk_full_reason,
             format=NEWEST_FORMAT,
             write_seconds=self.write_latency.seconds,
+            is_reluctant=self.is_reluctant,
         )
         self.send(source, response)
 

@@ -98,7 +98,7 @@ class AppendEntriesResponse(Message, frozen=True, tag="Appended"):
 
     On `success`, the sender's log durably matches the leader's up to `match_index`. Otherwise `match_index` and
     `match_digest` suggest where to resume, and `commit_index` is the fallback if the leader's log differs there.
-    `write_seconds` is the latency of the sender's disk, if it is known.
+    `write_seconds` is the latency of the sender's disk, if it is known. For `is_reluctant`, see `Raft`.
     """
 
     generation: int = field(name="gen")
@@ -112,6 +112,7 @@ class AppendEntriesResponse(Message, frozen=True, tag="Appended"):
     disk_full_reason: str = field(name="no_room", default="")
     format: int = BASE_FORMAT
     write_seconds: float | None = None
+    is_reluctant: bool = field(name="reluctant", default=False)  # Servers before 0.9.0 omit and ignore it.
 
 
 class RebuildRequest(Message, frozen=True, tag="Refill"):

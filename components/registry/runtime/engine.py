@@ -58,6 +58,9 @@ class Engine(Protocol):
     async def run(self) -> None:
         """Serve until cancelled."""
 
+    async def set_reluctant(self, is_reluctant: bool) -> None:
+        """Lead only while no other server is willing and able to, or end that. A primary waits for its successor."""
+
     async def resign(self) -> None:
         """Transfer leadership before a shutdown."""
 

@@ -50,6 +50,7 @@ class ReplicaLifecycle:
         self._tasks: asyncio.TaskGroup | None = None
         self._engine_tasks: list[asyncio.Task[None]] = []
         self._joined = asyncio.Event()
+        self.reasons_not_to_lead: set[str] = set()
         self.startup_error = ""  # Why this node cannot be the server that it is listed as.
 
     async def start(self) -> None:
@@ -75,6 +76,15 @@ class ReplicaLifecycle:
     async def wait_joined(self) -> None:
         """Wait until this server has joined the group or is no longer a server."""
         await self._joined.wait()
+
+    async def avoid_leadership(self, reason: str, avoid: bool) -> None:
+        """Add or withdraw a reason not to lead. The server is *reluctant* while it has any."""
+        if avoid:
+            self.reasons_not_to_lead.add(reason)
+        else:
+            self.reasons_not_to_lead.discard(reason)
+        if self._router.local_engine is not None:
+            await self._router.local_engine.set_reluctant(bool(self.reasons_not_to_lead))
 
     async def resign(self) -> None:
         """Transfer leadership if this server is the primary."""
@@ -138,6 +148,7 @@ class ReplicaLifecycle:
         if self._tasks is not None:
             log.info("this node is now a registry server")
             self._start_engine_tasks(engine)
+            await engine.set_reluctant(bool(self.reasons_not_to_lead))
 
     async def _close_replica(self) -> None:
         engine = self._router.local_engine

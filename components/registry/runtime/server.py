@@ -29,7 +29,7 @@ from ....bus.rpc.services.service import Request
 from ....bus.rpc.timing.wakeups import Signal
 from ....errors import CoveyError, NoQuorum, NotPrimary, Refused
 from ...interfaces.hold import Hold
-from ...interfaces.registry import RegistryStatus, RollbackResult
+from ...interfaces.registry import HAND_OVER_SECONDS, RegistryStatus, RollbackResult
 from .. import messages
 from ..machine import RegistryMachine
 from ..messages import LEADING_TOPIC, Leading, RegistryRequest, TransactionBatch
@@ -133,15 +133,25 @@ class EmbeddedEngine:
             tasks.create_task(self._raise_failure())
             self._driver.feed()
 
+    async def set_reluctant(self, is_reluctant: bool) -> None:
+        """Lead only while no other server is willing and able to, or end that. A primary waits for its successor."""
+        self._driver.feed(messages.ReluctanceChanged(is_reluctant))
+        leadership = self.machine.raft.leadership
+        if is_reluctant and leadership and leadership.transfer:
+            await self._wait_for_successor(HAND_OVER_SECONDS)
+
     async def resign(self) -> None:
         """If this server is the primary, transfer leadership and wait briefly for the successor."""
         if self.machine.leading.primary != self.machine.node or self.machine.raft.is_only_voter or self._driver.stopped:
             return
         self._driver.feed(messages.ShuttingDown())
+        await self._wait_for_successor(SHUTDOWN_TRANSFER_SECONDS)
+
+    async def _wait_for_successor(self, seconds: float) -> None:
         if not await self._primary_changed.until(
-            lambda: self.machine.leading.primary not in (0, self.machine.node), SHUTDOWN_TRANSFER_SECONDS
+            lambda: self.machine.leading.primary not in (0, self.machine.node), seconds
         ):
-            log.info("no other server took over within %g s", SHUTDOWN_TRANSFER_SECONDS)
+            log.info("no other server took over within %g s", seconds)
         else:
             successor = self._transport.names[self.machine.leading.primary]
             log.info("node %s took over as the primary registry server", successor)
