@@ -100,7 +100,7 @@ class NodeMachine:
         self.ready: set[str] = set()
         self.running: list[str] = []  # in start order
         self.leave_delay = 0.0
-        """Seconds that plugin components may take to stop before the node leaves the view."""
+        """Seconds that the hand-over of leadership and the plugins' stop may take before the node leaves the view."""
         self._plan = plan
         self._is_server = False
         self._start_queue: list[str] = []

@@ -89,7 +89,7 @@ PLUGIN_JOIN_WAIT_SECONDS = 2.0
 """How long a join waits for plugin components to start. They are not required."""
 
 MAX_PLUGIN_STOP_SECONDS = 10.0
-"""Maximum `stop_timeout` of a plugin component; with `LEAVE_TIMEOUT_SECONDS` it fits in `SHUTDOWN_TIMEOUT_SECONDS`."""
+"""Maximum `stop_timeout` of a plugin; with the hand-over and leaving, it fits in `SHUTDOWN_TIMEOUT_SECONDS`."""
 
 PLUGIN_RESTART_WAIT_SECONDS = 20.0
 """How long `plugin restart` waits for the result."""

@@ -177,14 +177,15 @@ class HealthSources:
                 return True
         return False
 
+    def _other_online_nodes(self, nodes: list[NodeStatus]) -> list[int]:
+        return [node.number for node in nodes if node.state == "online" and node.number != self._context.local.node]
+
     async def _read_services(self, nodes: list[NodeStatus]) -> Listing:
         components = {component.name: component for component in await self._dcm.contributions()}
         if not await self._is_in_use(components[query_failover.service]):
             return Listing([])
-        own = self._context.local.node
-        others = [node.number for node in nodes if node.state == "online" and node.number != own]
         errors = []
-        for number in [own, *others][:MAX_FAILOVER_NODES]:
+        for number in [self._context.local.node, *self._other_online_nodes(nodes)][:MAX_FAILOVER_NODES]:
             try:
                 services = await query_failover(self._bus, node=number, timeout=QUERY_TIMEOUT_SECONDS).ls()
             except CoveyError as error:
@@ -206,9 +207,12 @@ class HealthSources:
         return []
 
     async def _read_findings(self, status: ClusterStatus, brief: bool) -> Listing:
-        if status.node_state != "online":
+        node = None
+        if status.node_state == "leaving":  # This node evaluates until it has left, but its own checks have ended.
+            node = next(iter(self._other_online_nodes(status.nodes)), None)
+        if status.node_state != "online" and node is None:
             return Listing.failed("this node is not online")
-        report = await call_dcm(self._bus, timeout=DOCTOR_TIMEOUT_SECONDS).doctor_report(brief=brief)
+        report = await call_dcm(self._bus, node=node, timeout=DOCTOR_TIMEOUT_SECONDS).doctor_report(brief=brief)
         components = await self._dcm.contributions()
         in_use = [component.name for component in components if await self._is_in_use(component)]
         checked = dict.fromkeys((SERVICE, *in_use), False) | report.checked

@@ -25,6 +25,7 @@ from ...dcm.plugins.loading import InspectionRequest, shipped_components
 from ...dcm.plugins.status import PluginList, PluginReport
 from ...interfaces.cluster_file import Contributions
 from .demand import Prefixes, find_key, group_prefixes, wait_for_key
+from .leadership import HAND_OVER_TIMEOUT_SECONDS, LeadershipRelease
 from .machine import Effect, Failure, HostMachine, Inspect, PluginSettings, Start, Stop
 
 log = logging.getLogger(__name__)
@@ -57,12 +58,14 @@ class ComponentHost:
         self._timer = Timer(self._advance)
         self._demand_watches: dict[Prefixes, asyncio.Task[None]] = {}  # for dormant plugins, while the node has joined
         self._is_held = False
+        self._leadership = LeadershipRelease(local_node.bus, self._advance)
         self._changed = Signal()
         self._now = asyncio.get_running_loop().time
 
     async def run(self) -> None:
         """Follow the node's state until cancelled."""
         try:
+            self._background.start(self._leadership.run(), "release the registry's leadership")
             self.configure()
             while True:
                 await self._daemon.wait_for_change()
@@ -223,9 +226,9 @@ class ComponentHost:
         self._advance()
 
     async def stopped(self) -> None:
-        """Wait until the components of a node that is leaving have stopped."""
+        """Wait until a node that is leaving has handed over the leadership, and its components have stopped."""
         limit = self._daemon.stop_extensions.timeout(self._daemon.machine.leave_delay + 1.0)
-        await self._wait_until(lambda: not self.running(), limit)
+        await self._wait_until(lambda: not self._leadership.is_pending and not self.running(), limit)
 
     # --- effects ----------------------------------------------------------------------------------------------
 
@@ -238,13 +241,15 @@ class ComponentHost:
     def _advance(self) -> None:
         """Give the state machine the node's current state, start its effects, and report what changed."""
         daemon, node, machine = self._daemon, self._daemon.machine, self.machine
+        # A rejoin has no time for a hand-over, because the node's leases are running out.
+        self._leadership.set_leaving(self._is_held or (node.state == "leaving" and not node.is_rejoining))
+        is_staying = node.state in JOINED_STATES and not self._is_held
         # The node's state machine runs ahead of its effects. The boot id and `dcm.join` show that the daemon has caught
         # up, so that no component starts with the previous boot's configuration.
         joined = (
-            node.state in JOINED_STATES
+            (is_staying or self._leadership.is_pending)
             and node.boot_id == self._local_node.boot_id
             and "dcm.join" in daemon.open_functions
-            and not self._is_held
         )
         machine.set_node_state(
             joined=joined,
@@ -256,7 +261,8 @@ class ComponentHost:
             self._background.start(self._perform(effect), repr(effect))
         self._watch_demand(self.dormant() if joined and "registry.writes" in daemon.open_functions else {})
         # Components that depend on each other stop one after another, so their timeouts add up.
-        node.leave_delay = sum(hosted.declared.stop_timeout for hosted in machine.plugins.values() if hosted.active)
+        stop_seconds = sum(hosted.declared.stop_timeout for hosted in machine.plugins.values() if hosted.active)
+        node.leave_delay = HAND_OVER_TIMEOUT_SECONDS + stop_seconds
         deadline = machine.deadline
         # The margin keeps a timer that fires slightly early from finding nothing due.
         self._timer.set(None if deadline is None else deadline + 0.002)

@@ -5,7 +5,8 @@ declaration is read) and *idle*, and then repeats *starting*, *running*, *stoppi
 
 Invariants: 1. A component starts only while the node has joined, and only when the needs of one of its functions are
 ready. 2. A component is stopped when another that it needs fails or stops, and before that one is asked to stop. 3. A
-failure is retried with back-off, without limit, and never affects the node's state.
+failure is retried with back-off, without limit, and never affects the node's state. 4. When the node leaves, the queue
+stops after every component that it does not need.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from ...dcm.plugins.declaration import (
     without_yielded_sections,
 )
 from ...dcm.settings import CRASH_WINDOW_SECONDS, PLUGIN_BACKOFF_SECONDS
+from ...interfaces.queue import SERVICE as QUEUE_SERVICE
 
 Phase = Literal["new", "inspecting", "idle", "starting", "running", "stopping"]
 State = Literal["found", "running", "blocked", "failed", "incompatible"]
@@ -436,12 +438,23 @@ class HostMachine:
         for other in self._dependants(hosted):
             if other.start_order > hosted.start_order or not self._depends_on(hosted, other):
                 return []
+        if hosted.declared.name == QUEUE_SERVICE and self._must_outlast_others(hosted):
+            return []
         # Failover's leases run down during a rejoin, so it has no time for a new process.
         may_stay = self._moving or (self._rejoining and hosted.declared.name == "failover")
         # Only a healthy process with current code, which will run again, is worth keeping for the next join.
         hosted.process_kept = may_stay and hosted.phase == "running" and hosted.enabled and not hosted.outdated
         hosted.phase, hosted.ready_by = "stopping", None
         return [Stop(hosted.declared.name, hosted.declared.stop_timeout, hosted.process_kept)]
+
+    def _must_outlast_others(self, queue: HostedPlugin) -> bool:
+        """Return whether the queue must keep running, because the node is leaving and others are still stopping.
+
+        A failover service may need jobs while it stops, and a primary without a successor still serves all queues.
+        """
+        if self._joined or self._rejoining:
+            return False
+        return any(other.active and not self._depends_on(queue, other) for other in self.plugins.values())
 
     def _mark_stopped(self, hosted: HostedPlugin) -> None:
         hosted.phase, hosted.must_stop, hosted.ready_by, hosted.running_since = "idle", False, None, None

@@ -683,11 +683,11 @@ class Daemon:
 
     async def _leave(self, _effect: lifecycle_events.Leave) -> lifecycle_events.Input:
         leaving = asyncio.ensure_future(self._leave_view())
-        no_primary = asyncio.ensure_future(self._wait_until_no_primary())
+        no_quorum = asyncio.ensure_future(self._wait_until_no_quorum())
         try:
-            await asyncio.wait((leaving, no_primary), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((leaving, no_quorum), return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in (leaving, no_primary):
+            for task in (leaving, no_quorum):
                 task.cancel()
         return lifecycle_events.Left()
 
@@ -705,12 +705,14 @@ class Daemon:
                 log.info("cannot record this node's departure: %s", error)
         await _attempt(call_liveness(local_node.bus, timeout=LEAVE_TIMEOUT_SECONDS).leave(), "leave the view")
 
-    async def _wait_until_no_primary(self) -> None:
-        """Wait until no primary is known. Without one, this node cannot be removed from the view."""
+    async def _wait_until_no_quorum(self) -> None:
+        """Wait until there is no primary and none can be elected. This node then cannot be removed from the view."""
         while True:
             try:
                 status = await call_registry(self.local_node.bus, timeout=STATUS_TIMEOUT_SECONDS).status()
-                if not status.primary:
+                # A node that gave up during an election would leave no record, and so be reported as down.
+                running = [each for each in status.servers if each.voter and each.state not in ("offline", "damaged")]
+                if not status.primary and len(running) <= sum(each.voter for each in status.servers) // 2:
                     return
             except CoveyError:
                 # The registry may be stopping. Leaving has its own timeout.

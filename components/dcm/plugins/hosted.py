@@ -22,7 +22,7 @@ class HostedComponents(Protocol):
         """Wait up to `seconds` until none is starting."""
 
     async def stopped(self) -> None:
-        """Wait until all have stopped."""
+        """Wait until the node has handed over the registry's leadership, and all have stopped."""
 
     def hold(self, is_held: bool) -> None:
         """Keep all stopped although the node is online, because it is about to move; or let them run again."""

@@ -40,6 +40,7 @@ class Router:
         self._node = node
         self._primary: int | None = None
         self._dispatcher: Dispatcher | None = None
+        self._route_changed = asyncio.Event()  # It is replaced each time that it is set.
         self._in_use = asyncio.Event()
         self._enabling = asyncio.Lock()
 
@@ -69,6 +70,11 @@ class Router:
     def set_primary(self, primary: int | None) -> None:
         """Note which node is to have the dispatcher."""
         self._primary = primary
+        self._wake_requests()
+
+    def _wake_requests(self) -> None:
+        self._route_changed.set()
+        self._route_changed = asyncio.Event()
 
     async def dispatch(self) -> None:
         """Run the dispatcher on this node until cancelled, and start a new one after each error."""
@@ -80,6 +86,7 @@ class Router:
                 storage = await Storage.open(self._bus)
                 self._dispatcher = await Dispatcher.take_over(storage)
                 self._dispatcher.on_patterns = self.plain_events.watch
+                self._wake_requests()
                 retry.reset()
                 upgrade = asyncio.create_task(self._upgrade_format(storage))
                 try:
@@ -109,9 +116,12 @@ class Router:
         clock = asyncio.get_running_loop().time
         deadline = clock() + SEARCH_SECONDS
         retry = covey.RetryDelay(0.05, 0.5)
-        is_forwarded = request.service == SERVICE  # Two nodes can each take the other for the primary.
         while self._dispatcher is None:
-            if self._primary and self._primary != self._node and not is_forwarded:
+            route_changed = self._route_changed
+            if self._primary and self._primary != self._node:
+                # Two nodes can each take the other for the primary, so a forwarded request goes back to its sender.
+                if request.service == SERVICE:
+                    raise covey.NoService(f"the queues' dispatcher has moved to node {self._primary}")
                 timeout = request.budget or SEARCH_SECONDS + MAX_WAIT_SECONDS
                 try:
                     with suppress(covey.NoService), covey.headers(request.headers):
@@ -123,7 +133,8 @@ class Router:
                     raise covey.Refused(message, "upgrade it") from None
             if clock() >= deadline:
                 raise await self._enable_queues_and_explain_absence()
-            await retry.wait()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(route_changed.wait(), retry.take())
         return await handle(self._dispatcher)
 
     async def _enable_queues_and_explain_absence(self) -> covey.CoveyError:
@@ -143,6 +154,12 @@ class Router:
             if fault := explain_plugin_fault(states, local["node_name"]):
                 cause, hint = fault
                 return covey.QueuesDown(f"all queues have stopped: {cause}, the registry's primary", hint)
+            if (await self._bus.call("dcm", "node_show", node=primary, timeout=EXPLAIN_SECONDS))["phase"] == "leaving":
+                # Before 0.9.0, a primary that leaves stops its queue first, and keeps the leadership until the end.
+                with suppress(covey.CoveyError):
+                    await self._bus.call("registry", "hand_over", to=self._node, timeout=EXPLAIN_SECONDS)
+                message = f"all queues have stopped: {local['node_name']}, the registry's primary, is leaving"
+                return covey.QueuesDown(message, "they resume when another server is the primary")
         hint = f"if this lasts, run `covey plugin why {SERVICE}` there"
         return covey.NoQuorum(f"the queues' dispatcher has not started on node {primary}", hint)
 
