@@ -1,4 +1,4 @@
-"""A covey cluster with one job queue, for queues.py and checks/queue_backlog.py."""
+"""A covey cluster with one job queue, for queues.py, queue_pause.py and checks/queue_backlog.py."""
 
 from __future__ import annotations
 
@@ -45,6 +45,10 @@ class Covey:
     def pids(self) -> list[int]:
         return [pid for node in self.cluster for pid in node.processes()]
 
+    @property
+    def leader_pid(self) -> int:
+        return self.cluster[self._primary].pid
+
     @asynccontextmanager
     async def connect(self, on_leader: bool) -> AsyncIterator[CoveyClient]:
         node = next(node for node in self.cluster if (node.number == self._primary) == on_leader)
@@ -59,6 +63,23 @@ class CoveyClient:
 
     async def add(self, count: int) -> None:
         await repeat_concurrently(lambda: self._queue.put(make_body()), count)
+
+    async def try_add(self) -> bool:
+        """Add one job, and return whether that was confirmed."""
+        try:
+            await self._queue.put(make_body())
+        except covey.CoveyError:
+            return False
+        return True
+
+    async def work(self, on_start: Callable[[], None]) -> None:
+        """Complete jobs until cancelled."""
+
+        async def handle(body: bytes) -> None:
+            on_start()
+
+        async with self._queue.work(handle, concurrency=AT_ONCE):
+            await asyncio.Event().wait()
 
     async def publish(self, count: int) -> None:
         """Add `count` jobs as durable events."""

@@ -1,10 +1,10 @@
-"""A JetStream work queue with three replicas on disk, for queues.py."""
+"""A JetStream work queue with three replicas on disk, for queues.py and queue_pause.py."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
@@ -16,6 +16,9 @@ from lib.bus_systems import free_port, start_server
 from lib.queue_covey import AT_ONCE, QUEUE, SERVERS, make_body, repeat_concurrently
 
 START_TIMEOUT_SECONDS = 60.0
+
+FETCH_RETRY_SECONDS = 0.1
+"""A fetch that went to a leader that has stopped is lost, so a longer timeout would prolong the measured pause."""
 
 
 class JetStream:
@@ -41,6 +44,10 @@ class JetStream:
             self.pids.append(start_server(stack, port, "nats-server", "-c", str(config)))
             self._urls[name] = f"nats://127.0.0.1:{port}"
         self._leader = asyncio.run(self._create_stream())
+
+    @property
+    def leader_pid(self) -> int:
+        return self.pids[list(self._urls).index(self._leader)]
 
     async def _create_stream(self) -> str:
         """Create the stream and its consumer, and return the name of the server that leads both."""
@@ -72,6 +79,27 @@ class JetStreamClient:
 
     async def add(self, count: int) -> None:
         await repeat_concurrently(lambda: self._context.publish(QUEUE, make_body()), count)
+
+    async def try_add(self) -> bool:
+        """Add one job, and return whether that was confirmed."""
+        try:
+            await self._context.publish(QUEUE, make_body(), timeout=5)
+        except nats.errors.Error:
+            return False
+        return True
+
+    async def work(self, on_start: Callable[[], None]) -> None:
+        """Complete jobs until cancelled."""
+        subscription = await self._context.pull_subscribe_bind(QUEUE, QUEUE)
+        while True:
+            try:
+                messages = await subscription.fetch(self._fetch_size, timeout=FETCH_RETRY_SECONDS)
+            except (nats.errors.Error, TimeoutError):
+                await asyncio.sleep(0.005)  # While the consumer has no leader, a fetch can fail at once.
+                continue
+            for message in messages:
+                on_start()
+                await message.ack()
 
     async def complete(self, count: int) -> None:
         """Fetch batches, and wait until the server has confirmed each message's acknowledgement."""

@@ -123,6 +123,13 @@ def test_queue_benchmark_runs_isolated_jobs(run: Bench) -> None:
     assert report["isolated, 1 at once"]["covey rate"]["median"] > 0
 
 
+@pytest.mark.cluster
+def test_queue_pause_benchmark_stops_the_primary_without_a_failed_put(run: Bench) -> None:
+    report = run("queue_pause.py", "--rounds", "1", "--json")["covey"]
+    assert report["added"]["median"] > 0 and report["started"]["median"] > 0
+    assert report["failed"]["max"] == 0
+
+
 def test_latency_is_graded_downwards_and_throughput_upwards() -> None:
     grade = runpy.run_path(str(BENCH / "lib" / "rounds.py"))["grade"]
     expected = ["goal met", "floor met", "FLOOR MISSED"]
