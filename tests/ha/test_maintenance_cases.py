@@ -79,10 +79,12 @@ class Site:
                 (directory / "etc-systemd" / f"{service}.service").write_text(unit)
             hosts[name].run(INSTALL_COVEY)
         self.wait_for_voters()
+        services = {service: {"resources": [{"class": "Service", "key": service}]} for service in SERVICES}
+        services["slow"]["stop_timeout"] = "60s"  # A service whose stop exceeds this counts as down.
         sections = {
             "covey": 1,
             "controllers": {"service": {"options": {"units": SERVICES}}},
-            "failover": {service: {"resources": [{"class": "Service", "key": service}]} for service in SERVICES},
+            "failover": services,
         }
         file = hosts.directory / "cluster.yaml"
         file.write_text(
