@@ -6,15 +6,14 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-import covey
 import pytest
-from covey.components.daemon.hosting.leadership import LeadershipRelease
-from covey.components.daemon.hosting.machine import HostMachine
 from covey.components.dcm.lifecycle.component_runs import ComponentRuns
-from covey.testing import HostedCluster, HostedNode
+from covey.testing import HostedCluster, HostedNode, clock, cluster
 from support.nodes.in_process import retry_until
 
 pytestmark = pytest.mark.slow
+
+__all__ = ["clock", "cluster"]  # fixtures
 
 WITH_FAILOVER = {"components": {"failover": {}}}
 
@@ -25,7 +24,7 @@ def make_all_servers(nodes: HostedCluster) -> None:
         first.run(retry_until(lambda n=node.number: first.bus.call("dcm", "registry_define_server", number=n), bool))
 
     def all_vote(status) -> bool:
-        return [server["state"] for server in status["servers"]] == ["primary", "follower", "follower"]
+        return sorted(server["state"] for server in status["servers"]) == ["follower", "follower", "primary"]
 
     first.run(retry_until(lambda: first.bus.call("registry", "status"), all_vote))
 
@@ -73,35 +72,12 @@ def test_a_sole_server_serves_jobs_until_its_failover_services_have_stopped(
         assert nodes[2].call("covey-queue", "stats")["queues"]
 
 
-def test_a_leaving_primary_that_has_stopped_its_queue_is_named_and_replaced(
-    cluster: Callable[..., HostedCluster], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Release 0.8.0 keeps the leadership, and stops its queue together with its failover services."""
-
-    async def keep_leadership(release: LeadershipRelease, avoid: bool) -> None:
-        pass
-
-    monkeypatch.setattr(LeadershipRelease, "_avoid_leadership", keep_leadership)
-    monkeypatch.setattr(HostMachine, "_must_outlast_others", lambda machine, queue: False)
-    nodes = cluster(3, **WITH_FAILOVER)
-    make_all_servers(nodes)
-    nodes[2].run(nodes[2].bus.queue("jobs").put(1))
-    with stalled_stop(nodes[1], "failover"):
-        nodes[2].clock.advance("1s")
-        with pytest.raises(covey.QueuesDown, match="n1, the registry's primary, is leaving"):
-            nodes[2].call("covey-queue", "stats")
-        assert nodes[2].call("covey-queue", "stats")["queues"]
-        assert nodes[2].call("registry", "status")["primary"] == 2
-
-
 def test_a_leaving_node_still_has_findings_for_the_alerts_that_it_evaluates(
     cluster: Callable[..., HostedCluster],
 ) -> None:
-    nodes = cluster(3, **WITH_FAILOVER)
-    make_all_servers(nodes)
-    nodes[2].run(nodes[2].bus.queue("jobs").put(1))
-    for number in (2, 3):
-        nodes[number].call("dcm", "plugin_block", name="covey-queue", reason="a test")
-    with stalled_stop(nodes[1], "failover"):
-        rows = nodes[1].run(nodes[1].bus.resources.ls("Finding"))
+    leaving, _ = cluster(2, **WITH_FAILOVER)
+    leaving.run(leaving.bus.queue("jobs").put(1))
+    leaving.call("dcm", "plugin_block", name="covey-queue", reason="a test")
+    with stalled_stop(leaving, "failover"):
+        rows = leaving.run(leaving.bus.resources.ls("Finding", fresh=True))
         assert "doctor.queues_down" in [row.attributes["Code"] for row in rows]

@@ -1,0 +1,56 @@
+"""Requests to the queues while the registry's primary changes."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import covey
+import pytest
+from covey.components.interfaces.queue import SERVICE
+from covey.plugins.builtin.queue import routing
+
+CLIENT = Mock(service="client", budget=5.0, headers={})
+
+
+def router_on_node_2(bus: Mock) -> routing.Router:
+    router = routing.Router(bus, 2, Mock())
+    router.set_primary(1)
+    return router
+
+
+async def test_a_former_primary_returns_a_forwarded_request_to_its_sender() -> None:
+    """A sender repeats a request after NoService, also in 0.8.0. Here it would wait for a dispatcher in vain."""
+    with pytest.raises(covey.NoService):
+        await router_on_node_2(Mock()).route(Mock(service=SERVICE), "stats", {}, dict, AsyncMock())
+
+
+async def test_a_waiting_request_goes_to_a_new_primary_without_a_back_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def call_as(*arguments: object, node: int, timeout: float) -> int:
+        if node == 1:
+            asyncio.get_running_loop().call_soon(router.set_primary, 3)
+            raise covey.NoService("the dispatcher has moved")
+        return node
+
+    monkeypatch.setattr(routing.covey.RetryDelay, "take", lambda delay: 3600.0)
+    router = router_on_node_2(Mock(call_as=call_as))
+    assert await router.route(CLIENT, "stats", {}, int, AsyncMock()) == 3
+
+
+async def test_a_leaving_primary_that_has_stopped_its_queue_is_named_and_replaced(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Release 0.8.0 keeps the leadership, and stops its queue together with its failover services."""
+    results = {
+        "plugins": [{"name": SERVICE, "state": "found"}],
+        "local": {"node_name": "n1"},
+        "node_show": {"phase": "leaving"},
+        "hand_over": {},
+    }
+    bus = Mock(call_as=AsyncMock(side_effect=covey.NoService("it has stopped")))
+    bus.call = AsyncMock(side_effect=lambda service, method, **arguments: results[method])
+    monkeypatch.setattr(routing, "SEARCH_SECONDS", 0.0)
+    monkeypatch.setattr(routing, "enable_queues", AsyncMock())
+    with pytest.raises(covey.QueuesDown, match="n1, the registry's primary, is leaving"):
+        await router_on_node_2(bus).route(CLIENT, "stats", {}, dict, AsyncMock())
+    bus.call.assert_awaited_with("registry", "hand_over", to=2, timeout=routing.EXPLAIN_SECONDS)
