@@ -39,6 +39,7 @@ from covey.components.interfaces.queue import (
 
 from .dispatcher import Dispatcher
 from .findings import check_queues, report_plain_events
+from .local_workers import LocalWorkers
 from .machine import LIMIT_BYTES, MAX_QUEUES, Admission, Delivery, QueueMachine
 from .plain_events import PlainEvents
 from .records import Publication, Submission
@@ -56,6 +57,7 @@ class QueueService:
     """Queues of jobs that survive a crash."""
 
     def __init__(self, bus: covey.Connection, router: Router, reserved_names: ReservedNames) -> None:
+        self.local_workers = LocalWorkers(bus)
         self._bus = bus
         self._router = router
         self._reserved_names = reserved_names
@@ -177,6 +179,10 @@ class QueueService:
         """Renew a worker's lease, record its outcomes, and assign it at most `take` jobs."""
         await self._require_grant(request, queue)
         await self._router.enable()  # The first worker or job turns queues on for the cluster.
+        is_local = request.service != SERVICE
+        if is_local:
+            self.local_workers.note_busy(queue, worker)
+            take = 0 if self.local_workers.is_draining else take
         report: dict[str, Any] = {
             "queue": queue,
             "worker": worker,
@@ -200,7 +206,10 @@ class QueueService:
                 await asyncio.sleep(WITHHELD_POLL_SECONDS)
             return response
 
-        return await self._router.route(request, "exchange", report, Exchanged, handle)
+        response = await self._router.route(request, "exchange", report, Exchanged, handle)
+        if is_local and not running and not response.jobs:
+            self.local_workers.note_idle(queue, worker)
+        return response
 
     @covey.verb(long_poll=True)
     async def wait_ready(self, request: covey.Request, *, queue: QueueName, wait: Seconds) -> bool:
@@ -209,8 +218,9 @@ class QueueService:
         async def poll(dispatcher: Dispatcher) -> bool:
             return await dispatcher.wait_for(queue, min(wait, MAX_WAIT_SECONDS))
 
-        if not await self._router.is_in_use():
-            # Queues have never been used, so there is no dispatcher to ask. Pause, or the caller would poll rapidly.
+        gets_no_jobs = self.local_workers.is_draining and request.service != SERVICE
+        if gets_no_jobs or not await self._router.is_in_use():  # Queues that were never used have no dispatcher.
+            # Pause, or the caller would poll rapidly.
             await asyncio.sleep(min(wait, UNUSED_POLL_SECONDS))
             return False
         return await self._router.route(request, "wait_ready", {"queue": queue, "wait": wait}, bool, poll)
@@ -348,6 +358,13 @@ async def main(context: covey.ComponentContext) -> None:
     context.bus.relays_errors = True  # Clients must see the dispatcher's own errors, to know what they can repeat.
     reserved_names = ReservedNames(context.bus)
     router = Router(context.bus, context.local.node, PlainEvents(context.bus, reserved_names))
-    async with context.bus.serve(SERVICE, QueueService(context.bus, router, reserved_names)):
+    service = QueueService(context.bus, router, reserved_names)
+    async with context.bus.serve(SERVICE, service):
         await context.ready(SERVICE, f"doctor.{SERVICE}")
-        await context.run_on_primary(router.dispatch, on_change=router.set_primary)
+        routing = asyncio.create_task(context.run_on_primary(router.dispatch, on_change=router.set_primary))
+        try:
+            await asyncio.shield(routing)
+        finally:
+            await service.local_workers.drain()  # This still needs the dispatcher.
+            routing.cancel()
+            await asyncio.wait([routing])

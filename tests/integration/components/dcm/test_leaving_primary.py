@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 from covey.components.dcm.lifecycle.component_runs import ComponentRuns
+from covey.plugins.builtin.queue.local_workers import LocalWorkers
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 from support.nodes.in_process import retry_until
 
@@ -81,3 +82,30 @@ def test_a_leaving_node_still_has_findings_for_the_alerts_that_it_evaluates(
     with stalled_stop(leaving, "failover"):
         rows = leaving.run(leaving.bus.resources.ls("Finding", fresh=True))
         assert "doctor.queues_down" in [row.attributes["Code"] for row in rows]
+
+
+def test_the_workers_of_a_leaving_node_report_their_jobs_and_get_no_more(cluster: Callable[..., HostedCluster]) -> None:
+    staying, leaving = cluster(2)
+    queue = staying.bus.queue("jobs")
+    has_started, may_end = asyncio.Event(), asyncio.Event()
+    drain = LocalWorkers.drain
+
+    async def handle(body: int) -> None:
+        has_started.set()
+        await may_end.wait()
+
+    async def end_job_and_drain(workers: LocalWorkers) -> None:
+        may_end.set()
+        await drain(workers)
+
+    async def leave_during_first_job() -> list[str]:
+        jobs = [await queue.put(number) for number in range(2)]
+        async with leaving.bus.queue("jobs").work(handle):
+            await has_started.wait()
+            await leaving.bus.call("dcm", "node_offline", wait=True, timeout=60)
+            details = [await staying.bus.call("covey-queue", "job", queue="jobs", id=job.id) for job in jobs]
+        return [each["state"] for each in details]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(LocalWorkers, "drain", end_job_and_drain)
+        assert staying.run(leave_during_first_job()) == ["done", "ready"]
