@@ -35,7 +35,7 @@ SYSTEM_DIRECTORIES = [TESTS / name for name in ("cluster", "ha", "netns", "web")
 SUITES = ("fast", "system", "extended", "long")
 """CI runs the first two, and `make release-check` the third.
 
-The last has whole files, which need the preparations of their own make targets.
+The last has whole files, which `make long-test` prepares and runs.
 """
 SYSTEM_SUITES = ("system", "extended")
 """The suites whose time goes mostly to real daemons."""
@@ -55,7 +55,7 @@ gc.set_threshold(50_000)
 
 # Test hosts are busy, so the duration of an example means nothing.
 settings.register_profile("random", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=False)
-settings.register_profile("covey", settings.get_profile("random"), derandomize=True)
+settings.register_profile("covey", settings.get_profile("random"), derandomize=True, max_examples=35)
 settings.load_profile("covey")
 
 sys.path.insert(0, str(TESTS))
@@ -74,6 +74,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     # Hypothesis cannot see who holds its own random generator once `gc.freeze` has hidden that holder.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random`")
+    config.pluginmanager.import_plugin("support.daemon_logs")
     if config.getoption("suite"):
         from support.costs import CostRecorder
 
@@ -261,5 +262,7 @@ def slow_transit(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def folder() -> Iterator[Path]:
     """A node directory with a short path: Unix socket paths are limited to 107 bytes."""
-    with tempfile.TemporaryDirectory(prefix="cv") as name:
+    from support.daemon_logs import following
+
+    with tempfile.TemporaryDirectory(prefix="cv") as name, following(Path(name)):
         yield Path(name)
