@@ -1,4 +1,4 @@
-"""`make ha-test`: each host in turn leaves in each of the manual's ways, and the other two do not notice.
+"""`make long-test SUITE=ha`: each host in turn leaves in each of the manual's ways, and the other two do not notice.
 
 The hosts run calls, writes, locks, jobs, durable events, a schedule and two failover services. The one that leaves has
 both services, of which one needs 50 s to stop. The first two hosts leave as the primary, and the third does not.
