@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
@@ -41,7 +41,7 @@ RECENT_RECOVERY_SECONDS = 86_400.0
 """A node that starts later than this after a recovery of the registry does not restate its alerts."""
 
 
-async def watch_conditions(bus: Client, feed: Callable[[Any], None]) -> None:
+async def watch_conditions(bus: Client, feed: Callable[[ConditionsChanged], Awaitable[None]]) -> None:
     """Feed `ConditionsChanged` initially and after each change, until cancelled."""
     mirror = DefinitionMirror()
     prefixes, recovered_at = (CONDITIONS_PREFIX, RESPONSES_PREFIX, SILENCES_PREFIX, CLEARED_KEY), 0
@@ -50,7 +50,7 @@ async def watch_conditions(bus: Client, feed: Callable[[Any], None]) -> None:
             recovered_at = await fetch_recovery_time(bus)
         definitions = mirror.apply(batch)
         is_recent = wall_clock.now().timestamp() < recovered_at + RECENT_RECOVERY_SECONDS
-        feed(msgspec.structs.replace(definitions, recovered_at=recovered_at if is_recent else 0))
+        await feed(msgspec.structs.replace(definitions, recovered_at=recovered_at if is_recent else 0))
 
 
 async def fetch_recovery_time(bus: Client) -> int:

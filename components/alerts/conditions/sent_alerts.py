@@ -4,7 +4,7 @@ The file is outside the cluster's directory, so it outlives `node forget`. A los
 ended, which orders its end before any new start. This module sends only the ends that no `AlertStore` can.
 
 A second file has the Unix time since which the list is complete. If that is later than a recovery, the host has lost
-its earlier list, and any of its alerts may be open.
+its earlier list, and any of its alerts may be open, unless the nodes' reports show that the recovery is settled.
 
 A third has the time at which this node first saw each node, since any of them may have sent a cluster-wide alert. The
 recovered registry may lack some of those nodes.
@@ -33,7 +33,7 @@ from ...resources.model.health_classes import NODE_HEALTH
 from ..definitions import CLUSTER_RECORDS_PREFIX, RECORDS_PREFIX, UNRESOLVED, Condition, Record, Response
 from ..messages import ConditionsChanged
 from .abandoned_alerts import put_records
-from .definition_watch import fetch_recovery_time
+from .definition_watch import RETRY_SECONDS, fetch_recovery_time
 from .delivery import Attempt
 from .local_alerts import read_state_file
 from .recipients import RECOVERED_REASON
@@ -73,6 +73,20 @@ def are_all_lists_kept(reports: Collection[SenderReport], recovered_at: int) -> 
         for report in current
         for node, since in report.senders
     )
+
+
+def is_recovery_settled(node: int, reports: Collection[SenderReport], recovered_at: int) -> bool:
+    """Return whether a recovery has left no alert open that a host with an incomplete list would have to end.
+
+    That is so if the node has dealt with the recovery before, perhaps on another host, or if no list was lost.
+    """
+    has_reported = any((report.node, report.recovered_at) == (node, recovered_at) for report in reports)
+    return has_reported or are_all_lists_kept(reports, recovered_at)
+
+
+async def read_reports(bus: Client) -> list[SenderReport]:
+    """Return each node's latest report. Raises CoveyError."""
+    return [item.value_as(SenderReport) for item in await read_prefix(bus, REPORTS_PREFIX)]
 
 
 class _Start(msgspec.Struct):
@@ -121,9 +135,14 @@ class SentAlerts:
             self._complete_since = wall_clock.now().timestamp()
             self._changed.set()
 
-    def was_complete_at(self, recovered_at: int) -> bool:
-        """Return whether the list has the starts that this node had sent before a recovery."""
-        return self._complete_since < recovered_at
+    async def knows_own_starts(self, recovered_at: int) -> bool:
+        """Return whether the list has this node's starts that a recovery may have left open. Waits for the registry."""
+        if not recovered_at:
+            return False
+        if self._complete_since < recovered_at:
+            return True
+        reports = await RetryDelay(*RETRY_SECONDS).until_success(lambda: read_reports(self._bus))
+        return is_recovery_settled(self._node, reports, recovered_at)
 
     def note_senders(self, nodes: Iterable[int]) -> None:
         """Note the nodes that are online."""
@@ -184,10 +203,9 @@ class SentAlerts:
                 await asyncio.sleep(CHECK_SECONDS)
 
     async def _report(self, recovered_at: int) -> None:
-        """Store this node's report, unless it did so before a restart. A node that is defined since is no sender."""
+        """Store this node's report, unless the recovery is settled. A node that is defined since is no sender."""
         key = f"{REPORTS_PREFIX}{self._node}"
-        stored = [item.value_as(SenderReport) for item in await read_prefix(self._bus, key) if item.key == key]
-        if not any(report.recovered_at == recovered_at for report in stored):
+        if not is_recovery_settled(self._node, await read_reports(self._bus), recovered_at):
             senders = {node: self._first_seen.get(node, recovered_at) for node in self._defined_nodes}
             senders |= {node: at for node, at in self._first_seen.items() if at < recovered_at}
             report = SenderReport(self._node, recovered_at, self._complete_since, sorted(senders.items()))

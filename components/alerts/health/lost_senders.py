@@ -15,7 +15,7 @@ import msgspec
 from ....bus.rpc.client import Client
 from ...client.registry.listing import read_prefix
 from ...interfaces.registry import Operation, call_registry
-from ..conditions.sent_alerts import REPORTS_PREFIX, SenderReport, are_all_lists_kept
+from ..conditions.sent_alerts import are_all_lists_kept, read_reports
 
 FIRST_LISTINGS_PREFIX = "/alerts/first-listings/"
 
@@ -53,8 +53,7 @@ class LostSenders:
         if not recovered_at or cls in self.doubted_ids:
             return False
         first_ids = await self._first_listing(cls, _FirstListing(recovered_at, sorted(ids)))
-        reports = [item.value_as(SenderReport) for item in await read_prefix(self._bus, REPORTS_PREFIX)]
-        is_known = are_all_lists_kept(reports, recovered_at)
+        is_known = are_all_lists_kept(await read_reports(self._bus), recovered_at)
         if recovered_at != self._recovered_at or (not is_known and self._clock() < self._wait_until):
             return False
         self.doubted_ids = self.doubted_ids | {cls: frozenset(() if is_known else first_ids)}

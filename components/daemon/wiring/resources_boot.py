@@ -165,9 +165,9 @@ class Boot:
             self._cluster.names.learn((local.changed_nodes or local.nodes).values())
             self._named_nodes_version = local.nodes_version or ""
 
-    def _announce_definitions(self, definitions: ConditionsChanged) -> None:
+    async def _announce_definitions(self, definitions: ConditionsChanged) -> None:
         """Pass the definitions on. A built-in condition must not apply to a plugin's class of the same name."""
-        knows_own_starts = self._health.sent_alerts.was_complete_at(definitions.recovered_at)
+        knows_own_starts = await self._health.sent_alerts.knows_own_starts(definitions.recovered_at)
         knows_all_starts = knows_own_starts and len(self._context.local.nodes) == 1
         definitions = msgspec.structs.replace(
             definitions, knows_own_starts=knows_own_starts, knows_all_starts=knows_all_starts
