@@ -84,6 +84,7 @@ if TYPE_CHECKING:
     from .components.client.resource_results import ResourceRow as ResourceRow
     from .components.client.resource_watch import ResourceWatch as ResourceWatch
     from .components.client.resources import Resources as Resources
+    from .components.client.trusted_clock import TrustedClock as TrustedClock
     from .components.daemon.process.systemd_notify import notify_systemd as notify_systemd
     from .components.interfaces.cluster_file import Applied as Applied
     from .components.interfaces.groups import GroupMember as GroupMember
@@ -199,6 +200,7 @@ _HOMES: dict[str, str] = {
     "RegistryEntry": "components.interfaces.registry",
     **dict.fromkeys(("Registry", "RegistryListing", "TransactionResult"), "components.client.registry.api"),
     "RegistryMirror": "components.client.registry.mirror",
+    "TrustedClock": "components.client.trusted_clock",
     "Setting": "config.fields.setting_marks",
     "PrefixDeletion": "components.client.registry.prefix_deletion",
     **dict.fromkeys(("RegistryWatch", "RegistryChange", "RegistryBatch"), "components.client.registry.watch"),

@@ -160,6 +160,11 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "severity": "critical",
         "summary": "A node has lost quorum.",
     },
+    "clock-wrong": {
+        "class": "NodeHealth",
+        "event": "ClockSkew != 0",
+        "summary": "A node's clock differs from the other nodes' by over a minute.",
+    },
     "state-disk-full": {
         "class": "NodeHealth",
         "event": "StateFree < 64MiB && StatePercentUsed > 90",

@@ -81,6 +81,8 @@ class BusCapability:
     """Messages carry headers, and a tap can select an OpenTelemetry trace by them."""
     PAYLOAD_TOPICS = Capability("0.8.0")
     """`tap_attach` takes `payload_topics`."""
+    CLOCK = Capability("0.9.0")
+    """The method `clock`."""
 
 
 class RegistryCapability:

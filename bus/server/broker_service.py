@@ -12,7 +12,7 @@ import msgspec
 
 from ...config.expressions.expression import quote
 from ...errors import Denied, Malformed, Refused
-from .. import codec
+from .. import codec, wall_clock
 from ..capture.fetch_size import MAX_FETCH_BYTES
 from ..capture.record import TapState
 from ..capture.tap import Tap, TapOptions
@@ -120,6 +120,11 @@ class BrokerService:
     def echo(self, *, data: bytes) -> bytes:
         """Return `data`. The DCM tests a network path with this."""
         return data
+
+    @verb(Role.COMPONENT)
+    def clock(self) -> float:
+        """Return the host's Unix time, with which other nodes compare theirs."""
+        return wall_clock.now().timestamp()
 
     @verb(Role.ADMIN)
     def cut(self, *, out: tuple[str, ...], into: tuple[str, ...]) -> None:

@@ -133,13 +133,14 @@ def with_built_in_responses(name: str, condition: Condition, responses: Mapping[
 def built_in_conditions(stored_node_down: Any) -> dict[str, Condition]:
     """Return the built-in conditions, given the registry value of `node-down` or None.
 
-    Those on `NodeHealth` report the states in which `node-down` cannot fire, so they use its responses.
+    The critical ones on `NodeHealth` report the states in which `node-down` cannot fire, so they use its responses.
     """
     is_replaced = isinstance(stored_node_down, Mapping) and stored_node_down.get("class") == CLUSTER_NODE
     responses = tuple(stored_node_down.get("responses", ())) if is_replaced else ()
-    return {
-        name: replace(condition, responses=responses) if condition.cls == NODE_HEALTH else condition
+    return BUILT_IN_CONDITIONS | {
+        name: replace(condition, responses=responses)
         for name, condition in BUILT_IN_CONDITIONS.items()
+        if condition.cls == NODE_HEALTH and condition.severity == "critical"
     }
 
 

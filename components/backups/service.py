@@ -24,12 +24,14 @@ class BackupService:
     def __init__(self, context: covey.ComponentContext) -> None:
         self._context = context
         self._writers: dict[str, Writer] = {}
+        self._clock = covey.TrustedClock(context.bus)
 
     async def follow_schedules(self) -> None:
         """Keep a writer running for each stored schedule, until cancelled."""
         running: dict[str, asyncio.Task[None]] = {}
         schedules = covey.RegistryMirror[Schedule](SCHEDULES_PREFIX, Schedule)
         async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._clock.follow())
             async for batch in self._context.bus.registry.watch(SCHEDULES_PREFIX).batches():
                 for name in schedules.apply(batch):
                     schedule, writer = schedules.values.get(name), self._writers.get(name)
@@ -37,7 +39,7 @@ class BackupService:
                         del self._writers[name]
                         running.pop(name).cancel()
                     if schedule and name not in self._writers:
-                        self._writers[name] = Writer(self._context, name, schedule)
+                        self._writers[name] = Writer(self._context, name, schedule, self._clock)
                         running[name] = tasks.create_task(self._writers[name].run())
 
     @covey.verb()

@@ -15,9 +15,8 @@ from typing import NamedTuple, TypeVar
 
 import covey
 
-from ...bus import wall_clock
 from ...bus.rpc.timing.wakeups import Signal, wait_for_event
-from ...bus.wall_clock import current_timestamp
+from ...config.utilities.timestamps import format_time
 from ...errors import BackupDamaged, Busy, CoveyError
 from ..interfaces.registry import call_registry
 from ..registry import administration
@@ -57,10 +56,13 @@ class _Verified(NamedTuple):
 class Writer:
     """Takes and rotates this node's backups for a schedule, while the node is one of its writers."""
 
-    def __init__(self, context: covey.ComponentContext, name: str, schedule: Schedule) -> None:
+    def __init__(
+        self, context: covey.ComponentContext, name: str, schedule: Schedule, clock: covey.TrustedClock
+    ) -> None:
         self.schedule = schedule
         self._context = context
         self._name = name
+        self._clock = clock
         self._now = asyncio.get_running_loop().time
         self._started = self._now()
         self._files: list[BackupFile] = []
@@ -76,6 +78,7 @@ class Writer:
         """Run rounds until cancelled."""
         longest = min(RETRY_DELAY_SECONDS[1], self.schedule.every)
         retry, busy = covey.RetryDelay(RETRY_DELAY_SECONDS[0], longest), covey.RetryDelay(*BUSY_DELAY_SECONDS)
+        await self._clock.wait_until_checked()
         while True:
             self._wakeup.clear()
             try:
@@ -173,7 +176,7 @@ class Writer:
 
     async def _take_backup(self, series: Series) -> None:
         registry = partial(call_registry, self._context.bus, timeout=TRANSFER_TIMEOUT_SECONDS)
-        taken, taken_at = self._now(), current_timestamp()
+        taken, taken_at = self._now(), format_time(self._clock.now())
         record = await administration.download_backup(lambda node: registry(node=node), await registry().backup())
         file = await self._call_file_system(series.write, record, taken_at, Path(self._context.local.state_dir))
         self._files, self._verified = [file, *self._files], _Verified(file, taken)
@@ -184,7 +187,7 @@ class Writer:
         if self._verified is None or self._files[:1] != [self._verified.file]:
             return None
         file, taken = self._verified
-        by_wall_clock = (wall_clock.now() - datetime.fromisoformat(file.taken_at)).total_seconds()
+        by_wall_clock = (self._clock.now() - datetime.fromisoformat(file.taken_at)).total_seconds()
         return backup_age(by_wall_clock, None if taken is None else self._now() - taken)
 
     def _seconds_to_next_round(self) -> float:

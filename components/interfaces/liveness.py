@@ -8,6 +8,28 @@ from ...bus.counters import TrafficCounters
 from ...bus.rpc.typed.interface import Interface
 from ...bus.rpc.typed.results import Maybe, Number, Result, Time, one_of
 
+CLOCK_TOPIC = "liveness.clock"
+
+MAX_CLOCK_DIFFERENCE_SECONDS = 60.0
+
+
+def clocks_agree(first: float, second: float) -> bool:
+    """Return whether two clocks are close enough for either to be trusted."""
+    return abs(first - second) <= MAX_CLOCK_DIFFERENCE_SECONDS
+
+
+class ClockVerdict(Result, frozen=True):
+    """The event on `CLOCK_TOPIC`: the result of comparing this node's wall clock with the other nodes'.
+
+    The trusted time is `lease_clock() + offset`. A node that is alone has no `offset`, and trusts any time that its
+    clock shows. `skew` is 0 if most clocks agree with this one, and otherwise the seconds by which it is ahead of the
+    others. `is_outvoted` means that most clocks agree on another time.
+    """
+
+    offset: float | None
+    skew: int = 0
+    is_outvoted: bool = False
+
 
 class ViewMember(Result, frozen=True):
     """A node in a view."""

@@ -1,7 +1,7 @@
 """The `liveness` bus service: runs the state machine and performs its I/O.
 
-Publishes `liveness.view`. Because events can be missed, `liveness.removed` and `liveness.refused` are repeated until
-the DCM stops this process.
+Publishes `liveness.view` and `liveness.clock`. Because events can be missed, `liveness.removed` and `liveness.refused`
+are repeated until the DCM stops this process.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from ..interfaces.liveness import LivenessStatus, PastView, PathObservation, Pat
 from ..interfaces.registry import call_registry
 from ..registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
 from ..registry.system_log import SystemLog, fetch_leading, parse_leading, read_nodes
+from .clock_watch import ClockWatch
 from .machine import LivenessMachine
 from .messages import (
     Adapters,
@@ -123,6 +124,8 @@ class LivenessService:
                 tasks.create_task(self._watch_peer_links())
                 tasks.create_task(self._poll_unknown_primary())
                 tasks.create_task(self._run_health_checks())
+                await self.joined.wait()
+                tasks.create_task(ClockWatch(self._context, self._machine).run())
         finally:
             self._driver.stop()
             self._probes.close()

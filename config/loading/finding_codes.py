@@ -220,8 +220,9 @@ FINDINGS: dict[str, str] = {
     "not be checked. See `covey cluster drift`.",
     "doctor.held": "The cluster was restored with `--hold`, so it changes no declared resource and starts no failover "
     "service. Check `covey cluster resume --plan`, and then run `covey cluster resume`.",
-    "doctor.clock": "The clocks of two hosts differ. Cluster decisions do not depend on them, but log timestamps and "
-    "join token expiry do. Synchronize both with the same time server.",
+    "doctor.clock": "The clocks of two hosts differ. Delayed jobs, schedules, backups, silences and join tokens depend "
+    "on them, and covey can outvote only a clock that is over a minute from most others. Synchronize all hosts with "
+    "the same time server.",
     "doctor.loopback": "A node has only loopback addresses, which other hosts cannot reach. Configure a routable one.",
     "doctor.prefix": "Two nodes in the same subnet have different prefix lengths. Correct one of them.",
     "doctor.apart": "A node shares no subnet with any other node. This works if the addresses are routed.",

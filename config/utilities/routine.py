@@ -28,7 +28,7 @@ _ALWAYS_ROUTINE_METHODS = {
 # These methods only read. They are routine in a trace that a component has begun.
 _READ_METHODS = {
     "backups": ("report",),
-    "bus": ("echo", "latencies", "links", "traffic"),
+    "bus": ("clock", "echo", "latencies", "links", "traffic"),
     "controller": ("discover", "next_page", "ping", "read", "revision"),
     "covey-queue": ("findings", "stats"),
     "dcm": (

@@ -66,7 +66,7 @@ READERS = (
         "A plugin declares a [component](../develop/components.md) with `Component`, and its `main` gets a "
         "`ComponentContext`.\nIt uses the bus as [programs](#programs) do. The types for settings, such as `Duration` "
         "and `Secret`, also serve a controller's options.",
-        first="Component hookimpl ComponentContext RegistryMirror Section SectionDraft Finding",
+        first="Component hookimpl ComponentContext RegistryMirror TrustedClock Section SectionDraft Finding",
         modules="""
             bus.backoff bus.lease_clock bus.rpc.component_context bus.rpc.timing.* bus.server.* bus.wall_clock
             components.client.features components.interfaces.limits components.sections.* config.fields.*

@@ -56,7 +56,7 @@ class World:
     async def dispatch(self, node):
         while True:
             with suppress(covey.CoveyError):
-                self.dispatchers[node] = await Dispatcher.take_over(storage.Storage(self, max_jobs=4))
+                self.dispatchers[node] = await Dispatcher.take_over(storage.Storage(self, max_jobs=4), covey.now)
                 await self.dispatchers[node].run()
             await asyncio.sleep(self.random.uniform(0, 0.5))
 
@@ -215,7 +215,7 @@ def test_each_queue_handles_each_acknowledged_event_once(seed, queues):
 
 def test_a_flood_in_one_queue_does_not_delay_another():
     async def scenario():
-        dispatcher = await Dispatcher.take_over(storage.Storage(World(0, loss=0), max_jobs=500))
+        dispatcher = await Dispatcher.take_over(storage.Storage(World(0, loss=0), max_jobs=500), covey.now)
         running = asyncio.create_task(dispatcher.run())
         large = [Submission.pack(NewJob("large", str(number), bytes(200_000))) for number in range(100)]
         flood = asyncio.gather(dispatcher.put(large[:50]), *(dispatcher.put([job]) for job in large[50:]))
@@ -233,7 +233,7 @@ def test_the_end_of_the_hold_ends_an_idle_dispatcher():
     async def scenario():
         world = World(0)
         world.entries["/hold"] = {"key": "/hold", "value": {}, "mod_revision": 1}
-        dispatcher = await Dispatcher.take_over(storage.Storage(world, max_jobs=4))
+        dispatcher = await Dispatcher.take_over(storage.Storage(world, max_jobs=4), covey.now)
         running = asyncio.create_task(dispatcher.run())
         assert await dispatcher.execute(lambda machine: machine.is_held)
         del world.entries["/hold"]

@@ -9,12 +9,12 @@ from typing import Any
 
 import msgspec
 
-from ....bus import wall_clock
 from ....bus.rpc.client import Client
 from ....bus.rpc.timing.retry_delay import RetryDelay
 from ....errors import CoveyError
 from ...client.registry.mirror import RegistryMirror
 from ...client.registry.watch import RegistryBatch, RegistryWatch
+from ...client.trusted_clock import TrustedClock
 from ...interfaces.registry import call_registry, last_recovery_time
 from ..definitions import (
     CLEARED_KEY,
@@ -41,15 +41,18 @@ RECENT_RECOVERY_SECONDS = 86_400.0
 """A node that starts later than this after a recovery of the registry does not restate its alerts."""
 
 
-async def watch_conditions(bus: Client, feed: Callable[[ConditionsChanged], Awaitable[None]]) -> None:
+async def watch_conditions(
+    bus: Client, clock: TrustedClock, feed: Callable[[ConditionsChanged], Awaitable[None]]
+) -> None:
     """Feed `ConditionsChanged` initially and after each change, until cancelled."""
+    await clock.wait_until_checked()  # By a wrong clock, the silences could seem to have ended.
     mirror = DefinitionMirror()
     prefixes, recovered_at = (CONDITIONS_PREFIX, RESPONSES_PREFIX, SILENCES_PREFIX, CLEARED_KEY), 0
     async for batch in RegistryWatch(bus, prefixes, poll=POLL_SECONDS, retry=RetryDelay(*RETRY_SECONDS)).batches():
         if batch.is_listing:  # A recovery makes every watch list its keys again.
             recovered_at = await fetch_recovery_time(bus)
         definitions = mirror.apply(batch)
-        is_recent = wall_clock.now().timestamp() < recovered_at + RECENT_RECOVERY_SECONDS
+        is_recent = clock.now().timestamp() < recovered_at + RECENT_RECOVERY_SECONDS
         await feed(msgspec.structs.replace(definitions, recovered_at=recovered_at if is_recent else 0))
 
 

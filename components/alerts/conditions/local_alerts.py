@@ -13,6 +13,7 @@ import logging
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
@@ -120,6 +121,7 @@ class LocalAlerts:
         format_time: Callable[[float], str],
         descriptions: Mapping[str, ClassDescription] | None = None,
         note: Callable[[Attempt, str, bool], None] = lambda *_: None,
+        now: Callable[[], datetime] = wall_clock.now,
     ) -> None:
         self._background = background
         self._node = node.number
@@ -134,7 +136,7 @@ class LocalAlerts:
         self._saving = asyncio.Lock()
         self._revisions = itertools.count(2)  # Loaded records have the revision 1.
         self._driver = Driver(_Machine(node.number, format_time, unsaved_at), self._perform)
-        self._responder = Responder(bus, background, node, self._driver.feed, note, descriptions)
+        self._responder = Responder(bus, background, node, self._driver.feed, note, now, descriptions)
         self._feed_definitions()
 
     @property

@@ -13,7 +13,6 @@ from datetime import datetime, timedelta
 from typing import Any
 from weakref import WeakValueDictionary
 
-from ....bus import wall_clock
 from ....bus.rpc.client import Client
 from ....bus.rpc.driver import Background
 from ....config.fields.time_windows import is_in_window
@@ -51,7 +50,8 @@ ACCESS_STATUSES = (401, 403, 404)
 class Responder:
     """Runs responses on one node. `descriptions` has the classes that need no request to be described.
 
-    `note` gets each attempt that was not skipped, the name that it gave the alert's node, and whether it failed.
+    `note` gets each attempt that was not skipped, the name that it gave the alert's node, and whether it failed. `now`
+    gives the time from which Alertmanager counts an alert's lifetime.
     """
 
     def __init__(
@@ -61,6 +61,7 @@ class Responder:
         node: Node,
         feed: Callable[[Any], None],
         note: Callable[[Attempt, str, bool], None],
+        now: Callable[[], datetime],
         descriptions: Mapping[str, ClassDescription] | None = None,
     ) -> None:
         self._descriptions = descriptions or {}
@@ -69,6 +70,7 @@ class Responder:
         self.node = node
         self._feed = feed
         self._note = note
+        self._now = now
         # Each response has an executor, which limits its hung threads. It lasts while a call or a thread refers to it.
         self._executors: WeakValueDictionary[str, Executor] = WeakValueDictionary()
 
@@ -128,7 +130,7 @@ class Responder:
             payload["dedup_key"] = dedup_key((await call_dcm(self._bus).local()).cluster_id, attempt.record)
         if response.webhook:
             body = webhook_body(
-                response.webhook, payload, response.repeat, wall_clock.now(), await self._readable_values(attempt)
+                response.webhook, payload, response.repeat, self._now(), await self._readable_values(attempt)
             )
             return await self._post(attempt.name, response.webhook, body, response.deadline)
         if response.event:

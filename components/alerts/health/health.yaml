@@ -65,6 +65,7 @@ classes:
       Reason:           {type: string, kind: dynamic, summary: 'Without quorum, the registry servers that it cannot reach or whose disks are full, and the services that stop.'}
       Hint:             {type: string, kind: dynamic, summary: 'Without quorum, what to do.'}
       EtcdFull:         {type: bool, kind: dynamic, summary: Whether the registry is on an etcd that is out of space; null if unknown.}
+      ClockSkew:        {type: int64, kind: dynamic, unit: s, summary: By how much the host's clock is ahead of the other nodes'; 0 if it is within a minute of most.}
       StateFree:        {type: uint64, kind: dynamic, unit: By, summary: Free space for the state directory.}
       StatePercentUsed: {type: float64, kind: dynamic, unit: '%', summary: Used share of that file system.}
     poll: {every: 10s}

@@ -19,6 +19,7 @@ from ....controllers.api.base import Node
 from ....errors import CoveyError
 from ...client.registry.listing import read_prefix
 from ...client.registry.watch import RegistryWatch
+from ...client.trusted_clock import TrustedClock
 from ...interfaces.dcm import call_dcm
 from ...interfaces.failover import DEVICE_PROBLEMS, FENCED, PREFIX
 from ...interfaces.registry_keys import NODES_PREFIX
@@ -80,25 +81,36 @@ class HealthMonitor:
         settings: Settings,
         background: Background,
         format_time: Callable[[float], str],
+        clock: TrustedClock,
     ) -> None:
         self.classes = classes
+        self.clock = clock
         self.sent_alerts = SentAlerts(
             context.bus, node.number, Path(context.local.state_dir), context.local.cluster_id, context.local.nodes
         )
         note = self.sent_alerts.note
         self.local_alerts = LocalAlerts(
-            context.bus, background, node, Path(context.local.folder), format_time, classes.descriptions, note
+            context.bus,
+            background,
+            node,
+            Path(context.local.folder),
+            format_time,
+            classes.descriptions,
+            note,
+            clock.now,
         )
         self._own_alerts = OwnAlerts(self.local_alerts, classes.descriptions[NODE_HEALTH])
         self._bus = context.bus
         self._settings = settings
         self._clock = asyncio.get_running_loop().time
-        self._sources = HealthSources(context)
+        self._sources = HealthSources(context, clock)
         self._election = Election(context.bus, node.number)
         self._lost_senders = LostSenders(context.bus)
         self._machine = HealthMachine(node.number, secrets.token_hex(8), settings, classes.descriptions, format_time)
         self._runner = EffectRunner(context.bus, self._machine, background)
-        self._responder = Responder(context.bus, background, node, self._runner.feed, note, classes.descriptions)
+        self._responder = Responder(
+            context.bus, background, node, self._runner.feed, note, clock.now, classes.descriptions
+        )
         self._runner.on("respond", self._responder.respond)
         self._runner.on("log_transition", self._responder.log_transition)
         self._runner.on("bad_condition", lambda body: log.warning("cannot evaluate %(name)s: %(reason)s", body))
@@ -121,6 +133,7 @@ class HealthMonitor:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._runner.driver.failed())
+                tasks.create_task(self.clock.follow(on_change=self._outdated[NODE_HEALTH].set))
                 tasks.create_task(self.local_alerts.run())
                 tasks.create_task(self.sent_alerts.keep_saved())
                 tasks.create_task(self.sent_alerts.end_lost_alerts(self._responder, self.local_alerts.records_by_path))

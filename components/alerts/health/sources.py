@@ -13,6 +13,7 @@ from ....bus.rpc.component_context import ComponentContext
 from ....bus.rpc.typed.interface import ping
 from ....errors import CoveyError
 from ...client.registry.listing import read_prefix
+from ...client.trusted_clock import TrustedClock
 from ...interfaces.cluster_file import Contributions
 from ...interfaces.dcm import call_dcm
 from ...interfaces.failover import FENCED, Fenced, Service, describe_way_out, query_failover
@@ -48,13 +49,14 @@ MAX_FAILOVER_NODES = 3
 class HealthSources:
     """Lists each class. `quorate` is None until this node has a view."""
 
-    def __init__(self, context: ComponentContext) -> None:
+    def __init__(self, context: ComponentContext, trusted_clock: TrustedClock) -> None:
         self.quorate: bool | None = None
         self.is_leaving = False
         self.maintains_departures = False
         self.moved_nodes: frozenset[int] = frozenset()
         """The nodes that were in another cluster when `ClusterNode` was last read."""
         self._context = context
+        self._trusted_clock = trusted_clock
         self._bus = context.bus
         self._dcm = call_dcm(context.bus, timeout=QUERY_TIMEOUT_SECONDS)
         self._clock = asyncio.get_running_loop().time
@@ -101,6 +103,7 @@ class HealthSources:
         values: dict[str, Any] = {"Quorate": quorate, "StateFree": None, "StatePercentUsed": None}
         values["Reason"], values["Hint"] = explanation if quorate is False else ("", "")
         values["EtcdFull"] = await self._is_etcd_full()
+        values["ClockSkew"] = self._trusted_clock.skew
         with suppress(OSError):
             _, used, free = await self._context.run_blocking(shutil.disk_usage, local.state_dir)
             if used + free:  # Some file systems report no size.

@@ -256,7 +256,7 @@ class ConditionHandlers(SilenceHandlers):
             *(finding for report in reports for finding in condition_findings(report, table.names)),
             *webhook_findings(unusable),
             *limit_findings,
-            *await silence_findings(self._bus),
+            *await silence_findings(self._bus, self._clock),
             *hidden_class_findings(self._health.monitor.classes.available()),
             *await asyncio.to_thread(file_plugin_findings, table.rows(), table.names),
             *orphan_findings(

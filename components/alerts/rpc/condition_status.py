@@ -217,7 +217,7 @@ class ConditionStatus:
         cluster.orphans = await self._orphans.find((defined_classes | recorded_classes) - {EVERY_CLASS}, plugins)
         orphaned = {(orphan.cls, orphan.node) for orphan in cluster.orphans}
         absences = {cls: await self._find_absences(cls, cluster) for cls in defined_classes}
-        reports, silences = [], await read_silences(self._bus)
+        reports, silences = [], await read_silences(self._bus, self._health.monitor.clock)
         for name, definition in definitions.items():
             try:
                 condition = msgspec.convert(definition, Condition)

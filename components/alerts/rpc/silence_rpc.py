@@ -9,16 +9,15 @@ from typing import Any
 
 import msgspec
 
-from ....bus import wall_clock
 from ....bus.messages import Role
 from ....bus.rpc.client import Client
 from ....bus.rpc.services.service import Request, verb
-from ....bus.wall_clock import current_timestamp
 from ....config.capabilities import ResourcesCapability
 from ....config.utilities.timestamps import format_time
 from ....errors import NotFound, Refused, UsageError
 from ...client.features import require_feature
 from ...client.registry.listing import read_prefix
+from ...client.trusted_clock import TrustedClock
 from ...interfaces.conditions import Silence
 from ...interfaces.health import Finding
 from ...interfaces.limits import check_limit
@@ -38,6 +37,7 @@ class SilenceHandlers:
     """RPC methods for silences. The scope of one is its condition `name`, its node and a value of a resource's key."""
 
     _bus: Client
+    _clock: TrustedClock
     _commit: Callable[..., Awaitable[None]]
     _require_definition: Callable[..., Awaitable[dict[str, Any]]]
 
@@ -65,7 +65,8 @@ class SilenceHandlers:
         if of_node not in (None, *nodes):
             raise NotFound(f"there is no node {of_node}", "`covey node ls` lists them")
         await require_feature(self._bus, ResourcesCapability.SILENCES.name, "a silence")
-        now = wall_clock.now()
+        await self._clock.wait_until_checked()
+        now = self._clock.now()
         until = format_time(now + timedelta(seconds=seconds))
         silence = Silence(name, of_node, resource, reason, format_time(now), until)
         others = [item for item in await read_prefix(self._bus, SILENCES_PREFIX) if item.key != key]
@@ -95,17 +96,17 @@ class SilenceHandlers:
     @verb()
     async def condition_silences(self) -> list[Silence]:
         """List the silences that have not expired, the first to end first."""
-        return await read_silences(self._bus)
+        return await read_silences(self._bus, self._clock)
 
 
-async def read_silences(bus: Client) -> list[Silence]:
+async def read_silences(bus: Client, clock: TrustedClock) -> list[Silence]:
     """Return the silences that have not expired."""
-    return active_silences([item.value for item in await read_prefix(bus, SILENCES_PREFIX)], current_timestamp())
+    return active_silences([item.value for item in await read_prefix(bus, SILENCES_PREFIX)], format_time(clock.now()))
 
 
-async def silence_findings(bus: Client) -> list[Finding]:
+async def silence_findings(bus: Client, clock: TrustedClock) -> list[Finding]:
     """Return a warning for `covey doctor` if the number of silences is near its limit."""
-    return check_limit("silences", len(await read_silences(bus)), MAX_SILENCES, LIMIT_HINT)
+    return check_limit("silences", len(await read_silences(bus, clock)), MAX_SILENCES, LIMIT_HINT)
 
 
 def _silence_key(name: str | None, node: int | None, resource: str | None) -> str:

@@ -6,11 +6,11 @@ import asyncio
 import logging
 import secrets
 from datetime import timedelta
+from functools import partial
 from typing import cast
 
 import msgspec
 
-from ....bus import wall_clock
 from ....bus.messages import Role
 from ....bus.rpc.calls.large_results import LargeResults
 from ....bus.rpc.client import Client
@@ -32,6 +32,7 @@ from ...alerts.rpc.condition_rpc import ConditionHandlers
 from ...alerts.rpc.condition_status import ConditionStatus
 from ...alerts.rpc.health_queries import HealthQueries
 from ...client.connection import Connection
+from ...client.trusted_clock import TrustedClock
 from ...declared.apply.section import DeclarationSection
 from ...declared.handlers import DeclaredHandlers
 from ...declared.model.declaration import SECTION
@@ -73,6 +74,7 @@ class ResourcesService(ResourceHandlers, ConditionHandlers, DeclaredHandlers):
     ) -> None:
         self._section = section
         self._health = self._health_classes = health
+        self._clock = health.monitor.clock
         self._contents = contents
         self._declared = declared
         self._candidacies = candidacies
@@ -109,9 +111,9 @@ class ResourcesService(ResourceHandlers, ConditionHandlers, DeclaredHandlers):
         return messages + await self._find_misfit_conditions(classes)
 
 
-def _format_time(now: float) -> str:
+def _format_time(clock: TrustedClock, now: float) -> str:
     """Convert a time on the event loop's clock to an RFC 3339 timestamp."""
-    return format_time(wall_clock.now() - timedelta(seconds=asyncio.get_running_loop().time() - now))
+    return format_time(clock.now() - timedelta(seconds=asyncio.get_running_loop().time() - now))
 
 
 async def main(context: ComponentContext) -> None:
@@ -121,7 +123,8 @@ async def main(context: ComponentContext) -> None:
         settings_from_node_config(local.settings, debugger.min_deadline()), write_jitter=jittered(1.0)
     )
     background = Background()
-    machine = ResourcesMachine(local.node, secrets.token_hex(8), settings, _format_time)
+    clock = TrustedClock(context.bus)
+    machine = ResourcesMachine(local.node, secrets.token_hex(8), settings, partial(_format_time, clock))
     machine.versions.names.learn(local.nodes.values())
     alerts = track_alerts(machine)
     runner = EffectRunner(context.bus, machine, background, context.kept)
@@ -129,10 +132,10 @@ async def main(context: ComponentContext) -> None:
     router = ChangeRouter(context.bus, context.local.node, runner, cluster, background)
     node = Node(local.node, local.node_name, local.cluster_name, local.state_dir)
     health_classes = HealthClasses(context.bus, machine.versions, await context.run_blocking(load_descriptions))
-    monitor = HealthMonitor(context, node, health_classes, settings, background, _format_time)
+    monitor = HealthMonitor(context, node, health_classes, settings, background, machine.format_time, clock)
     health = HealthQueries(context.bus, local.node, monitor, machine.versions, settings)
     boot = Boot(context, machine, runner, cluster, background, monitor)
-    responder = Responder(context.bus, background, node, runner.feed, monitor.sent_alerts.note)
+    responder = Responder(context.bus, background, node, runner.feed, monitor.sent_alerts.note, clock.now)
     runner.on("respond", responder.respond)
     runner.on("log_transition", responder.log_transition)
     runner.on("bad_condition", lambda body: log.warning("cannot evaluate condition %(name)s: %(reason)s", body))

@@ -140,7 +140,8 @@ class Boot:
                 self._feed(ControllerGone(name, stopped[name]))
             self._start_waiting_for(names)
             self._background.start(
-                watch_conditions(context.bus, self._announce_definitions), "following the conditions"
+                watch_conditions(context.bus, self._health.clock, self._announce_definitions),
+                "following the conditions",
             )
             async for event in client_events:
                 if event.welcome:

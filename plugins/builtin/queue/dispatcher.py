@@ -12,6 +12,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from typing import TypeVar
 
@@ -48,11 +49,12 @@ WITHHELD_POLL_SECONDS = 0.25
 class Dispatcher:
     """One term as the queues' writer. It ends with the first commit that fails."""
 
-    def __init__(self, storage: Storage, machine: QueueMachine) -> None:
+    def __init__(self, storage: Storage, machine: QueueMachine, now: Callable[[], datetime]) -> None:
         self.on_patterns: Callable[[Collection[str]], None] = lambda patterns: None
         """Called with the subscribed patterns when `run` starts and whenever they change, and with none at its end."""
         self._storage = storage
         self._machine = machine
+        self._now = now
         self._has_ended = False
         self._has_requests = asyncio.Event()
         self._uncommitted: list[asyncio.Future[None]] = []
@@ -61,15 +63,15 @@ class Dispatcher:
         self._polls: dict[Subject, set[asyncio.Event]] = {}
 
     @classmethod
-    async def take_over(cls, storage: Storage) -> Dispatcher:
-        """Shut out all earlier dispatchers, and load the jobs and subscriptions."""
+    async def take_over(cls, storage: Storage, now: Callable[[], datetime]) -> Dispatcher:
+        """Shut out all earlier dispatchers, and load the jobs and subscriptions. `now` gives the queues' time."""
         await storage.take_over()
         machine = QueueMachine(is_held=storage.is_held, last_number=storage.number_bound)
         async for key, record in storage.read_jobs():
             machine.table.load(key, record)
         async for queue, pattern in storage.read_subscriptions():
             machine.table.load_subscription(queue, pattern)
-        return cls(storage, machine)
+        return cls(storage, machine, now)
 
     async def put(self, jobs: list[Submission]) -> list[Admission]:
         """Add jobs in their order, over several commits if they are large. Raises NoQuorum."""
@@ -109,7 +111,7 @@ class Dispatcher:
         self._uncommitted.append(committed)
         self._has_requests.set()
         table = self._machine.table
-        table.now = covey.now().timestamp()
+        table.now = self._now().timestamp()
         changed_before = table.changed_bytes
         try:
             return operation(self._machine)
@@ -144,7 +146,7 @@ class Dispatcher:
                 elapsed = clock() - last_tick
                 if elapsed >= TICK_SECONDS:
                     last_tick += elapsed
-                    self._machine.table.now = covey.now().timestamp()
+                    self._machine.table.now = self._now().timestamp()
                     self._machine.tick(min(elapsed, MAX_TICK_SECONDS))
                 await self._commit()
         finally:

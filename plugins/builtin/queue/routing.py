@@ -34,9 +34,10 @@ UPGRADE_POLL_SECONDS = 5.0
 class Router:
     """Takes each request to the dispatcher."""
 
-    def __init__(self, bus: covey.Connection, node: int, plain_events: PlainEvents) -> None:
+    def __init__(self, bus: covey.Connection, node: int, plain_events: PlainEvents, clock: covey.TrustedClock) -> None:
         self._bus = bus
         self.plain_events = plain_events
+        self.clock = clock
         self._node = node
         self._primary: int | None = None
         self._dispatcher: Dispatcher | None = None
@@ -79,12 +80,13 @@ class Router:
     async def dispatch(self) -> None:
         """Run the dispatcher on this node until cancelled, and start a new one after each error."""
         retry = covey.RetryDelay(0.1, 5.0)
+        await self.clock.wait_until_checked()
         while True:
             try:
                 if not await self.is_in_use():
                     await self._in_use.wait()
                 storage = await Storage.open(self._bus)
-                self._dispatcher = await Dispatcher.take_over(storage)
+                self._dispatcher = await Dispatcher.take_over(storage, self.clock.now)
                 self._dispatcher.on_patterns = self.plain_events.watch
                 self._wake_requests()
                 retry.reset()

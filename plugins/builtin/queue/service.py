@@ -314,7 +314,10 @@ class QueueService:
         A cluster that has never used queues has no dispatcher, so `operation` then runs on an empty `QueueMachine`.
         """
         if not await self._router.is_in_use():
-            return operation(QueueMachine())
+            await self._router.clock.wait_until_checked()
+            machine = QueueMachine()
+            machine.table.now = self._router.clock.now().timestamp()  # An app's first slot is computed from it.
+            return operation(machine)
         lane = (verb, arguments.get("queue", ""))
         return await self._router.route(
             request, verb, arguments, result_type, lambda dispatcher: dispatcher.execute(operation, lane)
@@ -357,9 +360,11 @@ async def main(context: covey.ComponentContext) -> None:
     context.bus.inherits_headers = False
     context.bus.relays_errors = True  # Clients must see the dispatcher's own errors, to know what they can repeat.
     reserved_names = ReservedNames(context.bus)
-    router = Router(context.bus, context.local.node, PlainEvents(context.bus, reserved_names))
+    clock = covey.TrustedClock(context.bus)
+    router = Router(context.bus, context.local.node, PlainEvents(context.bus, reserved_names), clock)
     service = QueueService(context.bus, router, reserved_names)
-    async with context.bus.serve(SERVICE, service):
+    async with asyncio.TaskGroup() as tasks, context.bus.serve(SERVICE, service):
+        tasks.create_task(clock.follow())
         await context.ready(SERVICE, f"doctor.{SERVICE}")
         routing = asyncio.create_task(context.run_on_primary(router.dispatch, on_change=router.set_primary))
         try:

@@ -1,6 +1,6 @@
 """All jobs in memory, with their indexes and the changes that have yet to be stored. Pure: no I/O.
 
-There are two clocks. `now` is the wall clock, for delays and retention, which must outlast a restart. `uptime` is the
+There are two clocks. `now` is the trusted time, for delays and retention, which must outlast a restart. `uptime` is the
 sum of the machine's ticks, for leases and timeouts. It starts again with each machine, so neither an outage nor a
 wrong clock takes a job from its worker.
 """

@@ -21,7 +21,7 @@ FINDING = {"Code": "x", "Severity": "warning", "Message": "jobs wait", "Hint": "
 async def test_a_line_names_the_node_and_repeats_nothing(cls, values, details, caplog) -> None:
     node = Mock(number=1)
     node.name = "web"
-    responder = Responder(Mock(), Mock(), node, Mock(), Mock())
+    responder = Responder(Mock(), Mock(), node, Mock(), Mock(), Mock())
     alert = Mock(
         condition=Condition(cls=cls, event=""),
         record=Record("full", "", cls, "1-a", {"Name": "x"}, 1),

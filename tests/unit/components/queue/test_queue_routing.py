@@ -14,7 +14,7 @@ CLIENT = Mock(service="client", budget=5.0, headers={})
 
 
 def router_on_node_2(bus: Mock) -> routing.Router:
-    router = routing.Router(bus, 2, Mock())
+    router = routing.Router(bus, 2, Mock(), Mock())
     router.set_primary(1)
     return router
 
