@@ -14,13 +14,14 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence, Set
 from concurrent.futures import BrokenExecutor, ProcessPoolExecutor, ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from .episode import run_episode
 from .known import KNOWN_FAULTS
 from .sites import SITES
-from .steps import Step, draw_steps, parse_steps
+from .steps import KINDS, Step, draw_steps, parse_steps
 from .world import Violation
 
 STEPS_PER_EPISODE = 20
@@ -38,9 +39,14 @@ class Episode(NamedTuple):
     steps: Sequence[Step]
 
 
-def episode_of(seed: int) -> Episode:
+def episode_of(seed: int, included: Sequence[str] = ()) -> Episode:
+    """Draw an episode, and add one step of each `included` kind that works on its site."""
     site = "daemons" if seed % DAEMON_EPISODE_INTERVAL == DAEMON_EPISODE_INTERVAL - 1 else "inline"
-    return Episode(f"seed-{seed}", site, draw_steps(seed, site, STEPS_PER_EPISODE))
+    steps, rng = draw_steps(seed, site, STEPS_PER_EPISODE), random.Random(seed)
+    for name in included:
+        if KINDS[name].site in (None, site):
+            steps.insert(rng.randint(0, len(steps)), KINDS[name].draw(rng))
+    return Episode(f"seed-{seed}", site, steps)
 
 
 def run_isolated(site: str, steps: Sequence[Step], logs: Path, wanted: Set[str] = frozenset()) -> list[Violation]:
@@ -143,6 +149,8 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--duration", type=float, default=600, help="seconds after which no further episode begins")
     parser.add_argument("--workers", type=int, default=len(os.sched_getaffinity(0)), help="concurrent episodes")
     parser.add_argument("--shorten", type=float, default=SHORTEN_SECONDS, help="seconds for shortening each failure")
+    drawn = [name for name, kind in KINDS.items() if kind.weight]
+    parser.add_argument("--include", nargs="+", default=(), choices=drawn, metavar="STEP", help="add to each episode")
     parser.add_argument("--replay", type=Path, help="run the steps in this file instead")
     parser.add_argument("--site", choices=SITES, default="inline", help="where --replay runs them")
     parser.add_argument("--output", type=Path, default=Path(".venv/explore"), help="the directory for failures")
@@ -162,7 +170,7 @@ def main() -> int:
     first = random.randrange(10**6) if arguments.seed is None else arguments.seed
     deadline = time.monotonic() + arguments.duration
     seeds = itertools.takewhile(lambda seed: seed == first or time.monotonic() < deadline, itertools.count(first))
-    exploration.run(map(episode_of, seeds), arguments.workers)
+    exploration.run(map(partial(episode_of, included=arguments.include), seeds), arguments.workers)
     exploration.report(arguments.shorten)
     return int(bool(exploration.unknown))
 

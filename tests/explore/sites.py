@@ -31,6 +31,7 @@ from covey.testing import Clock, Cluster
 from support.failover.flags import kill_guard, remove_cgroups
 from support.failover.ledger import put_ledger
 from support.nodes.fake_packages import put_package
+from support.nodes.wrong_clocks import wrong_clocks
 
 from .directory import CALLS, ENTRIES
 from .disks import Disks
@@ -191,6 +192,8 @@ class InProcess(Site):
         self._clock = Clock()
         self._clock.loop.fastest = CLOCK_SPEEDUP
         self.disks = Disks(self._clock.loop)
+        self.clock_errors: dict[str, float] = {}
+        """The seconds by which each host's wall clock is ahead."""
         self._daemons: dict[str, tuple[asyncio.Task[None], asyncio.Event]] = {}
         self._commands = 0
         self._power_losses = Counter[str]()
@@ -198,7 +201,7 @@ class InProcess(Site):
 
     def run(self, main: Coroutine[Any, Any, T]) -> T:
         async def run_with_guards() -> T:
-            with self._own_boot_ids():
+            with self._own_boot_ids(), wrong_clocks(_running_node) as self.clock_errors:
                 async with hosted_guards():
                     return await main
 

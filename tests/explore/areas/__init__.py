@@ -5,6 +5,7 @@ from .alerts import Alerts
 from .applications import Applications
 from .apps import Apps
 from .calls import Calls
+from .clocks import Clocks
 from .commands import Commands
 from .declared import Declared
 from .edits import Edits
@@ -36,6 +37,7 @@ from .replicas import Replicas
 from .rollouts import Rollouts
 from .services import Services
 from .short_pauses import ShortPauses
+from .slow_stops import SlowStops
 from .streams import Streams
 from .waiting import Waiting
 
@@ -75,6 +77,8 @@ AREAS = (
     OneUseNames,
     Queues,
     Apps,
+    Clocks,
+    SlowStops,
     Applications,
     Recorders,
     Logs,
