@@ -79,6 +79,10 @@ def alerted(node: HostedNode) -> list[str]:
     return sorted(alert["key"]["Name"] for alert in condition["fired"])
 
 
+def nightly_jobs(node: HostedNode) -> list[tuple[str, str]]:
+    return [(job["id"], job["state"]) for job in node.call("covey-queue", "jobs", queue="nightly")["jobs"]]
+
+
 def start_nightly_app(node: HostedNode, runs: list[str]) -> asyncio.Task[None]:
     """Start an app whose next slot is in about twelve hours."""
     app, is_ready = covey.App("shop"), asyncio.Event()
@@ -119,7 +123,9 @@ def test_a_primary_whose_clock_steps_hands_over_and_decides_nothing(
     app = start_nightly_app(first, runs)
     delayed = first.run(first.bus.queue("chores").put(delay=3600))
     advance_until(first, lambda: len(list(tmp_path.glob("*.backup"))) == 3)
-    backups, slots = sorted(tmp_path.iterdir()), first.call("covey-queue", "jobs", queue="nightly")["jobs"]
+    advance_until(first, lambda: nightly_jobs(first))
+    backups = sorted(tmp_path.iterdir())
+    slots = nightly_jobs(first)
     first.clock.advance("2s")  # The first node has been alone, and has yet to compare its clock.
 
     for error in ERRORS:
@@ -142,7 +148,7 @@ def test_a_primary_whose_clock_steps_hands_over_and_decides_nothing(
         receiver.requests.clear()
         assert first.run(delayed.state()) == "delayed"
         assert sorted(tmp_path.iterdir()) == backups
-    assert [job["id"] for job in first.call("covey-queue", "jobs", queue="nightly")["jobs"]] == [slots[0]["id"]]
+    assert nightly_jobs(first) == slots
     assert runs == []
     app.cancel()
     first.run(asyncio.wait([app]))
