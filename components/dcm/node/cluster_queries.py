@@ -223,7 +223,8 @@ async def query_definition_status(
     """Ask each endpoint in turn whether this node is still defined. Works with a revoked key.
 
     Only responses for this exact definition and key count, with "unknown" as the fallback. Returns None if there are
-    none; `problems` collects the errors by endpoint.
+    none; `problems` collects the errors by endpoint. A node without a quorum repeats this for as long as that lasts, so
+    the failures are logged only for debugging.
     """
     unknown: DefinitionStatus | None = None
     for target in targets:
@@ -231,14 +232,14 @@ async def query_definition_status(
         try:
             status = await _call_verdict(bus, target, cluster_id, node)
         except CoveyError as error:
-            log.info("cannot get the status of this node's definition from %s: %s", endpoint, error)
+            log.debug("cannot get the status of this node's definition from %s: %s", endpoint, error)
             if problems is not None:
                 problems[target] = error
             continue
         status = msgspec.structs.replace(status, reported_by=endpoint)
         if status.state in ("defined", "gone") and (status.definition_id, status.key) == (node.definition_id, node.key):
             return status
-        log.info("%s reports an inconclusive status for this node's definition: %s", endpoint, status.state)
+        log.debug("%s reports an inconclusive status for this node's definition: %s", endpoint, status.state)
         if (status.state, status.definition_id) == ("unknown", node.definition_id):
             unknown = status
     return unknown
