@@ -136,7 +136,7 @@ async def test_a_node_that_begins_to_rejoin_during_its_probes_has_not_lost_quoru
         sources.is_leaving = True
         return "a reason", "a hint"
 
-    sources = HealthSources(Mock(local=Mock(settings={}), run_blocking=AsyncMock(side_effect=OSError)))
+    sources = HealthSources(Mock(local=Mock(settings={}), run_blocking=AsyncMock(side_effect=OSError)), Mock())
     sources.quorate = False
     monkeypatch.setattr(sources, "_explain_lost_quorum", explain)
     (row,) = (await sources.read("NodeHealth", brief=False)).rows
