@@ -13,8 +13,6 @@ from .host import BROKEN, UNITS, Host
 
 SLOW_CHANGE_SECONDS = 12.0
 SLOW_SET_UP_SECONDS = 12.0
-SLOW_STOP_SECONDS = 16.0
-"""For each unit, so a service of three needs 48 s."""
 
 UNDISCOVERED = "undiscovered"
 """A key that no host has. A read of it sets the flag of this name."""
@@ -177,8 +175,7 @@ class SimulatedHost(covey.Controller):
         self._host.start_unit(unit)
 
     async def _stop(self, unit: str) -> None:
-        if self._host.runs(unit) and self._host.has("slow-stops"):
-            await asyncio.sleep(SLOW_STOP_SECONDS)
+        await self._wait_while(f"stop-hangs.{unit}")
         if self._host.has(f"hung.{unit}"):
             self._host.record("failed-stop", unit)
             await self._wait_while(f"hung.{unit}")

@@ -18,6 +18,8 @@ from .services import Services, units_of
 SLOW_UNIT, FAST_UNIT = "db", "relay"
 QUEUE = "probes"
 
+UNIT_STOP_SECONDS = 16.0
+"""This is within the deadline of an action, and a service of three units needs 48 s."""
 JOB_SECONDS = 5.0
 """The longest time from the put of a job to its result."""
 TAKEOVER_SECONDS = 20.0
@@ -39,10 +41,9 @@ class SlowStops(Area):
             checks = [world.spawn(self._probe_queue(name)) for name in others[:2]]
             checks.append(world.spawn(self._expect_takeover(others)))
             checks.append(world.spawn(self._expect_no_false_alert(node)))
-            world.hosts[node].set_flag("slow-stops", True)
+            checks.append(world.spawn(self._delay_stops(node)))
             started_at = world.now()
             await self._leave(node, way, others[0])
-            world.hosts[node].set_flag("slow-stops", False)
             await cancel_all(checks)
         world.log.info("the slow stop of %s was judged, and took %.0f s", node, world.now() - started_at)
         await world.repair()
@@ -69,9 +70,22 @@ class SlowStops(Area):
         world, faults = self.world, self.world.area(Faults)
         with world.disturbed.during([node]), world.dismissed.during([node]):
             if way == "offline":
-                await world.area(Commands).run(other, f"node offline --wait {node}")
+                await world.area(Commands).run(other, f"node offline --wait --timeout 120 {node}")
             else:
                 await faults.stop_daemon(node, None)
+
+    async def _delay_stops(self, node: str) -> None:
+        """Let the slow service's units stop one by one. The controller's own sleep would not be on the site's clock."""
+        host, units = self.world.hosts[node], self.world.area(Services).units_beside(SLOW_UNIT)
+        for unit in units:
+            host.set_flag(f"stop-hangs.{unit}", True)
+        try:
+            for unit in reversed(units):
+                await asyncio.sleep(UNIT_STOP_SECONDS)
+                host.set_flag(f"stop-hangs.{unit}", False)
+        finally:
+            for unit in units:
+                host.set_flag(f"stop-hangs.{unit}", False)
 
     async def _probe_queue(self, node: str) -> None:
         world = self.world
