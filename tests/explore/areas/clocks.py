@@ -41,6 +41,7 @@ class Clocks(Area):
             await world.buses[name].queue(QUEUE).put(delay=DAY)
         if at_boot:
             await faults.lose_power(name, None)
+            world.tags.add("wrong-clock")
         world.site.clock_errors[name] = error
         if at_boot:
             await faults.repair()

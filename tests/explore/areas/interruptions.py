@@ -75,7 +75,8 @@ class Interruptions(Area):
             if world.now() > back_at + ALERT_LASTS_SECONDS / 2:  # The faults have lasted too long to tell.
                 return
             if world.now() > back_at + ALERT_WITHIN_SECONDS and world.is_calm():
-                world.report("interruption-without-alert", f"{name} is back after `{' '.join(end[1:])}`")
+                kind = f"interruption-without-alert{world.circumstances('wrong-clock')}"
+                world.report(kind, f"{name} is back after `{' '.join(end[1:])}`")
                 return
             await asyncio.sleep(3)
         world.log.info("the interruption of %s by `%s` has an alert", name, " ".join(end[1:]))
