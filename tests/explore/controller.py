@@ -175,6 +175,7 @@ class SimulatedHost(covey.Controller):
         self._host.start_unit(unit)
 
     async def _stop(self, unit: str) -> None:
+        await self._wait_while(f"stop-hangs.{unit}")
         if self._host.has(f"hung.{unit}"):
             self._host.record("failed-stop", unit)
             await self._wait_while(f"hung.{unit}")
