@@ -286,7 +286,7 @@ def _summarize_stopped(situation: Situation) -> Summary:
     if situation.state.active:
         return _summarize_unconfirmed_stop(situation, cause)
     for node in sorted(situation.members):
-        if (status := situation.status(node)) and status.phase not in ("stopped", "probing"):
+        if (status := situation.status(node)) and status.is_active:
             return Summary("stopping", node, f"{cause}, and {node} {ACTIVITY[status.phase]}")
     if cause == SHUTDOWN:
         return Summary("waiting", reason=f"{cause}; it starts a few seconds after the quorum has returned")

@@ -63,7 +63,7 @@ class Manager:
         self._mirror = mirror
         self._link = GuardLink(context.local.state_dir, context.options.watchdog, self.changed)
         node = context.local.node_name
-        planner = Planner(context, mirror)
+        planner = Planner(context, mirror, self.changed)
         self._planner = planner
         self._history = History(context.bus, node)
         self._shared = Shared(
@@ -82,6 +82,8 @@ class Manager:
         self._wakes = {name: asyncio.Event() for name in ("agents", "plans", "report", "events")}
         self._lease: covey.Lease | None = None
         self._silent_since: dict[str, float] = {}
+        self._left_active: dict[str, Status] = {}
+        """The last status of each paused or blocked service that this leaving node has not stopped."""
 
     def changed(self) -> None:
         for event in (*self._wakes.values(), *(agent.wake for agent, _ in self._agents.values())):
@@ -192,6 +194,8 @@ class Manager:
                 if task.done():
                     task.result()
                     del self._agents[name]
+                    if shared.leaving and (last := self._link.latest(name)) and last.is_active:
+                        self._left_active[name] = replace(last, instance=None)
                     self._planner.forget(name)
                     self._history.forget(name)
                     shared.taker.forget(name)
@@ -250,7 +254,11 @@ class Manager:
         return statuses
 
     def _member(self) -> Member:
-        """Return the report. Starts wait for all probes, so a node that cannot probe reports *missing*."""
+        """Return the report.
+
+        Starts wait for the probes of all nodes that report. So a node that cannot probe reports *missing*, and a
+        leaving node goes on reporting the services that it is done with, while the others are still stopping.
+        """
         statuses = self.statuses()
         mirror = self._mirror
         now = covey.lease_clock()
@@ -259,7 +267,9 @@ class Manager:
         for name, since in self._silent_since.items():
             situation = mirror.situation(name)
             known = (situation.definition.fingerprint, situation.state.epoch)
-            if self._link.problem or now >= since + STATUS_TIMEOUT_SECONDS:
+            if self._shared.leaving and name not in self._agents:
+                statuses[name] = self._left_active.get(name, Status("stopped", *known))
+            elif self._link.problem or now >= since + STATUS_TIMEOUT_SECONDS:
                 problem = self._link.problem or "its guard or its controllers do not respond; see its log"
                 statuses[name] = Status("stopped", *known, missing=problem)
             elif name in self._planner.waits:

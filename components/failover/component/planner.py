@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import defaultdict
+from collections.abc import Callable
 from contextlib import suppress
 
 import covey
@@ -45,14 +47,19 @@ class NodeRenamed(Exception):
 class Planner:
     """`plans` and `hosts` have an entry for each service that this node must look after, unless it is in `waits`."""
 
-    def __init__(self, context: covey.ComponentContext, mirror: Mirror) -> None:
+    def __init__(
+        self, context: covey.ComponentContext, mirror: Mirror, planned: Callable[[], None] = lambda: None
+    ) -> None:
+        """`planned` is called as soon as an update has changed one plan, since another may take long or fail."""
         self.plans: dict[str, Plan] = {}
         self.hosts: dict[str, HostFacts] = {}
         self.waits: dict[str, Wait] = {}
         self._context = context
         self._mirror = mirror
         self._node = context.local.node_name
-        self._lock = asyncio.Lock()  # A slow update must not overwrite the result of a later one.
+        self._planned = planned
+        self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
+        """By service. A slow update must not overwrite the result of a later one."""
         self._known_resources: set[ResourceRef] = set()
         self._begin_wait_for_controllers()
 
@@ -67,6 +74,7 @@ class Planner:
     def forget(self, name: str) -> None:
         self.plans.pop(name, None)
         self.hosts.pop(name, None)
+        self._locks.pop(name, None)
 
     async def update(self, *, everything: bool) -> bool:
         """Plan all services, or those whose definitions have changed. Return whether anything may have changed."""
@@ -82,13 +90,11 @@ class Planner:
             raise NodeRenamed(self._node)
         waits = await self._find_waits(due)
         ready = [name for name in due if name not in waits]
-        for name in ready:
-            await self._plan(name)
-            if plan := self.plans.get(name):
-                is_lab = self._context.local.settings.get("lab", False)
-                self.hosts[name] = inspect_host(plan.definition, self._context.options.watchdog, is_lab=is_lab)
+        errors = await asyncio.gather(*map(self._update_service, ready), return_exceptions=True)
         waits_changed = waits != self.waits
         self.waits = waits
+        if error := next(filter(None, errors), None):
+            raise error
         # Without services, the new list of online nodes is still a change.
         return waits_changed or bool(ready) or not due
 
@@ -100,6 +106,15 @@ class Planner:
                 await self._plan(name)
         except (covey.CoveyError, TimeoutError) as error:
             log.warning("%s: using earlier settings, because the current ones cannot be read: %r", name, error)
+
+    async def _update_service(self, name: str) -> None:
+        before = self.plans.get(name)
+        await self._plan(name)
+        if plan := self.plans.get(name):
+            is_lab = self._context.local.settings.get("lab", False)
+            self.hosts[name] = inspect_host(plan.definition, self._context.options.watchdog, is_lab=is_lab)
+        if plan != before:
+            self._planned()
 
     def _is_planned(self, name: str, definition: Definition) -> bool:
         return name in self.plans and self.plans[name].definition == definition
@@ -130,7 +145,7 @@ class Planner:
                 await call_dcm(self._context.bus, timeout=CONTROLLERS_TIMEOUT_SECONDS).controllers_catch_up()
 
     async def _plan(self, name: str) -> None:
-        async with self._lock:
+        async with self._locks[name]:
             definition = self.definitions().get(name)
             last = self.plans.get(name)
             if definition is not None:

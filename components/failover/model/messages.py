@@ -195,6 +195,11 @@ class Status(StatusSummary, frozen=True):
     """Whether the lock has this node's name, although nothing shows that this host has taken it since it booted."""
 
     @property
+    def is_active(self) -> bool:
+        """Whether the node is known to have active resources of the service."""
+        return self.phase not in ("probing", "stopped")
+
+    @property
     def has_replica(self) -> bool:
         """Whether an instance is yet to stop. One that has failed to is only logged, since it accepts no writes."""
         instance = self.instance

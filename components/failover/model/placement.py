@@ -203,7 +203,7 @@ class Situation(ServiceRecords):
     @property
     def active_nodes(self) -> list[str]:
         """The nodes that report active resources, even if those are of another definition."""
-        return sorted(node for node in self.members if self._report(node).phase not in ("probing", "stopped"))
+        return sorted(node for node in self.members if self._report(node).is_active)
 
     def status(self, node: str) -> Status | None:
         """Return a node's status. One that predates the definition or the epoch counts as probing."""
@@ -403,6 +403,8 @@ class Situation(ServiceRecords):
         if self.formers:
             return f"its resources may still be active as part of the service {self.formers[0]}"
         for other in sorted(self.members.keys() - {ignoring}):
+            if self._has_dropped_status(other) and not ignoring:
+                continue  # A holder serves on meanwhile, since a successor of 0.8.0 would wait for that node.
             phase = self._phase(other)
             if phase != "stopped" and (other, phase) != (node, "found"):
                 return f"{other} {ACTIVITY[phase]}"
@@ -414,6 +416,11 @@ class Situation(ServiceRecords):
         if self.replication:
             return self.replication.obstacle(node, [other for other in self.members if not self.unfit_host(other)])
         return ""
+
+    def _has_dropped_status(self, node: str) -> bool:
+        """Return whether a leaving node of 0.8.0 or earlier is done with the service, and so no longer reports it."""
+        member = self.members[node]
+        return member.leaving and self.name not in member.services
 
     def _doubt_about_last_run(self, node: str, ignoring: str) -> str:
         """Return why the service may still be active on a host that has run it before, or ""."""
