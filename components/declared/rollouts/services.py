@@ -106,10 +106,20 @@ def summarize(records: ServiceRecords) -> Service:
         run=f"{records.name}:{stored.token}",
         failures=failures,
         has_failed_everywhere=bool(failures) and not can_run,
-        has_ever_run=bool(stored.proven),
+        has_ever_run=_has_ever_run(stored),
         watched=_identify(records.definition.watched),
         unfit=frozenset(node for node in records.members if records.current_report(node).unmet),
     )
+
+
+def _has_ever_run(stored: State) -> bool:
+    """Return whether a service has worked, or may have.
+
+    A daemon serves before its start action has returned and its node has recorded it as `proven`. A planned stop in
+    that time prevents the record, so a start that has ended without a failure counts too.
+    """
+    has_last_run_ended = bool(stored.owner) and (stored.stopped or not stored.active)
+    return bool(stored.proven) or (has_last_run_ended and not stored.failure)
 
 
 def _is_kept_down(stored: State) -> bool:

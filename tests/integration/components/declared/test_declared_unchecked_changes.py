@@ -1,0 +1,52 @@
+"""Whether the nodes undo a change with which a stopped failover service does not start."""
+
+import json
+
+import pytest
+from covey.testing import clock, cluster
+from support.failover.valves import define, valves, wait_until_running
+from support.nodes.hosted_commands import with_commands
+
+__all__ = ["clock", "cluster", "valves"]  # fixtures
+
+pytestmark = pytest.mark.slow
+
+
+def wait_for_rollout(node, state):
+    node.wait(
+        f"a rollout that is {state}", lambda status: status["state"] == state, ask=("resources", "rollout_status")
+    )
+
+
+def test_a_service_that_was_stopped_during_its_first_start_gets_its_earlier_file_back(valves, cluster):
+    node, _ = with_commands(cluster(2, controllers={"valves": {}, "file": {}}))
+    files = [valves.settings / name for name in ("n1", "n2")]
+
+    def apply(text):
+        site = {
+            "class": "File",
+            "values": {"Content": text},
+            "per_node": {file.name: {"Path": str(file)} for file in files},
+            "on_change": [{"class": "Valve", "key": "fast", "action": "Reload"}],
+            "rollout": {"at_once": 1},
+        }
+        node.call("dcm", "cluster_apply", text=json.dumps({"covey": 1, "resources": {"site": site}}), timeout=60)
+
+    node.clock.advance("2s")
+    apply("good")
+    wait_for_rollout(node, "complete")
+    valves.held.add("Start fast")
+    define(node, fast={"restarts": 0})
+    wait_until_running(node, valves, "n1.fast")
+    node.call("failover", "stop", name="fast", wait=False)
+    node.wait("the stop", lambda row: row["state"] != "starting", ask=("failover", "why"), name="fast")
+    valves.held.clear()
+    node.call("failover", "stop", name="fast", timeout=60)
+    assert "proven" not in node.call("registry", "get", key="/failover/state/fast")["value"]
+
+    apply("typo")
+    wait_for_rollout(node, "waiting")
+    assert [file.read_text() for file in files] == ["typo", "typo"]
+    node.call("failover", "start", name="fast", wait=False)
+    wait_for_rollout(node, "halted")
+    node.wait("the earlier files", lambda _: [file.read_text() for file in files] == ["good", "good"])
