@@ -23,7 +23,8 @@ async def inspect_nodes(
     """Ask all nodes about services that may not be defined yet. The result is None for a node that does not respond."""
 
     async def inspect(node: NodeStatus) -> Inspection | None:
-        if node.state == "offline":
+        is_leaving = node.name in mirror.members and mirror.members[node.name].leaving
+        if node.state == "offline" or is_leaving:  # A leaving node never reports that its component is ready.
             return None
         with suppress(covey.CoveyError):
             return await _inspect_node(bus, node.number, definitions)

@@ -1,6 +1,7 @@
 """No service waits for an unrelated one."""
 
 import pytest
+from covey.components.failover.component import inspection
 from covey.components.interfaces.failover import MEMBERS
 from covey.testing import clock, cluster
 from support.failover.valves import PATIENCE_SECONDS, define, valves, wait_until_running
@@ -15,7 +16,7 @@ def reported_phases(node, name):
     return {service: status.get("phase") for service, status in report["services"].items()}
 
 
-def test_a_slow_stop_on_a_leaving_node_holds_up_no_other_service(valves, cluster):
+def test_a_slow_stop_on_a_leaving_node_holds_up_no_other_service(valves, cluster, monkeypatch):
     node, leaving, _ = cluster(3, controllers={"valves": {}})
     on_second = {"nodes": ["n2", "n1", "n3"]}
     define(node, slow=on_second | {"stop_timeout": "2m"}, fast=on_second, other={"nodes": ["n1", "n3"]})
@@ -31,6 +32,7 @@ def test_a_slow_stop_on_a_leaving_node_holds_up_no_other_service(valves, cluster
 
     node.call("failover", "clear", name="other")  # This outdates all reports about that service.
     assert node.call("failover", "move", name="other", to="n3", timeout=PATIENCE_SECONDS)["node"] == "n3"
+    monkeypatch.setattr(inspection, "INSPECT_TIMEOUT_SECONDS", 600.0)  # Waiting for n2 would exceed the apply's time.
     define(node, new={"nodes": ["n3"]})
     wait_until_running(node, valves, "n2.slow", "n1.fast", "n3.other", "n3.new")
 
