@@ -11,7 +11,7 @@ import click
 
 from ...components.client.operations.hazards import announcing_pending_fencings, guarding
 from ...components.client.operations.operation import Operation
-from ...errors import LeasesUnavailable, NoQuorum, NoService, NotOnline, NoVerb, Timeout
+from ...errors import BadArguments, LeasesUnavailable, NoQuorum, NoService, NotOnline, NoVerb, Timeout
 from ..cluster.confirmation import create_change, run_confirmed
 from ..core.command_types import CommandGroup
 from ..core.file_arguments import input_name, read_text
@@ -89,14 +89,6 @@ async def _call_and_wait(session: Session, request: Callable[[FailoverMethods], 
 
 def _run_waiting(request: Callable[[FailoverMethods], Awaitable[Service]], goal: str) -> int:
     return run_query(lambda session: _call_and_wait(session, request, goal), _row, timeout=WAIT_TIMEOUT_SECONDS)
-
-
-def _run_returning(request: Callable[[FailoverMethods], Awaitable[list[Service]]], timeout: float = 10.0) -> int:
-    async def announce_and_call(session: Session) -> list[Service]:
-        async with announcing_pending_fencings(session):
-            return await _call(session, request)
-
-    return run_query(announce_and_call, _table, timeout=timeout)
 
 
 def _table(services: list[Service]) -> list[Block]:
@@ -365,7 +357,12 @@ def standby(node: str, wait: bool, if_safe: bool) -> int:
 @click.argument("node")
 def unstandby(node: str) -> int:
     """Let a node run services again. Only those with `failback` move back to it."""
-    return _run_returning(lambda failover: failover.unstandby(name=node))
+
+    async def request(session: Session) -> list[Service]:
+        async with announcing_pending_fencings(session):
+            return await _call(session, lambda failover: failover.unstandby(name=node))
+
+    return run_query(request, _table)
 
 
 @command.subcommand("history", examples=["covey failover history", "covey failover history web"])
@@ -397,18 +394,31 @@ def pause(name: str | None) -> int:
 @command.subcommand("resume", examples=["covey failover resume", "covey failover resume web"])
 @click.argument("name", required=False)
 @click.option("--force", is_flag=True, help="Fence a node that does not report, and set aside a copy promoted by hand.")
-def resume(name: str | None, force: bool) -> int:
+@_wait_option("the services run")
+def resume(name: str | None, force: bool, wait: bool) -> int:
     """Manage a paused service, or all of them, again.
 
-    It is probed on all nodes, and adopted without a restart where it is running.
+    It is probed on all nodes, and adopted without a restart where it is running. Otherwise it is started. The command
+    fails if a service does not run afterwards, unless an operator has stopped that service.
 
     If its node can be fenced, that node must report first. The command waits up to a minute for that, and otherwise
     leaves the service paused. It also stays paused while an instance that was promoted by hand runs as a primary.
     """
-    if force:
-        return _run_returning(lambda failover: failover.resume(name=name, force=True), WAIT_TIMEOUT_SECONDS)
-    # A node before 0.3.0 lacks the argument `force`.
-    return _run_returning(lambda failover: failover.resume(name=name), WAIT_TIMEOUT_SECONDS)
+
+    async def request(session: Session) -> list[Service]:
+        async with announcing_pending_fencings(session):
+            try:
+                goal = f"{name or 'each service'} runs"
+                return await _call_and_wait(session, lambda each: each.resume(name=name, force=force, wait=wait), goal)
+            except BadArguments:  # This node lacks `FailoverCapability.RESUME_OUTCOMES`.
+                if wait:
+                    session.warnings.append("this node's release does not report the outcome; see `covey failover ls`")
+            if force:
+                return await _call(session, lambda failover: failover.resume(name=name, force=True))
+            # A node before 0.3.0 lacks the argument `force`.
+            return await _call(session, lambda failover: failover.resume(name=name))
+
+    return run_query(request, _table, timeout=WAIT_TIMEOUT_SECONDS)
 
 
 @command.subcommand("clear", examples=["covey failover clear web", "covey failover clear web --force"])

@@ -112,6 +112,9 @@ class FailoverCapability:
     START_OUTCOMES = Capability("0.8.0")
     """The method `start_outcomes`."""
 
+    RESUME_OUTCOMES = Capability("0.9.0")
+    """The argument `wait` of the method `resume`."""
+
 
 # Registry keys and locks
 

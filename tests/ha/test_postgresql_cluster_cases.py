@@ -271,7 +271,7 @@ def test_a_reset_of_all_settings_just_before_a_power_loss_loses_no_commit(case: 
             db.observe(0.5)
             db.hosts.power_off(db.owner)
         if manager == "paused":
-            db.covey("failover resume db")
+            db.covey("failover resume db --no-wait")
         db.wait_for_takeover_or_alert(db.owner)
 
 

@@ -91,6 +91,15 @@ def check_started(situation: Situation) -> bool:
     return has_started(situation)
 
 
+def has_resumed(situation: Situation, *, awaits_owner: bool) -> bool:
+    """The condition of `resume`. `awaits_owner` allows for a node that has just restarted, and does not report yet."""
+    if situation.stop_reason:
+        return True  # It is not meant to run.
+    if awaits_owner and situation.is_left_unattended and not situation.held:
+        return False
+    return check_started(situation)
+
+
 def has_arrived(situation: Situation, node: str) -> bool:
     """The condition of `move`."""
     check_not_held(situation)

@@ -70,7 +70,7 @@ POLL_SECONDS = 0.05
 """Seconds between reads while a call waits for its effect."""
 
 RESUME_WAIT_SECONDS = 60.0
-"""How long `resume` waits for a node that would be fenced. It takes at most half of the call's timeout."""
+"""How long `resume` waits for the report of a service's node. It takes at most half of the call's timeout."""
 
 PROBE_WAIT_SECONDS = 15.0
 """How long the end of a hold waits for new probes. A service does not start until they have finished."""
@@ -514,12 +514,16 @@ class FailoverService:
         return [row.name for row in rows if row.paused_for == node]
 
     @covey.verb(covey.Role.OPERATOR)
-    async def resume(self, request: covey.Request, *, name: str | None = None, force: bool = False) -> list[Service]:
+    async def resume(
+        self, request: covey.Request, *, name: str | None = None, force: bool = False, wait: bool = False
+    ) -> list[Service]:
         """Manage a paused service (default: all) again. It is probed everywhere and adopted where it runs.
 
         Without `force`, a service stays paused while that would get its node fenced. The call waits for such a node,
         and is refused if it does not report in time. The other services are resumed all the same. It is also refused
         for a service with a copy that was promoted by hand.
+
+        With `wait`, it then waits until the services run, and fails if one will not.
         """
 
         def change(situation: Situation) -> State:
@@ -537,6 +541,8 @@ class FailoverService:
             for each in pending:
                 if each.name not in endangered:
                     rows[each.name] = await self._change(request, "resume", each.name, change)
+            if not endangered and wait:
+                return await self._wait_for_resumed(names, owners_due_at=0.0 if force else deadline)
             if not endangered:
                 return [rows[each] for each in names]
             if covey.lease_clock() >= deadline:
@@ -665,6 +671,23 @@ class FailoverService:
         if service.node == node:
             message = f"{node} is not in standby, because no replica of {name} has all of its writes"
             raise covey.Refused(message, f"see `covey failover why {name}`")
+
+    async def _wait_for_resumed(self, names: Sequence[str], owners_due_at: float) -> list[Service]:
+        """Wait for the outcome of each service. Raises Failed, with all that will not run."""
+
+        def has_resumed(situation: Situation) -> bool:
+            return outcomes.has_resumed(situation, awaits_owner=covey.lease_clock() < owners_due_at)
+
+        rows = []
+        errors = []
+        for name in names:
+            try:
+                rows.append(await self._wait_until(name, has_resumed))
+            except covey.Failed as error:
+                errors.append(error)
+        if errors:
+            raise covey.Failed("the pause has ended, but " + "; ".join(each.message for each in errors), errors[0].hint)
+        return rows
 
     async def _endangered_owners(self, mirror: Mirror, situations: Sequence[Situation]) -> dict[str, str]:
         """Return, by paused service, the owner that could be fenced for its silence if the service were resumed."""
