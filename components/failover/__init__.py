@@ -29,7 +29,7 @@ FINDINGS = {
     "matches the service's selector, and lacks a fence device although other matching nodes have one.",
     "doctor.failover_unsafe": "A resource of a failover service can be active without covey knowing, for example "
     "because systemd starts it at boot, the node's watchdog does not protect it, or a setting of a replicated "
-    "resource undermines its guarantees.",
+    "resource undermines its guarantees. Or its long `lease` does not protect it on a node with `isolation: inline`.",
     "doctor.fence_device": "A fence device has failed a check from a node that would use it. If the node that it "
     "fences is lost, its services may stay down. See `covey failover fence NODE --test`.",
 }

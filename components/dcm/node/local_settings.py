@@ -59,6 +59,7 @@ def _component_settings(config: Any) -> dict[str, Any]:
     sections["folder"] = str(getattr(config, "directory", ""))  # relative paths in options start here
     key = getattr(config.security, "key", None)
     sections["middleware"] = list(getattr(config, "middleware", ()))
+    sections["isolation"] = str(getattr(config, "isolation", ""))
     sections["lab"] = bool(getattr(config, "lab", False))
     sections["security"] = {"mode": str(config.security.mode), "key": str(key.file) if key else ""}
     return sections

@@ -7,7 +7,7 @@ import os
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import covey
 import msgspec
@@ -18,6 +18,7 @@ from ...interfaces.resource_states import is_unit
 from ...interfaces.resources import call_resources
 from ..host.watchdog import inspect_watchdog
 from ..model.messages import Digests, Hazard, Status
+from ..model.placement import Situation
 from ..model.resources import is_address, is_delegated, is_mount, narrow_source, observe_unit, observed_hazards
 from ..model.settings import digest_settings
 
@@ -29,6 +30,15 @@ WATCHDOG_TAKEN = (
     Hazard("takeover", "each start fails while another program uses the watchdog", _FREE_WATCHDOG),
 )
 """The first is always a finding. The second keeps the node from counting as a spare."""
+
+LONG_LEASE_SECONDS = 30.0
+"""A `lease` of this length or more is taken as an attempt to survive a stall of the node."""
+
+INLINE_NODE = Hazard(
+    "unsafe",
+    "a long lease does not protect it from a stalled state disk, which can block a node with `isolation: inline`",
+    "use `isolation: process` in that node's file",
+)
 
 
 @dataclass(frozen=True)
@@ -45,9 +55,21 @@ class HostFacts:
     mount: ResourceRef | None = None
 
 
-def inspect_host(definition: Definition, watchdog: str | None, *, is_lab: bool = False) -> HostFacts:
+def inspect_own_host(context: covey.ComponentContext, situation: Situation, definition: Definition) -> HostFacts:
+    """Check this node for a service's present or planned definition."""
+    settings = context.local.settings
+    may_run_here = replace(situation, definition=definition).allows(context.local.node_name)
+    runs_inline = may_run_here and settings.get("isolation") == "inline"
+    return inspect_host(definition, context.options.watchdog, is_lab=settings.get("lab", False), is_inline=runs_inline)
+
+
+def inspect_host(
+    definition: Definition, watchdog: str | None, *, is_lab: bool = False, is_inline: bool = False
+) -> HostFacts:
     """Check the host, without touching the service's resources."""
     hazards = list(_takeover_hazards(definition))
+    if is_inline and (definition.lease or 0.0) >= LONG_LEASE_SECONDS:
+        hazards.append(INLINE_NODE)
     watchdog_problem = inspect_watchdog(watchdog) if watchdog else ""
     if watchdog_problem:
         hazards.append(_watchdog_hazard(watchdog_problem))

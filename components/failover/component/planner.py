@@ -17,7 +17,7 @@ from ...interfaces.failover import Definition, ResourceRef
 from ...interfaces.resources import call_resources
 from ..model.messages import Plan, Source, Wait
 from ..model.resources import narrow_source, only_adds_files
-from .hazards import HostFacts, inspect_host
+from .hazards import HostFacts, inspect_own_host
 from .mirror import Mirror
 
 log = logging.getLogger(__name__)
@@ -111,8 +111,7 @@ class Planner:
         before = self.plans.get(name)
         await self._plan(name)
         if plan := self.plans.get(name):
-            is_lab = self._context.local.settings.get("lab", False)
-            self.hosts[name] = inspect_host(plan.definition, self._context.options.watchdog, is_lab=is_lab)
+            self.hosts[name] = inspect_own_host(self._context, self._mirror.situation(name), plan.definition)
         if plan != before:
             self._planned()
 

@@ -54,7 +54,7 @@ from .device_checks import DeviceChecks, device_findings
 from .device_section import MAX_DEVICES, inspect_devices
 from .effects import Prediction, predict, predict_relabelling, without_nodes
 from .fencer import Fencer
-from .hazards import collect_hazards, inspect_host, inspect_settings, inspect_units
+from .hazards import collect_hazards, inspect_own_host, inspect_settings, inspect_units
 from .history import new_event, read_history, record_event
 from .hold_plan import steps_after_hold
 from .longest_pause import explain_longest_pause
@@ -203,14 +203,15 @@ class FailoverService:
     async def inspect(self, *, services: dict[str, Definition]) -> Inspection:
         """Return this node's `version`, and its `hazards` and `digests` for each definition. Nothing is changed."""
         hazards = {}
-        has_device = self._context.local.node_name in (await self._load()).fenceable
+        mirror = await self._load()
+        has_device = self._context.local.node_name in mirror.fenceable
         watchdog = self._context.options.watchdog
         # A guard may have started the timer itself. It then knows better, and reports that with its services.
         is_taken = bool(watchdog) and not has_guard(self._context.local.state_dir) and is_watchdog_running(watchdog)
         digests = await asyncio.gather(*(inspect_settings(self._context, each) for each in services.values()))
         for name, definition in services.items():
             status = Status(hazards=tuple(await inspect_units(self._context, definition)))
-            host = inspect_host(definition, watchdog, is_lab=self._context.local.settings.get("lab", False))
+            host = inspect_own_host(self._context, mirror.situation(name), definition)
             hazards[name] = collect_hazards(host, status, has_fence_device=has_device, watchdog_taken=is_taken)
         return Inspection(VERSION, hazards, dict(zip(services, digests, strict=True)))
 

@@ -50,7 +50,8 @@ class Hazard(msgspec.Struct, frozen=True):
     """Something about a node that undermines a guarantee.
 
     *unprotected*: a failed stop cannot be enforced there. *takeover*: the node may be unable to take the service over.
-    *unsafe*: a resource can be active without covey knowing. *invalid*: the same, and a new definition is refused.
+    *unsafe*: a resource can be active without covey knowing, or a setting does not give the protection that it should.
+    *invalid*: the same, and a new definition is refused.
     """
 
     kind: Literal["unprotected", "takeover", "unsafe", "invalid"]

@@ -6,6 +6,7 @@ import asyncio
 import fcntl
 import json
 import os
+import re
 import signal
 from collections.abc import Callable, Container
 from contextlib import suppress
@@ -151,8 +152,9 @@ def events(flags: FlagResources) -> list[tuple[str, str]]:
 
 
 def findings(node: Node) -> set[str]:
-    """Return the codes of failover's findings, without the one that depends on the user who runs the tests."""
-    listed = [each for each in node.call("dcm", "doctor", timeout=60) if "Delegate=yes" not in each["message"]]
+    """Return the codes of failover's findings, without those that depend on the tests' user or their isolation."""
+    listed = node.call("dcm", "doctor", timeout=60)
+    listed = [each for each in listed if not re.search("Delegate=yes|isolation: inline", each["message"])]
     return {each["code"] for each in listed if "failover" in each["code"]}
 
 

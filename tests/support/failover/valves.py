@@ -71,10 +71,10 @@ def valves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cluster: object) -> 
     module.held.clear()
 
 
-def define(node: HostedNode, **services: dict[str, Any]) -> None:
-    """Define services with these settings. Each consists of the valve of its name."""
+def define(node: HostedNode, **services: dict[str, Any]) -> Any:
+    """Define services with these settings, and return the apply's result. Each consists of the valve of its name."""
     section = {name: {"resources": [{"class": "Valve", "key": name}], **each} for name, each in services.items()}
-    node.call("dcm", "cluster_apply", text=json.dumps({"covey": 1, "failover": section}), timeout=60)
+    return node.call("dcm", "cluster_apply", text=json.dumps({"covey": 1, "failover": section}), timeout=60)
 
 
 def wait_until_running(node: HostedNode, valves: Any, *expected: str) -> None:
