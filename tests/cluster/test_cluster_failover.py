@@ -40,7 +40,7 @@ def test_adoption_moves_pause_and_node_offline_keep_one_owner(start_flags) -> No
     assert "doctor.failover_paused" in findings(first)
     assert second.stop() == 0
     block_until(lambda: not has_guard(second.state), "the guard to exit")
-    failover(first, "resume")
+    failover(first, "resume", "--no-wait")
     flags.wait_for_row(first, lambda row: "left running on n2 during a pause" in row["reason"])
     second.start()
     flags.wait(first, "running", "n2")

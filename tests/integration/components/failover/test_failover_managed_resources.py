@@ -68,7 +68,7 @@ def test_a_pause_allows_maintenance_on_its_node_until_it_is_resumed(flags: Hoste
     (flags.folder / "delay-start.n1.a").touch()
     starting, queued = (run_action(owner, action, owner, "--detach").data for action in ("Start", "Stop"))
     assert queued["state"] == "queued"
-    assert owner.covey("failover", "resume", "web").code == 0
+    assert owner.covey("failover", "resume", "web", "--no-wait").code == 0
     (flags.folder / "delay-start.n1.a").unlink()
     assert owner.covey("resource", "wait", starting["run"]).code == 0
     assert owner.covey("resource", "wait", queued["run"], "-o", "json").error["code"] == "resource.managed"
