@@ -50,7 +50,8 @@ class Hazard(msgspec.Struct, frozen=True):
     """Something about a node that undermines a guarantee.
 
     *unprotected*: a failed stop cannot be enforced there. *takeover*: the node may be unable to take the service over.
-    *unsafe*: a resource can be active without covey knowing. *invalid*: the same, and a new definition is refused.
+    *unsafe*: a resource can be active without covey knowing, or a setting does not give the protection that it should.
+    *invalid*: the same, and a new definition is refused.
     """
 
     kind: Literal["unprotected", "takeover", "unsafe", "invalid"]
@@ -193,6 +194,11 @@ class Status(StatusSummary, frozen=True):
     """The cause of a restart in place that is unfinished."""
     disowns_lock: bool = False
     """Whether the lock has this node's name, although nothing shows that this host has taken it since it booted."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the node is known to have active resources of the service."""
+        return self.phase not in ("probing", "stopped")
 
     @property
     def has_replica(self) -> bool:
