@@ -92,12 +92,13 @@ async def fetch_leading(bus: Client, timeout: float) -> Leading:
 
 async def read_nodes(bus: Client) -> list[RegistryEntry]:
     """Return the node definitions, retrying until the registry is readable."""
-    last_logged, retry = "", RetryDelay(*RETRY_DELAY_SECONDS)
+    logged_codes: set[str] = set()
+    retry = RetryDelay(*RETRY_DELAY_SECONDS)
     while True:
         try:
             return await read_prefix(bus, NODES_PREFIX)
         except CoveyError as error:
-            if str(error) != last_logged:  # A node may wait for hours, so each error is logged once.
-                last_logged = str(error)
+            if error.code not in logged_codes:  # A node may wait for hours, so each kind of error is logged once.
+                logged_codes.add(error.code)
                 log.info("the global configuration cannot be read yet: %s", error)
             await retry.wait()

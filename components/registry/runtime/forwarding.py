@@ -128,7 +128,7 @@ class RequestRouter:
         self._prompt_calls = 0  # How many of those should return promptly, which is all but watches.
         self._user_calls = 0  # How many of the prompt ones are users' reads and writes.
         self._slow_call_timer: asyncio.TimerHandle | None = None
-        self._last_logged_codes: dict[int, str] = {}  # By server.
+        self._logged_failures: set[tuple[int, str]] = set()  # Servers and error codes, since a primary was found.
 
     async def run(self) -> None:
         """Follow the primary until cancelled."""
@@ -637,8 +637,8 @@ class RequestRouter:
 
     def _log_failure(self, node: int, error: CoveyError) -> None:
         """Log a server's failure once per error code, because clients may retry a hundred times a second."""
-        level = logging.INFO if self._last_logged_codes.get(node) != error.code else logging.DEBUG
-        self._last_logged_codes[node] = error.code
+        level = logging.INFO if (node, error.code) not in self._logged_failures else logging.DEBUG
+        self._logged_failures.add((node, error.code))
         is_refusal = isinstance(error, Busy | Damaged | NotPrimary) and not error.details.get("in_doubt")
         outcome = "refused a request" if is_refusal else "did not respond"
         log.log(level, "node %s %s: %s", self.names[node], outcome, error)
@@ -660,7 +660,7 @@ class RequestRouter:
         if isinstance(effect, Publish):
             # While no primary is known, calls in flight may still succeed and the logged errors still apply.
             if self.discovery.has_primary:
-                self._last_logged_codes.clear()
+                self._logged_failures.clear()
                 for timeout, primary in self._remote_calls.items():
                     # A timeout that has already expired cannot be rescheduled.
                     if primary != self.leading.primary and not timeout.expired():
