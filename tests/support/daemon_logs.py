@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, suppress
+from functools import wraps
 from pathlib import Path
 
 import pytest
@@ -55,10 +56,12 @@ def following(directory: Path, pattern: str = "n[0-9]*.log") -> Iterator[None]:
 def pytest_configure(config: pytest.Config) -> None:
     create_node, close_cluster = Node.__init__, Cluster.close
 
+    @wraps(create_node)
     def create_and_follow(node: Node, *arguments, **options) -> None:
         create_node(node, *arguments, **options)
         _bytes_read[node.log] = 0
 
+    @wraps(close_cluster)
     def read_and_close(cluster: Cluster) -> None:
         for node in cluster:
             _finish(node.log)

@@ -50,7 +50,7 @@ COMMANDS = {
         Command("failover restart", "{service}", stops="service"),
         Command("failover standby", "{node}", stops="node", undo="failover unstandby {}"),
         Command("failover unstandby", "{node}"),
-        Command("failover pause", "{service}", undo="failover resume {}"),
+        Command("failover pause", "{service}", undo="failover resume --no-wait {}"),
         Command("failover resume", "{service}"),
         Command("failover clear", "{service}"),
         Command("failover undefine", "--yes {service}", stops="service"),
