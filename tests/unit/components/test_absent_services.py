@@ -14,7 +14,7 @@ from covey.components.failover.component.history import append_event, new_event,
 from covey.components.failover.component.inspection import inspect_nodes
 from covey.errors import KeyNotFound, NoService, NotFound
 
-MIRROR = SimpleNamespace(nodes={"n2": SimpleNamespace(number=2, state="online")})
+MIRROR = SimpleNamespace(nodes={"n2": SimpleNamespace(number=2, name="n2", state="online")}, members={})
 
 
 def context_with(error):

@@ -72,6 +72,7 @@ def test_the_local_configuration_has_the_form_that_components_expect(tmp_path: P
         "controllers": {},
         "components": {},
         "middleware": [],
+        "isolation": "",
         "lab": False,
         "log_levels": {},
         "security": {"mode": "open", "key": ""},
