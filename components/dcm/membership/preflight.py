@@ -48,7 +48,7 @@ def check_clock(node: int | None, subject: str, skew: float) -> Iterator[Finding
     if abs(skew) >= CLOCK_SKEW_LIMITS_SECONDS[0]:
         severity: Severity = "error" if abs(skew) >= CLOCK_SKEW_LIMITS_SECONDS[1] else "warning"
         direction = "ahead of" if skew > 0 else "behind"
-        hint = "synchronize the clocks with NTP (chrony, systemd-timesyncd)"
+        hint = "either clock may be the wrong one; synchronize both with NTP (chrony, systemd-timesyncd)"
         yield Finding(
             "doctor.clock", severity, node, f"the clock of {subject} is {abs(skew):.0f} s {direction} this node's", hint
         )
