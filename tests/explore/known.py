@@ -43,10 +43,7 @@ REPRODUCTIONS = {
         set_wrong_clock node=@owner error=-259200 at_boot=true seconds=27
         wait seconds=60
         """,
-        {
-            "interruption-without-alert/wrong-clock": "Failover dates an incident by the host's clock, so one on a "
-            "host with a wrong clock does not count as recent, and raises no alert."
-        },
+        {},
     ),
     "short-pauses": Reproduction(
         """

@@ -212,7 +212,8 @@ class HealthMonitor:
             if self._is_evaluating.is_set() and self._sources.moved_nodes != self._moved_nodes:
                 self._nodes_changed.set()
             if cls == NODE_HEALTH and cls in self.classes.available() and not self._is_moving:
-                self._own_alerts.evaluate(self._clock(), *table.rows(self._clock()))
+                (row,) = table.rows(self._clock())
+                self._own_alerts.evaluate(self._clock(), row, self.clock.now())
             failures = failures + 1 if table.listing.failure else 0
             delay = min(self._settings.backoff(failures), interval) if failures else interval
             read_at = self._clock()

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from ....bus import wall_clock
+from datetime import datetime
+
 from ....controllers.schema.classes import ClassDescription
 from ....controllers.schema.queries import Row
 from ....errors import BadExpression
@@ -19,9 +20,9 @@ class OwnAlerts:
         self._description = description
         self._evaluators: dict[tuple[str, str], Evaluator] = {}  # By name and digest of the condition.
 
-    def evaluate(self, now: float, row: Row) -> None:
+    def evaluate(self, now: float, row: Row, wall_time: datetime) -> None:
         """Evaluate the conditions on a new sample, which is a row of `resource ls`."""
-        reading = Reading(row.attributes, at=wall_clock.now())
+        reading = Reading(row.attributes, at=wall_time)
         for record in self._alerts.records():
             if record.id != row.id and record.is_unresolved and record.condition in self._alerts.conditions:
                 reason = "the node was renamed"

@@ -170,6 +170,7 @@ async def main(context: DcmContext) -> None:
             definer.run(),
             watcher.run(),
             StrandedHostRecorder(local_node).follow_refusals(),
+            local_node.clock.follow(),
             status.absences.run(),
             status.other_clusters.report_arrivals(),
             history.run(daemon),

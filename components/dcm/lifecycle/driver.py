@@ -698,7 +698,8 @@ class Daemon:
             node = local_node.replica.node
             kind: Kind = "moved" if self.machine.moving else "offline" if local_node.clusters.offline else "stopped"
             target = local_node.clusters.names().get(local_node.clusters.target or "", "") if kind == "moved" else ""
-            departure = Departure(kind, node.definition_id, local_node.boot_id, wall_clock.now().timestamp(), target)
+            now = local_node.clock.now().timestamp()
+            departure = Departure(kind, node.definition_id, local_node.boot_id, now, target)
             try:
                 await record_departure(local_node.bus, node.number, departure)
             except CoveyError as error:

@@ -21,6 +21,7 @@ from ....bus.rpc.client import Client
 from ....bus.transport.keys import load_keys
 from ....errors import CoveyError, KeyChanged, LocalDamaged, NotDefined, from_wire
 from ....plugins.hookspecs import IdentitySource
+from ...client.trusted_clock import TrustedClock
 from ..definitions import (
     BlockRecord,
     ClusterDefinition,
@@ -60,6 +61,7 @@ class LocalNode:
 
     def __init__(self, config: Any, state_dir: Path, bus: Client, sources: dict[str, IdentitySource]) -> None:
         self.bus = bus
+        self.clock = TrustedClock(bus)
         self.layout = Layout(state_dir)
         self.store = Store(self.layout)
         self.store.create_directories()

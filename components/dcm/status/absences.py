@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ....bus import models, wall_clock
+from ....bus import models
 from ....bus.rpc.timing.wakeups import wait_for_event
 from ....errors import CoveyError, Malformed
 from ...interfaces.dcm import call_dcm
@@ -255,7 +255,7 @@ class AbsenceMonitor:
     async def _assess_absent(
         self, node: NodeStatus, absence: _Absence, departure: Departure | None, maintain: bool, probe: bool
     ) -> NodeAssessment:
-        started_at, wall_time = self._clock(), wall_clock.now().timestamp()
+        started_at, wall_time = self._clock(), self._local_node.clock.now().timestamp()
         is_expected = self._is_in_join_grace(node.definition_id, absence)
         seems_down = assess_absence(node, departure, False, wall_time).state == "down"
         may_be_elsewhere = probe and (seems_down or maintain) and len(self._absences) <= MAX_LOCATED_NODES

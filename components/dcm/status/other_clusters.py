@@ -15,7 +15,6 @@ import logging
 from contextlib import suppress
 from typing import get_args
 
-from ....bus import wall_clock
 from ....bus.messages import Role
 from ....bus.rpc.services.service import Request, verb
 from ....errors import CoveyError, NotFound
@@ -94,7 +93,7 @@ class OtherClusters:
         if stored is not None and not stored.applies_to(node.definition_id, member.boot_id if member else None):
             stored = None
         response = await self._ask(node, wait)
-        departure = infer_departure(stored, response, node, cluster_id, wall_clock.now().timestamp())
+        departure = infer_departure(stored, response, node, cluster_id, self._local_node.clock.now().timestamp())
         # The revision keeps a late response from replacing what the node has recorded since.
         with suppress(CoveyError):
             if departure is None and stored is not None:

@@ -219,7 +219,7 @@ class Agent:
         ]
         if before.restart and not state.restart:
             await shared.refresh_plan(self.name)
-        state = state.following(before, covey.now().timestamp())
+        state = state.following(before, shared.mirror.clock.now().timestamp())
         if not await shared.mirror.write(self.name, state, compare):
             return
         if cause := state.cause_of_restart(before):

@@ -387,4 +387,5 @@ class Fencer:
             store = partial(self._bus.registry.put, FENCED + node, msgspec.to_builtins(fenced))
             await covey.RetryDelay(*RETRY).until_success(store, partial(log.debug, "cannot store the fencing: %s"))
         for name in sorted(released):
-            await record_event(self._bus, name, new_event(self._context.local.node_name, "fenced", detail))
+            event = new_event(mirror.clock, self._context.local.node_name, "fenced", detail)
+            await record_event(self._bus, name, event)

@@ -94,15 +94,16 @@ async def record_event(bus: covey.Connection, service: str, event: Event) -> Non
         log.warning("the history of %s lacks the event '%s: %s': %s", service, event.event, event.detail, error)
 
 
-def new_event(node: str, event: str, detail: str) -> Event:
-    return Event(round(covey.now().timestamp(), 3), node, event, detail[:MAX_DETAIL_LENGTH])
+def new_event(clock: covey.TrustedClock, node: str, event: str, detail: str) -> Event:
+    return Event(round(clock.now().timestamp(), 3), node, event, detail[:MAX_DETAIL_LENGTH])
 
 
 class History:
     """Queues this node's events until the registry takes them."""
 
-    def __init__(self, bus: covey.Connection, node: str) -> None:
+    def __init__(self, bus: covey.Connection, node: str, clock: covey.TrustedClock) -> None:
         self._bus = bus
+        self._clock = clock
         self._node = node
         self._unwritten: deque[tuple[str, Event]] = deque()
         self._last: dict[str, tuple[str, str]] = {}
@@ -114,13 +115,17 @@ class History:
         repeated = event == "failed" and self._last.get(service) == (event, detail)
         self._last[service] = event, detail
         if not repeated:
-            self._queue(service, new_event(self._node, event, detail))
+            self._queue(service, new_event(self._clock, self._node, event, detail))
 
     def record_recovery(self, service: str, recovery: Recovery) -> None:
         """Queue a guard's recovery. It keeps the guard's time, so a restarted component does not add it again."""
         self._last.pop(service, None)
         detail = recovery.detail[:MAX_DETAIL_LENGTH]
-        self._queue(service, Event(round(recovery.at, 3), self._node, RECOVERED, detail))
+        # The guard has only the host's clock. If that is wrong now, it may still have been right at the recovery.
+        now = self._clock.now().timestamp()
+        error = round(covey.now().timestamp() - now)
+        at = min(recovery.at, recovery.at - error, key=lambda each: abs(now - each))
+        self._queue(service, Event(round(at, 3), self._node, RECOVERED, detail))
 
     def forget(self, service: str) -> None:
         """Drop the last event of a service that this node no longer has. Its queued events stay."""

@@ -65,7 +65,7 @@ class Manager:
         node = context.local.node_name
         planner = Planner(context, mirror, self.changed)
         self._planner = planner
-        self._history = History(context.bus, node)
+        self._history = History(context.bus, node, mirror.clock)
         self._shared = Shared(
             node,
             context.bus,

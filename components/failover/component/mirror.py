@@ -67,9 +67,13 @@ class Mirror:
 
     `nodes`, `essential` and `absent_servers` date from `load_cluster`. The registry needs an *essential* node for a
     majority. `known_restore` is one that another mirror has seen already, so that its age carries over.
+    `clock` dates incidents and tells their age. Without it, the host's clock does.
     """
 
-    def __init__(self, bus: covey.Connection, known_restore: Restore | None = None) -> None:
+    def __init__(
+        self, bus: covey.Connection, known_restore: Restore | None = None, clock: covey.TrustedClock | None = None
+    ) -> None:
+        self.clock = clock or covey.TrustedClock(bus)
         self._definitions = covey.RegistryMirror[Definition](SERVICES, Definition)
         self._states = covey.RegistryMirror[State](STATES, State)
         self._devices = covey.RegistryMirror[Device](DEVICES, Device)
@@ -177,7 +181,7 @@ class Mirror:
         formers = {other for ref in definition.resources for other in self.users(ref)} - {name}
         unfenceable = self._unfenceable(name) if state.blocked else {}
         standby = frozenset(self.standby)
-        wall_time = covey.now().timestamp()
+        wall_time = self.clock.now().timestamp()
         is_overdue = bool(state.paused_at) and wall_time > state.paused_at + RESTART_OVERDUE_SECONDS
         recovery = self._recoveries.values.get(name)
         return Situation(

@@ -100,4 +100,6 @@ class RestartPauses:
                 continue
             # If the comparison fails, the mirror is about to change, and this is called again.
             if await mirror.write(name, situation.state.resumed(), mirror.unchanged(name)):
-                await record_event(self._context.bus, name, new_event(node, "command", "resume, after a restart"))
+                await record_event(
+                    self._context.bus, name, new_event(mirror.clock, node, "command", "resume, after a restart")
+                )

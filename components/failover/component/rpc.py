@@ -499,7 +499,8 @@ class FailoverService:
         def change(situation: Situation) -> State:
             check_restartable(situation, affected=is_affected(situation))
             if explain.summary(situation)[0] == "running" and is_affected(situation):
-                return replace(situation.state, paused=True, paused_for=node, paused_at=covey.now().timestamp())
+                now = self._mirror.clock.now().timestamp()
+                return replace(situation.state, paused=True, paused_for=node, paused_at=now)
             return situation.state
 
         async with self._restart_pauses.pausing():
@@ -626,7 +627,7 @@ class FailoverService:
         return UndefinedService(name, stopped=not state.active)
 
     async def _load(self, name: str | None = None) -> Mirror:
-        mirror = await Mirror(self._bus, self._mirror.restore).load()
+        mirror = await Mirror(self._bus, self._mirror.restore, self._mirror.clock).load()
         if name is not None and name not in _service_names(mirror):
             known = ", ".join(sorted(mirror.definitions)[:20])
             hint = f"defined: {known}" if known else "define one with `covey failover define FILE`"
@@ -751,7 +752,9 @@ class FailoverService:
 
     async def _record(self, request: covey.Request, name: str, command: str, argument: str) -> None:
         detail = f"{command} {argument}".strip() + f", by uid {request.uid}"
-        await record_event(self._bus, name, new_event(self._context.local.node_name, "command", detail))
+        await record_event(
+            self._bus, name, new_event(self._mirror.clock, self._context.local.node_name, "command", detail)
+        )
 
     async def _record_failed_fencing(self, request: covey.Request, mirror: Mirror, node: str, problem: str) -> None:
         """Write to the audit log, and to the history of the services that may be active on the node."""
@@ -759,7 +762,9 @@ class FailoverService:
         detail = f"fencing {node}, by uid {request.uid}, failed: {problem}"
         for name, state in sorted(mirror.states.items()):
             if node in state.blocked or outcomes.is_active_on(mirror.situation(name), node):
-                await record_event(self._bus, name, new_event(self._context.local.node_name, "failed", detail))
+                await record_event(
+                    self._bus, name, new_event(self._mirror.clock, self._context.local.node_name, "failed", detail)
+                )
 
     async def _audit(self, request: covey.Request, what: str, outcome: str = "done", **about: Any) -> None:
         try:

@@ -23,7 +23,7 @@ from .section import FailoverSection
 
 async def main(context: covey.ComponentContext) -> None:
     """Serve `failover` and manage this node's services until cancelled."""
-    mirror = Mirror(context.bus)
+    mirror = Mirror(context.bus, clock=covey.TrustedClock(context.bus))
     wake = asyncio.Event()
     restart_pauses = RestartPauses(context, mirror)
     restore_marker = RestoreMarker(context.bus, mirror)
@@ -66,6 +66,7 @@ async def main(context: covey.ComponentContext) -> None:
     ):
         await context.ready("failover", "doctor.failover")
         jobs = (
+            mirror.clock.follow(),
             restart_pauses.run(),
             restore_marker.run(),
             checks.run(),

@@ -17,6 +17,7 @@ from covey.bus.server.broker_service import BrokerService
 from covey.components.daemon.process import test_harness
 from covey.components.daemon.process.test_harness import Clock, HostedCluster, HostedNode
 from covey.components.dcm.membership import preflight_probes
+from covey.components.dcm.status import absences
 from covey.testing import clock, cluster
 from support.http_receiver import Receiver, http_receiver
 from support.nodes.wrong_clocks import wrong_clocks
@@ -191,3 +192,18 @@ def test_a_single_node_follows_its_clock_at_once(cluster: Start, errors: dict[st
     assert queue_error(node) == 24 * 60
     node.clock.advance("3s")
     assert alerted(node) == []
+
+
+@pytest.mark.parametrize(("wrong", "error"), [("n1", 30 * DAY), ("n3", 30 * DAY), ("n3", -3 * DAY)])
+def test_a_stopped_daemon_has_its_time_to_return_whichever_clock_is_wrong(
+    cluster: Start, errors: dict[str, float], wrong: str, error: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, _, third = cluster(nodes=3)
+    first.clock.advance("2s")
+    errors[wrong] = error
+    advance_until(first, lambda: alerted(first) == [wrong])
+    third.call("dcm", "node_offline", wait=True, operator=False, timeout=60)  # A stopping daemon leaves like this.
+    assert [node["state"] for node in first.call("dcm", "node_assess")] == ["online", "online", "offline"]
+    monkeypatch.setattr(absences, "RESTART_GRACE_SECONDS", 5.0)
+    first.clock.advance("6s")
+    assert [node["state"] for node in first.call("dcm", "node_assess")] == ["online", "online", "down"]

@@ -10,8 +10,9 @@ import pytest
 from covey.components.client.groups import GroupEvents
 from covey.components.failover.component.device_checks import DeviceChecks
 from covey.components.failover.component.fencer import Fencer
-from covey.components.failover.component.history import append_event, new_event, read_history
+from covey.components.failover.component.history import append_event, read_history
 from covey.components.failover.component.inspection import inspect_nodes
+from covey.components.failover.model.messages import Event
 from covey.errors import KeyNotFound, NoService, NotFound
 
 MIRROR = SimpleNamespace(nodes={"n2": SimpleNamespace(number=2, name="n2", state="online")}, members={})
@@ -29,7 +30,7 @@ def context_with(error):
     [
         pytest.param(lambda context: read_history(context.bus, "web"), ([], 0), id="read the history"),
         pytest.param(
-            lambda context: append_event(context.bus, "web", new_event("n1", "stopped", "")), None, id="add to it"
+            lambda context: append_event(context.bus, "web", Event(0.0, "n1", "stopped", "")), None, id="add to it"
         ),
         pytest.param(lambda context: Fencer(context, MIRROR)._has_departed(MIRROR, "n2"), False, id="find a departure"),
     ],

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.components.client.trusted_clock import TrustedClock
 from covey.components.dcm.status import absences
 from covey.components.dcm.status.absences import AbsenceMonitor, assess_absence
 from covey.components.interfaces.health import ClusterStatus, NodeStatus
@@ -41,6 +42,7 @@ class Observer:
 
     def __init__(self) -> None:
         self.bus = self
+        self.clock = TrustedClock(self)
         self.boot_id = "boot-1"
         self.replica = SimpleNamespace(nodes=SimpleNamespace(nodes={node.number: node for node in WITHOUT_N2.nodes}))
         self.phase = ""

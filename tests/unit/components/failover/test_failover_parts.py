@@ -6,6 +6,7 @@ import errno
 import struct
 import subprocess
 import sys
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -143,3 +144,12 @@ def test_a_service_waits_for_another_that_may_have_its_resources_active() -> Non
         situation = mirror.situation("www")
         assert situation.formers == formers
         assert ("part of the service web" in situation.obstacle("n1")) == bool(formers)
+
+
+@pytest.mark.parametrize("error", [-3 * 86_400, 30 * 86_400])
+def test_a_move_is_recent_by_the_trusted_time(error: float) -> None:
+    trusted = covey.now() - timedelta(seconds=error)
+    mirror = Mirror(Mock(), clock=Mock(now=lambda: trusted))
+    for age, expected in ((599, "from n1 to n2"), (601, "")):
+        mirror.states = {"web": State("n2", moved="from n1 to n2", moved_at=trusted.timestamp() - age)}
+        assert mirror.situation("web").recent_move == expected
