@@ -173,6 +173,7 @@ class NodeHandlers:
                 if number is None or not self._rpc.is_remote(number):
                     self._require_same_cluster(request)
                     self._local_node.require_replica()
+                    self._rpc.require_no_shutdown()
                     self._daemon.feed(lifecycle_events.OnlineRequested(self._local_node.is_server, new_id()))
                     return self._own_state()
             return await self._rpc.forward(number, lambda dcm: dcm.node_online())

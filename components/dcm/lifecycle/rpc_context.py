@@ -33,6 +33,8 @@ class RpcContext:
         self.local_node = local_node
         self.daemon = daemon
         self.cluster_lock = asyncio.Lock()  # held while deciding which cluster this node is in
+        self.running_shutdowns = 0
+        """How many runs of `cluster offline` this node is carrying out."""
         self.waiting_for = ""
         """What enrolment is waiting for, if anything."""
         self.other_clusters: Callable[[], list[str]] = list
@@ -82,6 +84,14 @@ class RpcContext:
         self.local_node.require_replica()
         if self.daemon.machine.state != "online":
             raise NotOnline(f"this node is {self.daemon.machine.state}, and only an online node can {action}")
+
+    def require_no_shutdown(self) -> None:
+        """Raise Busy while this node carries out `cluster offline`, which would undo a request to come online."""
+        if self.running_shutdowns:
+            raise Busy(
+                f"{self.local_node.require_replica().node.name} is still taking the cluster offline",
+                "`covey cluster offline` carries on even if it was interrupted; repeat this when it has finished",
+            )
 
     async def require_peer(self, request: Request, cluster_id: str) -> None:
         """Raise Denied unless both the caller and this node are defined to the cluster."""

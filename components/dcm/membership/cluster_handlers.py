@@ -9,7 +9,7 @@ import msgspec
 from ....bus.messages import Role
 from ....bus.rpc.driver import Background
 from ....bus.rpc.services.service import Request, verb
-from ....errors import CoveyError, Failed, NotFound, NotOnline, Refused
+from ....errors import Busy, CoveyError, Failed, NotFound, NotOnline, Refused
 from ...interfaces.dcm import call_dcm
 from ...interfaces.nodes import DefinedCluster, ErrorSummary, ListedCluster, NodeOutcome, UndefinedCluster
 from ..definitions import check_name_not_id
@@ -127,6 +127,8 @@ class ClusterHandlers:
         name = self._local_node.require_replica().name_of(number)
         try:
             response = await self._rpc.forward(number, lambda dcm: dcm.node_online())
+        except Busy:
+            raise  # That node is taking the cluster offline, so the other nodes' outcomes would not last.
         except CoveyError as error:
             if cluster := error.details.get("cluster"):
                 return NodeOutcome(number, name, f"in {cluster}", None, other_cluster=cluster)

@@ -67,12 +67,16 @@ class Shutdown:
 
     async def run(self, *, may_delegate: bool) -> list[NodeOutcome]:
         """Return each node's outcome. The last is that of this node, which may only have begun to leave."""
-        status = await self._await_election()
-        if may_delegate and not status.quorate and (delegated := await self._delegate()):
-            return delegated
-        async with self.services_stopped(status):
-            results = [self._with_remainders(each) for each in await self._take_nodes_offline(status)]
-        return [*results[:-1], _with_warnings(results[-1], self._warnings)]
+        self._rpc.running_shutdowns += 1
+        try:
+            status = await self._await_election()
+            if may_delegate and not status.quorate and (delegated := await self._delegate()):
+                return delegated
+            async with self.services_stopped(status):
+                results = [self._with_remainders(each) for each in await self._take_nodes_offline(status)]
+            return [*results[:-1], _with_warnings(results[-1], self._warnings)]
+        finally:
+            self._rpc.running_shutdowns -= 1
 
     async def _await_election(self) -> ClusterStatus:
         """Return the cluster's status. An online node waits a little for a quorum, as a server may have just died."""

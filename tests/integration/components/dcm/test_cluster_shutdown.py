@@ -8,7 +8,7 @@ import json
 import pytest
 from covey.components.dcm.membership import shutdown
 from covey.components.dcm.membership.shutdown import Shutdown
-from covey.errors import Failed
+from covey.errors import Busy, Failed
 from covey.testing import clock, cluster
 from support.capabilities import hide_feature
 from support.failover.devices import Devices
@@ -65,6 +65,33 @@ def test_a_slow_service_stops_in_place_and_a_late_owner_is_not_fenced(pumps, clu
     stops = [event["detail"] for event in first.call("failover", "history") if event["event"] == "stopped"]
     assert [detail.partition("because ")[2] for detail in stops[-2:]] == ["the cluster was taken offline"] * 2
     assert not first.call("resources", "condition_show", name="service-down")["records"]
+
+
+@pytest.mark.parametrize("step", ["_wait_for_services", "_take_nodes_offline"])
+def test_cluster_online_is_refused_until_an_abandoned_shutdown_has_ended(pumps, cluster, monkeypatch, step):
+    first, second = with_commands(cluster(2, controllers={"pumps": {}}))
+    apply(first, f"{SERVICE}    nodes: [n2, n1]\n")
+    wait_for_state(first, "running")
+    reached, released, original = asyncio.Event(), asyncio.Event(), getattr(Shutdown, step)
+
+    async def held(self, status):
+        reached.set()
+        await released.wait()
+        return await original(self, status)
+
+    monkeypatch.setattr(Shutdown, step, held)
+    caller = first.clock.loop.create_task(first.bus.call("dcm", "cluster_offline", timeout=120))
+    first.run(reached.wait())
+    caller.cancel()
+    for node, method in ((second, "cluster_online"), (first, "cluster_online"), (first, "node_online")):
+        with pytest.raises(Busy, match="n1 is still taking the cluster offline"):
+            node.call("dcm", method)
+
+    released.set()
+    first.wait("the node to leave", lambda status: status["node_state"] == "offline")
+    assert [result["error"] for result in second.call("dcm", "cluster_online")] == [None, None]
+    first.wait("failover", bool, ask=("failover", "ls"))
+    assert wait_for_state(first, "running") == "n2"
 
 
 def test_all_instances_of_a_database_stop_and_none_is_promoted(ledger, cluster):
