@@ -66,6 +66,9 @@ _message_decoder = msgspec.msgpack.Decoder(AnyMessage | PeerMessage | DirectEndp
 NO_PRIMARY_GRACE_SECONDS = 2.0
 """Seconds without a primary after which requests fail immediately. A failover takes less."""
 
+OPENING_GRACE_SECONDS = 2.0
+"""Seconds that a new primary gets to open writes. After that, a write that it refuses fails immediately."""
+
 POLL_TIMEOUT_SECONDS = 5.0
 """Timeout in seconds for a `FindPrimary` poll. A node gets one at a time, so polls do not pile up at a slow one."""
 
@@ -300,7 +303,7 @@ class RequestRouter:
         failed_positions = [position for position, result in enumerate(results) if isinstance(result, Exception)]
         for position in failed_positions:
             results[position] = _decline_if_unapplied(transactions[position], results[position])
-        retry_positions = [position for position in failed_positions if isinstance(results[position], RETRYABLE_ERRORS)]
+        retry_positions = [position for position in failed_positions if self._is_retryable(results[position])]
         if not retry_positions or future.done():
             settle(future, results)
             return
@@ -328,7 +331,7 @@ class RequestRouter:
         if not isinstance(result, Exception) or future.done():
             settle(future, result)
             return
-        if not isinstance(result, RETRYABLE_ERRORS):
+        if not isinstance(result, CoveyError) or not self._is_retryable(result):
             settle(future, _decline_if_unapplied(request, result))
             return
         call = ForwardedCall(self._bus, self._cluster_id, request, rpc, started_at)
@@ -364,13 +367,9 @@ class RequestRouter:
                 if primary == self.discovery.node and self.local_engine is not None:
                     return await self.local_engine.execute(call.request, call.rpc)
                 return await self._call_remote(call, primary)
-            except RETRYABLE_ERRORS as error:
+            except (*RETRYABLE_ERRORS, ReadOnly, NoQuorum) as error:
                 if result := await self._handle_failed_attempt(call, primary, error):
                     return result
-            except (ReadOnly, NoQuorum) as error:
-                if call.may_have_changed_state:
-                    raise
-                raise _decline_if_unapplied(call.request, error) from None
             except RequestExpired as error:
                 # Otherwise each write would be sent twice for as long as this node's replica lags.
                 self.discovery.commit_index = max(self.discovery.commit_index, error.details.get("index", 0))
@@ -387,13 +386,25 @@ class RequestRouter:
                 renewed = replace(call.request, id=self._request_ids.generate())
                 call.request = replace(renewed, since=error.details["index"])
 
+    def _is_retryable(self, error: CoveyError) -> bool:
+        """Whether another attempt may succeed. A new primary refuses writes for a moment, until it has opened them."""
+        if type(error) is ReadOnly:  # Its subclass DiskFull lasts.
+            return self._loop.time() - self.discovery.epoch_seen_at < OPENING_GRACE_SECONDS
+        return isinstance(error, RETRYABLE_ERRORS)
+
     async def _handle_failed_attempt(
         self, call: ForwardedCall, primary: int, error: CoveyError
     ) -> TransferResult | None:
-        """Back off after a failed attempt. Return a result if a leadership transfer succeeded regardless."""
+        """Back off after a failed attempt, or raise. Return a result if a leadership transfer succeeded regardless."""
+        has_time_to_retry = call.seconds_to_wait > MAX_RETRY_DELAY_SECONDS + MIN_RETRY_SECONDS
+        if not isinstance(error, RETRYABLE_ERRORS):  # ReadOnly or NoQuorum.
+            if not (has_time_to_retry and self._is_retryable(error)):
+                raise error if call.may_have_changed_state else _decline_if_unapplied(call.request, error)
+            await asyncio.sleep(jittered(MAX_RETRY_DELAY_SECONDS))
+            return None
         call.was_rejected = True
         if isinstance(error, Busy):  # An earlier membership change is not committed yet, or a transfer is in progress.
-            if call.seconds_to_wait <= MAX_RETRY_DELAY_SECONDS + MIN_RETRY_SECONDS:
+            if not has_time_to_retry:
                 raise error
             await self._back_off(call, primary, error)
             return None

@@ -9,6 +9,7 @@ counts as lost after `max_missed_polls`, when its link closes, or when the local
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 from typing import Any
 
 import msgspec
@@ -64,6 +65,7 @@ class LeaderDiscovery:
         self.leading = NO_PRIMARY
         self.commit_index = 0  # The highest that a primary has reported. Its changes are not published.
         self.searching_since: float | None = None
+        self.epoch_seen_at = -inf  # When this node first followed a primary of the current epoch.
         self._from_replica = False  # The local replica names the primary, so no polls are needed.
         self._other_nodes: tuple[int, ...] = ()
         self._search_rounds = 0
@@ -167,7 +169,7 @@ class LeaderDiscovery:
             if leading.epoch < self._epoch or leading.generation < self._generation:
                 return
             if not self._from_replica or leading.epoch > self._epoch:
-                self._follow(leading, from_replica=False)
+                self._follow(now, leading, from_replica=False)
                 self._next_poll_at = now + self.settings.idle_poll_seconds
         elif source == self.leading.primary:
             if not self._from_replica and (leading.epoch >= self._epoch or not leading.primary):
@@ -176,7 +178,9 @@ class LeaderDiscovery:
         elif leading.primary not in (0, self._hint) and not self.has_primary and leading.epoch >= self._epoch:
             self._hint, self._next_poll_at = leading.primary, now
 
-    def _follow(self, leading: Leading, from_replica: bool) -> None:
+    def _follow(self, now: float, leading: Leading, from_replica: bool) -> None:
+        if leading.epoch > self._epoch:
+            self.epoch_seen_at = now
         self.commit_index = max(self.commit_index, leading.index)
         self.leading = msgspec.structs.replace(leading, index=0)
         self._epoch, self._from_replica = leading.epoch, from_replica
@@ -193,7 +197,7 @@ class LeaderDiscovery:
         leading = event.leading
         self._generation = max(self._generation, leading.generation)
         if leading.primary and leading.epoch >= self._epoch and leading.generation == self._generation:
-            self._follow(leading, from_replica=True)
+            self._follow(now, leading, from_replica=True)
         elif self._from_replica:
             self._lose_primary(now, leading.phase)
         elif not self.has_primary:

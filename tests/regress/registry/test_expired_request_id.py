@@ -10,6 +10,7 @@ from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request
 from covey.components.registry import messages
 from covey.components.registry.messages import Leading
+from covey.components.registry.runtime import forwarding
 from covey.components.registry.runtime.forwarding import RequestRouter
 from covey.errors import (
     CoveyError,
@@ -91,7 +92,10 @@ async def test_a_second_expiry_stays_in_doubt_if_the_new_id_may_have_been_applie
         ([Timeout("silent")], False),
     ],
 )
-async def test_a_write_is_declined_only_if_every_attempt_was(failures: list[CoveyError], expected: bool) -> None:
+async def test_a_write_is_declined_only_if_every_attempt_was(
+    failures: list[CoveyError], expected: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarding, "OPENING_GRACE_SECONDS", 0.0)
     with pytest.raises(type(failures[-1])) as caught:
         await write_after_failure(*failures)
     assert is_declined(caught.value) == expected
