@@ -17,7 +17,7 @@ from .operation import Operation
 
 if TYPE_CHECKING:
     from ...interfaces.cluster_file import Effect
-    from ...interfaces.health import ClusterStatus
+    from ...interfaces.health import ClusterStatus, NodeStatus
     from ...interfaces.maintenance import MaintenanceMethods
 
 Loss = Literal["node", "server", "services", "standby"]
@@ -54,16 +54,34 @@ def describe_effects(effects: Iterable[Effect]) -> list[str]:
     return [": ".join(filter(None, [f"{e.service} on {e.node} {describe_action(e)}", e.note])) for e in effects]
 
 
-def describe_lost_quorum(status: ClusterStatus, name: str) -> str:
-    """Return why the registry would be unavailable without a node, or ""."""
+async def predict_lost_quorum(operation: Operation, status: ClusterStatus, name: str, timeout: float) -> str:
+    """Return why the registry would be unavailable without a node, or "".
+
+    The other servers are asked for their states, since `status` shows a leaving node as online until it has left.
+    """
+    import asyncio
+
     voters = status.voters()
-    missing = [node.name for node in status.nodes if node.state != "online" or not voters.get(node.name)]
-    missing = [each for each in missing if each in voters and each != name]
-    if name not in voters or status.has_quorum_without({name, *missing}):
+    if name not in voters:
+        return ""
+
+    async def describe_absence(node: NodeStatus) -> str:
+        if node.state != "online" or not voters[node.name]:
+            return node.name
+        try:
+            state = (await operation.dcm(node=node.number, timeout=timeout).node_show()).state
+        except CoveyError as error:
+            return f"{node.name} ({error.message})"
+        return "" if state == "online" else f"{node.name} ({state})"
+
+    others = [node for node in status.nodes if node.name in voters and node.name != name]
+    absences = await asyncio.gather(*map(describe_absence, others))
+    missing = {node.name: text for node, text in zip(others, absences, strict=True) if text}
+    if status.has_quorum_without({name, *missing}):
         return ""
     if len(voters) == 1:
         return f"{name} is the only registry server"
-    cause = f"it already lacks {', '.join(missing)}" if missing else f"it has only {len(voters)} servers"
+    cause = f"it already lacks {', '.join(missing.values())}" if missing else f"it has only {len(voters)} servers"
     return f"the registry would lose its quorum without {name}, because {cause}"
 
 
@@ -209,7 +227,9 @@ async def _predict(
     """Return the hazards, and all effects on failover services."""
     others = [node.number for node in status.nodes if node.state == "online" and node.name not in names]
     has_quorum_to_lose = loss == "server" or (loss == "node" and others)
-    hazards = [text for name in names if has_quorum_to_lose and (text := describe_lost_quorum(status, name))]
+    timeout = min(PREDICT_TIMEOUT_SECONDS, operation.remaining_seconds / 3)
+    outages = [await predict_lost_quorum(operation, status, name, timeout) for name in names if has_quorum_to_lose]
+    hazards = [text for text in outages if text]
     absent = names if loss in ("node", "services") else []
     arguments: dict[str, Any] = {"standby": names} if loss == "standby" else {"absent": absent}
     arguments["loses_quorum"] = bool(hazards)

@@ -20,7 +20,7 @@ from ...interfaces.registry import call_registry
 from ..locks.client import Lock, read_holders
 from ..locks.queue import lock_prefix
 from . import restart_safety as safety
-from .hazards import IDLE_STATES, describe_lost_quorum
+from .hazards import IDLE_STATES, PREDICT_TIMEOUT_SECONDS, predict_lost_quorum
 from .operation import Operation
 from .turns import LOCK_NAME, create_turn_lock
 from .waiting import POLL_INTERVAL_SECONDS, TRANSIENT_ERRORS
@@ -145,7 +145,8 @@ class Restart:
     async def _pause_services(self) -> list[str]:
         status = await self._read_status()
         safety.check_online(status, self._subject)
-        outage = describe_lost_quorum(status, status.node_names()[self._number])
+        name = status.node_names()[self._number]
+        outage = await predict_lost_quorum(self._operation, status, name, PREDICT_TIMEOUT_SECONDS)
         if outage and not self._force:
             raise Refused(outage, self._outage_hint)
         if outage and not self._has_warned:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable
 from typing import Any
 from unittest.mock import AsyncMock
@@ -130,6 +131,32 @@ def test_servers_take_turns_and_keep_the_quorum(pumps: Any, cluster: MakeCluster
     nodes[1].run(set_state(nodes[2], "offline"))
     with pytest.raises(RestartPostponed):
         restart(nodes[1], must_not_restart, force=True)
+
+
+@pytest.mark.slow
+def test_a_server_that_is_still_leaving_counts_as_gone(
+    pumps: Any, cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, leaving, third = start_service(cluster, on=2)
+    run_action, may_stop = pumps.Pumps.run, threading.Event()
+
+    async def run_when_allowed(*arguments: Any) -> None:
+        while not may_stop.is_set():  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        await run_action(*arguments)
+
+    monkeypatch.setattr(pumps.Pumps, "run", run_when_allowed)
+    monkeypatch.setattr("covey.components.client.operations.restart.SETTLE_SECONDS", 0.0)
+    outage = r"would lose its quorum without n3, because it already lacks n2 \(pending offline\)"
+    try:
+        leaving.call("dcm", "node_offline")
+        with pytest.raises(Refused, match=outage):
+            first.run(first.bus.nodes.offline("n3"))
+        with pytest.raises(RestartPostponed, match=outage):
+            restart(third, must_not_restart)
+        assert [node["state"] for node in third.call("dcm", "node_ls")] == ["online"] * 3
+    finally:
+        may_stop.set()
 
 
 @pytest.mark.slow
