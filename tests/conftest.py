@@ -74,7 +74,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     # Hypothesis cannot see who holds its own random generator once `gc.freeze` has hidden that holder.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random`")
-    config.pluginmanager.import_plugin("support.daemon_logs")
+    from support import daemon_logs
+
+    config.pluginmanager.register(daemon_logs)
     if config.getoption("suite"):
         from support.costs import CostRecorder
 
